@@ -407,6 +407,24 @@ def test_a_module_that_needs_running_statistics_is_refused(module, found):
 
 
 @pytest.mark.slow
+def test_a_module_may_have_arrays_among_its_attributes():
+    """Such a module has no hash."""
+
+    class Weighted(nn.Module):
+        weights: np.ndarray
+
+        @nn.compact
+        def __call__(self, inputs):
+            return nn.BatchNorm(use_running_average=False, momentum=0.0)(
+                nn.Dense(10)(inputs.reshape(len(inputs), -1) * self.weights[None])
+            )
+
+    module, inputs = Weighted(np.ones(64, np.float32)), jax.ShapeDtypeStruct((1, 8, 8, 1), jnp.float32)
+    normalization.check(module, inputs)
+    assert normalization.has_batch_statistics(module, inputs)
+
+
+@pytest.mark.slow
 def test_batch_statistics_are_those_of_all_examples(key):
     """Mean and variance over equal batches are those of their union, which includes the variance between batches."""
     batches = jax.random.normal(key, (3, 8, 2)) + jnp.arange(3.0)[:, None, None]

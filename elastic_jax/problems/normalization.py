@@ -95,9 +95,16 @@ def has_batch_statistics(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> boo
     return _traced(module, inputs)[0]
 
 
-@lru_cache(maxsize=32)
 def _traced(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
     """Return whether `module` has batch statistics, and the wrong settings of its `BatchNorm`s during training."""
+    try:
+        hash(module)
+    except TypeError:  # a module with arrays among its attributes has no hash
+        return _trace(module, inputs)
+    return _trace_once(module, inputs)
+
+
+def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
     wrong_settings = []
 
     def look(function: Any, args: Any, keywords: Any, context: Any) -> Any:
@@ -118,3 +125,6 @@ def _traced(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list
     with nn.intercept_methods(look):
         variables = jax.eval_shape(train, jax.random.key(0))
     return "batch_stats" in variables, wrong_settings
+
+
+_trace_once = lru_cache(maxsize=32)(_trace)
