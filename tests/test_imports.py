@@ -50,7 +50,7 @@ def imported(*statements: str) -> list[set[str]]:
 def test_each_command_imports_only_what_it_needs(tmp_path):
     """All commands run in one process, so a module that appears late was not needed before."""
     flags = f"--algorithm local_sgd --problem quadratic --num-workers 2 --num-steps 1 --run-dir {tmp_path}"
-    package, variants, text, listed, names, loop, trained = imported(
+    package, variants, text, listed, names, loop, trained, gossiped = imported(
         "import elastic_jax",
         "import elastic_jax.algorithms",
         "for line in ('--help', '--version', 'train --help', 'bench --help', 'prove --help'): call(line)",
@@ -58,6 +58,7 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         "import experiments, elastic_jax.problems",
         "import elastic_jax.run",
         f"call({('train ' + flags)!r})",
+        "elastic_jax.algorithms.gossip_sgd.build(print, num_workers=8)",
     )
     moved = {"elastic_jax._core", "elastic_jax._core.moved"}
     assert package == {"elastic_jax", *moved}
@@ -68,6 +69,7 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     assert names & set(SLOW) == {"jax"}
     assert loop & set(SLOW) == set()
     assert trained & set(SLOW) == {"orbax"}
+    assert gossiped & set(SLOW) == set()
     assert (names | loop) & REGISTERED == set()
     assert trained & REGISTERED == {"elastic_jax.algorithms.local.local_sgd", "elastic_jax.problems.quadratic"}
     assert {name for name in trained if name.startswith(("proofs_check", "experiments"))} == set()

@@ -341,6 +341,14 @@ def test_constants_of_large_graphs_agree_with_a_dense_decomposition(name, monkey
     )
 
 
+@pytest.mark.parametrize("n", [1, 2, 7, 129, nonzeros.WHOLE, nonzeros.WHOLE + 1])
+def test_components_are_those_of_networkx(n):
+    """A path has the longest distances; edges may be given in one direction only."""
+    for graph in (networkx.path_graph(n), networkx.empty_graph(n), networkx.gnm_random_graph(n, n // 2, seed=0)):
+        edges = nonzeros.entries(np.triu(networkx.to_numpy_array(graph)))
+        assert nonzeros.num_parts(edges, n) == networkx.number_connected_components(graph)
+
+
 def test_the_norm_of_a_graph_is_computed_once(monkeypatch):
     """This holds for any number of parts that the graph passes through on its way to an algorithm."""
     found = []

@@ -60,7 +60,13 @@ def num_parts(nonzero: Entries, num_workers: int) -> int:
     others = np.bincount(nonzero.rows[nonzero.rows != nonzero.columns], minlength=num_workers)
     if others.max() == num_workers - 1:  # as in complete graphs and stars
         return 1
-    from scipy.sparse import csgraph  # slow to import, and needed only for graphs
+    if num_workers <= WHOLE:  # in milliseconds, while importing SciPy takes half a second
+        reached = np.eye(num_workers, dtype=np.float32)
+        reached[nonzero.rows, nonzero.columns] = reached[nonzero.columns, nonzero.rows] = 1
+        for _ in range(int(num_workers).bit_length()):  # each squaring doubles the length of the paths
+            reached = np.sign(reached @ reached)
+        return len(set(reached.argmax(axis=1)))
+    from scipy.sparse import csgraph
 
     return int(csgraph.connected_components(_sparse(nonzero, num_workers), directed=False, return_labels=False))
 
