@@ -25,7 +25,7 @@ from flax import linen as nn
 from flax import traverse_util
 from jax import Array, lax
 
-from elastic_jax import stacked
+from elastic_jax import keys, stacked
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import flax_modules
 
@@ -123,7 +123,8 @@ def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[
         return variables
 
     with nn.intercept_methods(look):
-        variables = jax.eval_shape(train, jax.random.key(0))
+        # the kind of key that `flax_modules.init` uses, so that it need not trace the initialisers again
+        variables = jax.eval_shape(train, keys.unrolled(jax.random.key(0), for_init=True))
     return "batch_stats" in variables, wrong_settings
 
 

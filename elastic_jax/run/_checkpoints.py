@@ -72,7 +72,10 @@ class Checkpoints:
             _remove_old_unreadable(folder)
         processes.exchange(mesh, (0,))
         self._is_new = jax.process_count() == 1 and not any(folder.iterdir())
-        if self._is_new:  # import orbax in the background: it is slow, and not needed until the first save
+
+    def prepare(self) -> None:
+        """Import orbax in the background. This takes half a second, and a new run needs it only for its first save."""
+        if self._is_new:
             threading.Thread(target=importlib.import_module, args=("orbax.checkpoint",)).start()
 
     @functools.cached_property

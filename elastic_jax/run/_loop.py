@@ -198,9 +198,17 @@ class Loop:
         given = self._arguments(self.lanes[0], self.done)
         self._run = _side_by_side.compiled(self.program, given, meanwhile=partial(_final, self, strategy))
 
-    def compile(self) -> float:
-        """Compile by running a chunk of zero steps; return the seconds it took."""
+    def compile(self, meanwhile: Callable[[], None] | None = None) -> float:
+        """Compile by running a chunk of zero steps; return the seconds it took.
+
+        Args:
+            meanwhile: starts a thread. It is called when the program is lowered: until then, Python is busy.
+        """
         start = time.perf_counter()
+        if meanwhile is not None:
+            if self._run is None:  # JAX caches the result
+                _program.compiled(self.program).lower(*self._arguments(self.lanes[0], self.done))
+            meanwhile()
         for lane in self.lanes:
             jax.block_until_ready(self._advance(lane, self.done))
         if len(self.lanes) > 1 and self.program.mesh is None and jax.default_backend() == "cpu":
@@ -478,7 +486,7 @@ def execute(
             with console.counting_seconds("compiling", is_shown=is_shown):
                 loop.compile_with_others(strategy)
                 shown.enter_context(_side_by_side.turn())
-                compile_seconds = loop.compile()
+                compile_seconds = loop.compile(None if checkpoints is None else checkpoints.prepare)
         start, is_stopped = time.perf_counter(), False
         while loop.done < loop.num_steps and loop.divergence is None:
             is_stopped = bool(processes.exchange(mesh, (interruption.name is not None,)).any())
