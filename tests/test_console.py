@@ -44,3 +44,8 @@ def test_redirected_output_does_not_contain_the_waiting_time(monkeypatch):
         print("(8, 3)")
     assert "compiling, " in screen.getvalue()
     assert file.getvalue() == "(8, 3)\n"
+
+
+def test_names_with_colons_do_not_become_emoji(capsys):
+    console.page().print("runs/a:b:c", markup=False)
+    assert capsys.readouterr().out == "runs/a:b:c\n"

@@ -26,7 +26,7 @@ PAGE = 160
 
 def page() -> Console:
     """Return the console for tables: as wide as the terminal; in a file or a log, wide enough for their rows."""
-    return Console(width=None if Console().is_terminal else PAGE)
+    return Console(width=None if Console().is_terminal else PAGE, emoji=False)  # a label may contain ":b:"
 
 
 @contextmanager

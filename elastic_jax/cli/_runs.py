@@ -242,7 +242,7 @@ def _record(
         params = [jax.tree.map(lambda leaf, s=seed: leaf[s], rows) for seed in range(flags.num_seeds)]
     with counting_seconds("evaluating the result"):
         scores = [problem.evaluate(seed_params) for seed_params in params]
-    console = Console(soft_wrap=True)
+    console = Console(soft_wrap=True, emoji=False)
     if flags.data is not None and not scores[0]:
         console.print(f"{texts.visible(flags.data)} has no held-out examples to evaluate the result on", markup=False)
     final |= {name: _plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
@@ -332,7 +332,7 @@ class Proofs:
 
     def watched(self, train: Callable[..., run.Result]) -> run.Result:
         """Train, and report violations on stderr as they occur; if the run diverges, print the table first."""
-        stderr = Console(stderr=True, soft_wrap=True, highlight=False)
+        stderr = Console(stderr=True, soft_wrap=True, highlight=False, emoji=False)
         try:
             return train(watch=self._live.Watch(self._checks, lambda text: stderr.print(text, markup=False)))
         except run.Diverged as diverged:
