@@ -93,7 +93,7 @@ def broadcast(tree: PyTree, num_workers: int) -> PyTree:
     """Repeat one set of parameters for every worker: [...] -> [n, ...]."""
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     tree = arguments.arrays("tree", tree)
-    if (numbers := arrays.in_memory(tree)) is None:
+    if (numbers := arrays.in_memory(tree, num_workers)) is None:
         return _broadcast(tree, num_workers)
     return jax.tree.map(lambda leaf: jax.device_put(np.repeat(leaf[None], num_workers, axis=0)), numbers)
 

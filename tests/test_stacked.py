@@ -65,11 +65,12 @@ def test_new_stacks_are_made_without_compilation(function):
 
 
 @pytest.mark.slow
-def test_the_memory_of_a_large_stack_can_be_reused():
+@pytest.mark.parametrize("num_workers", [2, 256])
+def test_the_memory_of_a_large_stack_can_be_reused(num_workers):
     """A step that gets the stack as a donated argument writes into the same memory, wherever that begins."""
     step = jax.jit(lambda rows: rows + 1, donate_argnums=0)
     for _ in range(16):
-        many = stacked.broadcast(jnp.zeros(2**21, jnp.float32), 2)
+        many = stacked.broadcast(jnp.zeros(2**22 // num_workers, jnp.float32), num_workers)
         place = many.unsafe_buffer_pointer()
         assert step(many).unsafe_buffer_pointer() == place
 

@@ -35,14 +35,14 @@ def zeros(shape: tuple[int, ...], dtype: Any) -> Array:
     return jax.device_put(np.zeros(shape, dtype))
 
 
-def in_memory(tree: Any) -> Any:
+def in_memory(tree: Any, num_copies: int = 1) -> Any:
     """Return a small tree of JAX arrays as NumPy arrays, without copying them; None if that is not possible.
 
-    It is not for arrays that are traced, on an accelerator or bound to a device, nor for keys. Trees of more than
-    `SMALL_BYTES` are left to JAX, which cannot reuse the memory of an array from NumPy if it is donated.
+    It is not for arrays that are traced, on an accelerator or bound to a device, nor for keys. If `num_copies` of the
+    tree take more than `SMALL_BYTES`, it is left to JAX, which cannot reuse the memory of a donated array from NumPy.
     """
     leaves = jax.tree.leaves(tree)
-    is_small = all(map(_is_in_memory, leaves)) and sum(leaf.nbytes for leaf in leaves) <= SMALL_BYTES
+    is_small = all(map(_is_in_memory, leaves)) and num_copies * sum(leaf.nbytes for leaf in leaves) <= SMALL_BYTES
     return jax.tree.map(np.asarray, tree) if is_small else None
 
 
