@@ -48,10 +48,8 @@ def whole():
 
 
 def start(folder, num_steps=15, name="delayed_sgd", parts=None, **settings):
-    with pytest.MonkeyPatch.context() as patched:
-        if parts is not None:
-            patched.setitem(stored_runs.CASES, name, (parts, {}))
-        return stored_runs.start(name, num_steps, folder, **settings)
+    algorithm = None if parts is None else stored_runs.build(name, parts)
+    return stored_runs.start(name, num_steps, folder, algorithm=algorithm, **settings)
 
 
 ADAM = {"optimizer": optax.adam(0.001)}
