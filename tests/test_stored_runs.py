@@ -122,6 +122,17 @@ def test_functions_in_records_of_format_1_are_known():
     assert [found for text in PARTS for found in _folder.differences(PARTS[text], now[text], text, now[text])] == []
 
 
+def test_the_result_of_a_search_may_differ_between_processors():
+    """These are MATCHA's steps on a ring of four with AVX2 and with AVX-512. A user's own number must not differ."""
+
+    def is_noticed(path, old, new):
+        return bool(list(_folder.differences(old, new, path)))
+
+    assert not is_noticed("mixing.mix.step", 0.4999999999903383, 0.4999999999762613)
+    assert is_noticed("mixing.mix.step", 0.5, 0.500001)
+    assert is_noticed("algorithm.step_size", 0.4999999999903383, 0.4999999999762613)
+
+
 def edited(path, *pairs):
     text = path.read_text(encoding="utf-8")
     for old, new in pairs:

@@ -522,6 +522,10 @@ _MORE = ("trial_of_steps", "trial_of_sizes", "program")
 """Entries that the first records of optimisers do not have; they have only "trial"."""
 ROUNDING = 1e-14
 """Relative tolerance for numbers computed from the user's arguments, possibly on another machine."""
+_SOLVED = re.compile(r"\.((mix|matrix|num_messages)\.|mixing_matrix\[|contraction$)")
+"""Matches the path of a number of a mixing in format 1, which may come from a search, a solver or an eigenvalue."""
+SOLVED_ROUNDING = 1e-7
+"""Relative tolerance for these, the resolution of float32: on another processor, their last five digits can differ."""
 
 RENAMED = {
     "_bits": ("_bits_powers",),
@@ -574,7 +578,8 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
         return True
     if isinstance(old, float) and isinstance(new, float):
         is_trial = _TRIAL.search(path) is not None
-        return math.isclose(old, new, rel_tol=PROBE_TOLERANCE if is_trial else ROUNDING, abs_tol=1e-12 * is_trial)
+        tolerance = PROBE_TOLERANCE if is_trial else SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING
+        return math.isclose(old, new, rel_tol=tolerance, abs_tol=1e-12 * is_trial)
     if not (isinstance(old, str) and isinstance(new, str)):
         return False
     if path.endswith(".program"):
