@@ -160,8 +160,9 @@ def _extreme(apply: Callable[[np.ndarray], np.ndarray], start: np.ndarray, maxit
     from scipy.sparse import linalg
 
     function = linalg.LinearOperator((len(start), len(start)), matvec=apply, dtype=float)
-    [eigenvalue] = linalg.eigsh(function, k=1, which="LM", v0=start, maxiter=maxiter, return_eigenvectors=False)
-    return float(eigenvalue)
+    vector = linalg.eigsh(function, k=1, which="LM", v0=start, maxiter=maxiter)[1][:, 0]
+    # the Rayleigh quotient, since ARPACK's own value accumulates rounding errors with each restart
+    return float(vector @ apply(vector) / (vector @ vector))
 
 
 def _centred(vector: np.ndarray) -> np.ndarray:
