@@ -408,7 +408,7 @@ def test_a_module_that_needs_running_statistics_is_refused(module, found):
 
 @pytest.mark.slow
 def test_a_module_may_have_arrays_among_its_attributes():
-    """Such a module has no hash."""
+    """Such a module is not hashable."""
 
     class Weighted(nn.Module):
         weights: np.ndarray

@@ -99,7 +99,7 @@ def _traced(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list
     """Return whether `module` has batch statistics, and the wrong settings of its `BatchNorm`s during training."""
     try:
         hash(module)
-    except TypeError:  # a module with arrays among its attributes has no hash
+    except TypeError:  # a module with arrays among its attributes is not hashable
         return _trace(module, inputs)
     return _trace_once(module, inputs)
 

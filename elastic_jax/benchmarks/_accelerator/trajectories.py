@@ -27,7 +27,7 @@ MODEL_WORKERS = {"small": 2, "full": 4}
 PIXEL_SIDE = {"small": 1, "full": 4}
 """Each pixel of the 8x8 digits becomes a square with this side."""
 STRATEGY = {"small": "map", "full": "auto"}
-"""How the workers of a model are evaluated; in a loop, the model is compiled only once for all of them."""
+"""Strategy of the oracle for each size; in a loop, the model is compiled only once for all of them."""
 VARIANT_STEPS, MODEL_STEPS, MODEL_BATCH = 50, 4, 8
 
 
