@@ -103,19 +103,22 @@ PAIRS = {
     "K-batch-async, C = ∞": Pair(
         "k_batch_async_sgd num_awaited=2 staleness_compensation=1e6", "k_batch_async_sgd num_awaited=2"
     ),
+    **{
+        f"delay-adaptive, M = ∞, {rule}, and its schedule": Pair(
+            f"delay_adaptive_sgd schedule=pure num_awaited=2 threshold=1000000 rule={rule}", f"{PURE} num_awaited=2"
+        )
+        for rule in ("proportional", "drop")
+    },
+    **{
+        f"the {what} of {name}": Pair(
+            f"scheduled_sgd schedule={name} num_awaited=3", f"{name}_sgd num_awaited=3", clock, is_replayed
+        )
+        for name in ("k_sync", "k_batch_sync", "k_async", "k_batch_async")
+        for what, clock, is_replayed in (("schedule", None, False), ("table", RECORDED, True))
+    },
+    "the schedule of Rennala": Pair("scheduled_sgd schedule=k_batch_fresh num_awaited=3", "rennala_sgd batch_size=3"),
 }
 """{label: pair}. To test another special case, add a line here."""
-for _rule in ("proportional", "drop"):
-    PAIRS[f"delay-adaptive, M = ∞, {_rule}, and its schedule"] = Pair(
-        f"delay_adaptive_sgd schedule=pure num_awaited=2 threshold=1000000 rule={_rule}", f"{PURE} num_awaited=2"
-    )
-for _name in ("k_sync", "k_batch_sync", "k_async", "k_batch_async"):
-    _schedule, _variant = f"scheduled_sgd schedule={_name} num_awaited=3", f"{_name}_sgd num_awaited=3"
-    PAIRS[f"the schedule of {_name}"] = Pair(_schedule, _variant)
-    PAIRS[f"the table of {_name}"] = Pair(_schedule, _variant, RECORDED, is_replayed=True)
-PAIRS["the schedule of Rennala"] = Pair(
-    "scheduled_sgd schedule=k_batch_fresh num_awaited=3", "rennala_sgd batch_size=3"
-)
 
 
 def tried() -> Iterator[Recording]:
