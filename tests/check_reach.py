@@ -44,5 +44,5 @@ def pytest_runtest_teardown(item):
         for place in source.modules[module].places.get(name, ())
         if source.own_text(module, place) not in texts
     ]
-    assert reach.EVERYTHING in reached or not missing, f"reach.py does not find {missing}"
+    assert {reach.EVERYTHING, reach.INSTALLED} & reached or not missing, f"reach.py does not find {missing}"
     return result

@@ -17,9 +17,6 @@ import typing
 import warnings
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[1] / "docs/_site"))
-import reference
-
 from elastic_jax import algorithms
 
 FILE = Path(__file__).with_name("offered.txt")
@@ -27,9 +24,16 @@ JSON = Path(__file__).parents[1] / "docs/json.md"
 NONE = inspect.Parameter.empty
 
 
+@functools.cache
+def reference():
+    """Return the module that writes the site's reference. Imported late, so that only its users depend on `docs/`."""
+    sys.path.append(str(Path(__file__).parents[1] / "docs/_site"))
+    return importlib.import_module("reference")
+
+
 def modules():
     """Yield the names of the modules that the site's reference documents."""
-    topics = (name for names in reference.TOPICS.values() for name in names)
+    topics = (name for names in reference().TOPICS.values() for name in names)
     yield from (name if name.startswith("proofs_check") else f"elastic_jax.{name}" for name in topics)
     yield from (module.__name__ for module in algorithms.variants().values())
     yield "proofs_check"
@@ -52,7 +56,7 @@ def surface():
     for name in modules():
         module = importlib.import_module(name)
         lines.add(name)
-        for attribute in reference.members(module):
+        for attribute in reference().members(module):
             lines.update(described(f"{name}.{attribute}", getattr(module, attribute)))
     return sorted(lines)
 

@@ -7,7 +7,8 @@ imports, which may be anywhere in the file. Four rules cover names that are look
 - A string that contains the name of a registered module, as in `algorithms.variant("local_sgd")`, leads to that
   module. An f-string that contains part of a name leads to all modules that it could name.
 - Code that runs when a module is imported counts for everything in the module.
-- Code that finds things by other means, such as `subprocess`, `importlib` or `__file__`, leads to `EVERYTHING`.
+- Code that finds things by other means, such as `subprocess`, `importlib` or `__file__`, leads to `EVERYTHING`. If
+  it is part of the wheel, which has neither tests nor documentation, it leads to `INSTALLED`.
 
 Comments and docstrings do not count, except docstrings of classes, from which the laws read formulas. Refer to data by
 `__file__`: a path relative to the current folder is not detected. `check_reach.py` compares the result with what runs.
@@ -25,36 +26,59 @@ from pathlib import Path
 import networkx as nx
 
 ROOT = Path(__file__).parents[1]
-FOLDERS = ("elastic_jax", "proofs_check", "experiments", "tests")
+PACKAGES = ("elastic_jax", "proofs_check", "experiments")
+FOLDERS = (*PACKAGES, "tests")
 EVERYTHING = ("everything", "")
 """Node that stands for all files of the checkout."""
+INSTALLED = ("installed", "")
+"""Node that stands for all files of `PACKAGES`."""
 OPEN_ENDED = {"importlib", "pkgutil", "runpy", "subprocess"}
 """Packages that find code or data without naming it."""
-OPEN_ENDED_NAMES = {"__file__", "__path__", "__doc__", "__import__", "eval", "exec", "cwd", "getcwd", "getsource"}
+OPEN_ENDED_BUILTINS = {"__import__", "eval", "exec"}
+CURRENT_FOLDER = {"cwd", "getcwd"}
+OPEN_ENDED_NAMES = {"__file__", "__path__", "__doc__", "getsource", *CURRENT_FOLDER}
 HARMLESS = {
     "elastic_jax._core.registry": "its callers name what it imports",
     "elastic_jax._core.moved": "only programs of earlier versions import what it finds",
+    "elastic_jax._core.by_name._part": "PARTS names what it imports",
+    "elastic_jax._core.compiled_programs._zstandard": "it imports other packages",
     "elastic_jax._core.descriptions": "it copies the docstrings of classes, which count",
     "elastic_jax._reports.provenance": "it records the commit, which decides no result",
+    "elastic_jax.data.packages._run": "it runs package managers",
     "elastic_jax.run._folder": "it looks up what the record of a run names",
+    "proofs_check.listing.sentence": "it reads the docstring of a module that it is given, which counts",
+    "proofs_check.page.articles.registered": "it reads the docstring of a module that it is given, which counts",
+    "proofs_check.page.REPOSITORY": "links are relative to it",
+    "expected_errors.HOME": "it tells where an error was raised",
 }
-"""Modules that may use these packages, with the reason."""
+"""Modules and definitions that may use these packages and names, with the reason."""
 REGISTERED = re.compile(r"(elastic_jax\.algorithms\.\w+|elastic_jax\.problems|experiments)\.\w+")
 """Modules that are looked up by name. Statements of the theory are looked up by their `ID`."""
 LOOKUPS = {
     "elastic_jax.algorithms.variant": {"FAMILIES", "GROUP", "importlib"},
     "elastic_jax.problems.problem": {"names", "importlib", "__name__"},
     "proofs_check.statement": {"statements"},
+    "proofs_check._module": {"statements"},
+    "proofs_check.page.render": {"families"},
+    "proofs_check.page._verdict": {"statements"},
     "proofs_check.report._of_variant": {"ABOUT_METHODS", "variants"},
+    "proofs_check.page.systems._variants": {"variants"},
     "laws.test_laws.over": {"SLOW"},
+    "test_statements.outcomes": {"STATEMENTS"},
 }
-"""Functions that only use the module that they are given, and the names with which they list all registered ones."""
+"""Definitions that only use the modules that they are given, and the names with which they list all registered ones."""
 AT_IMPORT = {"FAMILIES", "__name__"}
 """Names with which import-time statements list all registered modules without using them."""
+ONLY_MENTIONS = ("proofs_check.tables.",)
+"""Packages whose strings lead nowhere: they tell where a page shows the outcomes that it is given."""
 NOT_ON_IMPORT = ("TYPE_CHECKING", "__name__ == '__main__'")
 """Conditions of blocks that do not run on import."""
 BESIDE = re.compile(rb'Path\(__file__\)\.with_name\("([\w.]+)"\)')
 """Reference to a data file in the same folder, which is treated as the attribute `__file__.offered.txt`."""
+OF_OTHERS = re.compile(
+    rb'importlib\.(import_module|util\.find_spec)(?=(\(|, |, args=\()"(?!%b)\w[\w.]*")' % "|".join(PACKAGES).encode()
+)
+"""Lookup of a module whose name is spelled out. In the wheel, it belongs to another package, whose version counts."""
 PART_OF_A_NAME = re.compile(r"[^\W_]_|_[^\W_]|^\w+[.:]")
 """Text in an f-string that can name a module, such as "_sgd" in f"{name}_sgd", but not the x in f"{width}x{height}"."""
 
@@ -62,6 +86,10 @@ PART_OF_A_NAME = re.compile(r"[^\W_]_|_[^\W_]|^\w+[.:]")
 def digest(*parts):
     """Return a short hash of the parts' representations."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:32]
+
+
+def _is_installed(module):
+    return module.partition(".")[0] in PACKAGES
 
 
 def _is_text(node):
@@ -103,8 +131,13 @@ def _references(tree):
         else:
             names.update(OPEN_ENDED_NAMES.intersection(attributes))
             rest.extend([node] if attributes else ast.iter_child_nodes(node))
-    words = {word.strip(".:") for text in strings for word in re.findall(r"[\w.:*]+", text)}
-    return sorted(names), sorted(word for word in words if "*" not in word or PART_OF_A_NAME.search(word))
+    return sorted(names), words_in(strings)
+
+
+def words_in(texts):
+    """Return the words that may name a module. * marks an inserted value."""
+    words = {word.strip(".:") for text in texts for word in re.findall(r"[\w.:*]+", text)}
+    return sorted(word for word in words if "*" not in word or PART_OF_A_NAME.search(word))
 
 
 def _bound_names(node):
@@ -136,6 +169,7 @@ def _imports(node, package):
 
 def parse(module, text, *, is_package):
     """Return the definitions and imports of a file as plain data."""
+    text = OF_OTHERS.sub(rb"_.\1", text) if _is_installed(module) else text
     tree = ast.parse(BESIDE.sub(rb"__file__.\1", text))
     about = ast.get_docstring(tree) or ""
     definitions, imports, at_import = [[["__doc__"], False, [], [], digest(module, about)]], [], []
@@ -172,8 +206,8 @@ class Source:
     """Dependency graph of the definitions in the checkout.
 
     A node is (module, place of a definition), (module, "*") for everything in a module, (module, "import") for the code
-    that runs when it is imported, ("file", path) for data, ("text", digest) for a node without successors, or
-    `EVERYTHING`.
+    that runs when it is imported, ("file", path) for data, ("text", digest) for a node without successors,
+    `INSTALLED`, or `EVERYTHING`.
     """
 
     def __init__(self, parsed):
@@ -192,35 +226,45 @@ class Source:
             key = digest(parser, name, text)
             parsed[key] = known.get(key) or parse(name, text, is_package=path.stem == "__init__")
             self.modules[name] = Module(path, parsed[key])
-        self.named = {name: name for name in self.modules if "." in name}
+        self.named = {name: [name] for name in self.modules if "." in name}
         for name, module in self.modules.items():
             if REGISTERED.fullmatch(name):
-                self.named[name.rpartition(".")[2]] = name
+                self.named.setdefault(name.rpartition(".")[2], []).append(name)
             elif name.startswith("proofs_check.theory.") and module.places["ID"]:
-                self.named[module.definitions[module.places["ID"][0]][3][0]] = name
+                [id] = module.definitions[module.places["ID"][0]][3]  # the same word for EC:E1 and EC:E1'
+                self.named.setdefault(id, []).append(name)
         self._roots = {name.partition(".")[0] for name in self.modules}
 
     def of_string(self, text):
         """Return the nodes that a word in a string leads to."""
         if "*" in text:
-            return [(self.named[name], "*") for name in fnmatch.filter(self.named, text)]
+            return [(module, "*") for name in fnmatch.filter(self.named, text) for module in self.named[name]]
         while "." in text and text not in self.named:
             text = text.rpartition(".")[0]  # "elastic_jax._core.registry.entry_points" is patched
-        return [(self.named[text], "*")] if text in self.named else []
+        return [(module, "*") for module in self.named.get(text, ())]
 
-    def of_name(self, module, name):
-        """Return the nodes that a dotted name in `module` leads to, or none for a local name."""
+    def of_name(self, module, name, *, within=""):
+        """Return the nodes that a dotted name leads to, or none for a local name.
+
+        Args:
+            module: where the name is used.
+            name: such as "stacked.add".
+            within: the definition that uses it.
+        """
         own, (head, *rest) = self.modules[module], name.split(".")
+        is_harmless = module in HARMLESS or f"{module}.{within}" in HARMLESS
+        anything = INSTALLED if _is_installed(module) and CURRENT_FOLDER.isdisjoint([head, *rest]) else EVERYTHING
         if head == "__file__" and rest and (beside := own.path.with_name(".".join(rest))).exists():
             return [("file", str(beside.relative_to(ROOT)))]
-        if module not in HARMLESS and name != "__doc__" and OPEN_ENDED_NAMES.intersection([head, *rest]):
-            return [EVERYTHING]
+        is_open_ended = head in OPEN_ENDED_BUILTINS or OPEN_ENDED_NAMES.intersection([head, *rest])
+        if is_open_ended and name != "__doc__" and not is_harmless:
+            return [anything]
         if head == "__name__":
             return [(module, "*")]
         found = [(module, place) for place in own.places.get(head, ())]
         for home, there in own.imports.get(head, ()):
-            if home.partition(".")[0] in OPEN_ENDED and module not in HARMLESS:
-                found.append(EVERYTHING)
+            if home.partition(".")[0] in OPEN_ENDED and not is_harmless:
+                found.append(anything)
             if home == module:  # a package lists its own modules
                 found += self.of_attribute(f"{home}.{there}", rest)
             else:
@@ -259,19 +303,23 @@ class Source:
                     found += self.of_attribute(home, [there] if there and there != "*" else [])
             return found
         names, runs_at_import, references, words, _ = own.definitions[place]
-        to_all = AT_IMPORT if runs_at_import else LOOKUPS.get(".".join([module, *names[:1]]), set())
+        to_all = LOOKUPS.get(".".join([module, *names[:1]]), AT_IMPORT if runs_at_import else set())
         for name in references:
-            nodes = self.of_name(module, name)
+            nodes = self.of_name(module, name, within="".join(names[:1]))
             if not to_all.isdisjoint(name.split(".")):  # code that registers counts, but not the registered modules
                 homes = {home for home, _ in nodes if home in self.modules}
                 nodes = [("text", each[-1]) for home in homes for each in self.modules[home].definitions]
             found += nodes
+        if module.startswith(ONLY_MENTIONS):
+            return found
         return found + [node for word in words for node in self.of_string(word)]
 
     def own_text(self, module, place):
         """Return the digest of a node's own text, or None if only its successors count."""
         if (module, place) == EVERYTHING:
             return files_digest(ROOT)
+        if (module, place) == INSTALLED:
+            return files_digest(ROOT, PACKAGES)
         if module == "file":
             return files_digest(ROOT / place)
         if module == "text":
@@ -306,13 +354,13 @@ class Source:
 
 
 @functools.cache
-def files_digest(path):
+def files_digest(path, folders=()):
     """Return the digest of a file or of all files in a folder.
 
-    For the checkout, of all files that git does not ignore.
+    For the checkout, of all files that git does not ignore, or of those in `folders`.
     """
     if path == ROOT:
-        command = ["git", "-C", str(ROOT), "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
+        command = ["git", "-C", str(ROOT), "ls-files", "--cached", "--others", "--exclude-standard", "-z", *folders]
         names = subprocess.run(command, capture_output=True, check=True, text=True).stdout.split("\0")
         files = [ROOT / name for name in names]
     else:

@@ -100,7 +100,8 @@ class Contents:
         if isinstance(value, bool | int | float | complex | str | bytes | np.generic | np.dtype | None):
             yield repr(value)
             if isinstance(value, str):
-                yield from self.source.of_string(value)
+                for word in reach.words_in([value.replace("*", " ")]):
+                    yield from self.source.of_string(word)
                 yield from [reach.EVERYTHING] * (str(reach.ROOT) in value)
         elif id(value) in seen:
             yield f"as number {seen[id(value)]}"

@@ -1,8 +1,8 @@
 """The lattice quantiser: what it decodes correctly, its errors, its codes, and its rotation."""
 
 import functools
-import importlib
 import math
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +15,7 @@ from quick import some
 from elastic_jax import algorithms, compressors, stacked
 
 lattice = compressors.lattice
-module = importlib.import_module("elastic_jax.compressors.lattice")  # hidden by its function
+module = sys.modules["elastic_jax.compressors.lattice"]  # hidden by its function
 KEY = jax.random.key(0)
 ROUNDINGS = ("nearest", "stochastic")
 DISTANCE = 0.25

@@ -54,6 +54,24 @@ def variant(name):
     "elastic_jax/algorithms/local/local_sgd.py": "def build():\n    return 1\n",
     "elastic_jax/algorithms/local/swarm_sgd.py": "def build():\n    return 2\n",
     "elastic_jax/installed.py": "def build():\n    return 3\n",
+    "elastic_jax/files.py": """
+import importlib.util
+from pathlib import Path
+
+
+def own():
+    return list(Path(__file__).parent.iterdir())
+
+
+def of_the_user():
+    return list(Path.cwd().iterdir())
+
+
+def optional(expression=None):
+    return expression.eval() if importlib.util.find_spec("PEPit") and expression else 1
+""",
+    "elastic_jax/table.csv": "1",
+    "README.md": "Start here.",
     "pyproject.toml": "[tool.pytest.ini_options]\nxfail_strict = false\n",
     "tests/offered.txt": "stacked",
     "tests/stored/run/0": "\0\1",
@@ -82,7 +100,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_jax import algorithms, stacked
+from elastic_jax import algorithms, files, stacked
 
 OFFERED = Path(__file__).with_name("offered.txt")
 STORED = Path(__file__).parent / "stored"
@@ -115,6 +133,11 @@ def test_registry_at_run_time(name):
     assert algorithms.variant(f"{name}_sgd").build() > 0
 
 
+@pytest.mark.parametrize("setting", ["local_sgd period=8"])
+def test_setting(setting):
+    assert algorithms.variant(setting.split()[0]).build() > 0
+
+
 def test_entry_point():
     assert EntryPoint("installed", "elastic_jax.installed", "elastic_jax.algorithms").load().build() > 0
 
@@ -140,6 +163,18 @@ def test_command():
     assert subprocess.run([sys.executable, "-c", "from elastic_jax import lazy"]).returncode == 0
 
 
+def test_files_of_the_wheel():
+    assert files.own()
+
+
+def test_current_folder():
+    assert files.of_the_user()
+
+
+def test_other_package():
+    assert files.optional()
+
+
 def test_that_does_not_apply():
     try:
         raise DoesNotApply
@@ -157,7 +192,9 @@ def test_that_may_fail():
 }
 ALL = {*re.findall(r"def test_(\w+)", FILES["tests/test_all.py"])}
 ALWAYS = {"that_lacks_something"}
-ON_ANY_CHANGE = ALWAYS | {"entry_point", "stored", "command"}  # they find code and data by other means than names
+# These find code and data by other means than names.
+ON_ANY_CHANGE = ALWAYS | {"entry_point", "stored", "command", "current_folder"}
+ON_CHANGE_OF_THE_WHEEL = {"files_of_the_wheel"}
 LOCAL, SWARM = (f"elastic_jax/algorithms/local/{name}_sgd.py" for name in ("local", "swarm"))
 CHANGES = {
     "a function that is called": ("elastic_jax/stacked.py", "+ y", "+ 1 * y", {"direct", "value"}),
@@ -169,7 +206,8 @@ CHANGES = {
     ),
     "a decorator": ("elastic_jax/stacked.py", "a number", "an integer", {"dispatch"}),
     "a module imported in a function": ("elastic_jax/lazy.py", "FACTOR = 2", "FACTOR = 3", {"lazy"}),
-    "a variant found by its name": (LOCAL, "1", "3", {"registry", "registry_at_run_time"}),  # f"{name}_sgd" may name it
+    # f"{name}_sgd" may name it, too
+    "a variant found by its name": (LOCAL, "1", "3", {"registry", "setting", "registry_at_run_time"}),
     "a variant found by a composed name": (SWARM, "2", "3", {"registry_at_run_time"}),
     "code found by an entry point or a command": ("elastic_jax/installed.py", "3", "4", set()),
     "the docstring of a class": ("elastic_jax/stacked.py", "4 n", "8 n", {"docstring"}),
@@ -177,6 +215,8 @@ CHANGES = {
     "a new function": ("elastic_jax/lazy.py", "\n\n\n", "\n\n\ndef unused():\n    pass\n\n\n", set()),
     "data in the folder of the test": ("tests/offered.txt", "stacked", "lazy", {"data"}),
     "a stored run": ("tests/stored/run/0", "\1", "\2", set()),
+    "data of the wheel": ("elastic_jax/table.csv", "1", "2", set()),
+    "the documentation": ("README.md", "here", "there", set()),
     "a test": ("tests/test_all.py", "double(1) > 0", "double(1) > 1", {"lazy"}),
     "a fixture": ("tests/conftest.py", "return 1", "return 1.0", {"direct"}),
     "a setting in conftest": ("tests/conftest.py", '"no"', '"yes"', ALL),
@@ -242,7 +282,8 @@ def test_a_change_reruns_the_tests_that_reach_it(checkout):
         path = checkout.code / file
         assert old in path.read_text()
         path.write_text(path.read_text().replace(old, new, 1))
-        assert checkout.run()[::2] == (ON_ANY_CHANGE | expected, 0), change
+        unnamed = ON_ANY_CHANGE | (ON_CHANGE_OF_THE_WHEEL if file.startswith("elastic_jax/") else set())
+        assert checkout.run()[::2] == (unnamed | expected, 0), change
     for file, text in FILES.items():
         (checkout.code / file).write_text(text)
     assert checkout.run()[0] == ALWAYS
@@ -302,4 +343,23 @@ def test_all_executed_code_was_found(tmp_path):
         for place in source.modules[module].places[function] or [None]:
             references = source.modules[module].definitions[place][2]
             assert words <= {word for each in references for word in each.split(".")}, name
-    assert reach.HARMLESS.keys() <= source.modules.keys()
+    for name in reach.HARMLESS.keys() - source.modules.keys():
+        module, _, definition = name.rpartition(".")
+        assert source.modules[module].places[definition], name
+    check_what_is_reached(reach, source)
+
+
+def check_what_is_reached(reach, source):
+    """Proofs and runs take longest. One `importlib` or `__file__` on their way would repeat them after any change."""
+    import proofs_check
+
+    def reached(*names):
+        return source.reached([node for each in names for node in source.of_name(*each)])
+
+    statements = {id: (module.__name__, "*") for id, module in proofs_check.statements().items()}
+    assert [id for id, node in statements.items() if node not in source.of_string(*reach.words_in([id]))] == []
+    of_every_proof = reached(("test_statements", "outcomes"))
+    assert of_every_proof.isdisjoint(statements.values())
+    of_runs = reached(("elastic_jax.run", "run"), ("elastic_jax.data.digits", "load"), ("expected_errors", "refuses"))
+    for nodes in (of_every_proof | source.reached(statements.values()), of_runs):
+        assert nodes.isdisjoint({reach.EVERYTHING, reach.INSTALLED})

@@ -59,7 +59,7 @@ def test_a_statement_holds_wherever_its_hypotheses_do(id, checks):
     found = checks(id)
     violated = [(c.setting, c.name, c.measured, c.claimed, c.where) for c in found if c.verdict == "violated"]
     assert not violated
-    named = {claim.name for claim in getattr(STATEMENTS[id], "CLAIMS", ()) if isinstance(claim.name, str)}
+    named = {claim.name for claim in getattr(proofs_check.statement(id), "CLAIMS", ()) if isinstance(claim.name, str)}
     for name in named | {c.name for c in found}:
         assert any(c.verdict == "holds" for c in found if c.name == name), name
 
