@@ -28,7 +28,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import base
 from elastic_jax._core import arguments
-from elastic_jax._core.jax_internals import process_allgather
+from elastic_jax._core.jax_internals import compile_collectives_again, process_allgather
 from elastic_jax.base import PyTree, Stacked, StackedSlots
 
 AXIS = "workers"
@@ -89,6 +89,7 @@ def make_mesh(num_devices: int | None = None) -> Mesh:
             f"num_devices = {num_devices} is out of range; it must be an integer in [1, {len(available)}], the number "
             f"of available {_name_of_kind(available[0])}"
         )
+    compile_collectives_again()
     # JAX's default axis type, Explicit, does not allow reading rows at traced indices, or rolling over workers
     return Mesh(np.array(available[:num_devices]), (AXIS,), axis_types=(AxisType.Auto,))
 
@@ -115,6 +116,7 @@ def check_mesh(name: str, mesh: Any) -> Mesh:
         raise ValueError(f"{name} has the axes {mesh.axis_names}; it must have the one axis {AXIS!r}: {hint}")
     if mesh.axis_types != (AxisType.Auto,):
         raise ValueError(f"{name} has {mesh.axis_types[0]} axes; they must be of type Auto: {hint}")
+    compile_collectives_again()
     return mesh
 
 

@@ -5,6 +5,8 @@ import importlib
 import importlib.util
 import pathlib
 import re
+import subprocess
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -92,3 +94,54 @@ def test_xla_accepts_the_flags_in_the_documentation():
     assert ("xla_gpu_deterministic_ops", "true") in flags
     options = {name: {"true": True, "false": False}.get(value, value) for name, value in flags}
     assert jax_internals.known_options(options) == options
+
+
+FROM_THE_CACHE = """
+import sys
+import jax
+import numpy as np
+from jax import lax
+from jax.sharding import Mesh, PartitionSpec
+
+from elastic_jax import devices
+from elastic_jax.oracles import strategies
+
+jax.config.update("jax_num_cpu_devices", 2)
+jax.config.update("jax_enable_compilation_cache", True)
+jax.config.update("jax_compilation_cache_dir", sys.argv[1])
+jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
+mesh, events = Mesh(np.array(jax.devices()), ("workers",), axis_types=(jax.sharding.AxisType.Auto,)), []
+jax.monitoring.register_event_listener(lambda event, **_: events.append(event))
+eval(sys.argv[2])
+
+
+def one(x):
+    return lax.psum(x, "workers")
+
+
+def two(x):
+    return one(x) + lax.cond(x[0] > 0, lambda x: lax.pmax(x, "workers"), lambda x: x, x)
+
+
+def spread(function):
+    return jax.shard_map(function, mesh=mesh, in_specs=PartitionSpec(), out_specs=PartitionSpec(), check_vma=False)
+
+
+for function in (lax.sin, spread(one), spread(two)):
+    for _ in range(2):
+        events.clear()
+        jax.clear_caches()
+        jax.jit(function).lower(np.ones(3, np.float32)).compile()
+    print("/jax/compilation_cache/cache_hits" in events)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call",
+    ["devices.make_mesh()", "devices.check_mesh('mesh', mesh)", "strategies.pmap(lambda rows: rows, (np.ones(2),), 2)"],
+)
+def test_programs_with_several_collectives_on_the_cpu_do_not_come_from_the_cache(call, tmp_path):
+    """From there, their collectives are not ordered, and a long run deadlocks. Other programs are still reused."""
+    ran = subprocess.run([sys.executable, "-c", FROM_THE_CACHE, tmp_path, call], capture_output=True, text=True)
+    assert ran.stdout.split() == ["True", "True", "False"], ran.stderr

@@ -7,6 +7,7 @@ file uses them, so a JAX release that changes them requires changes only here.
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -77,6 +78,39 @@ def _is_known(name: str, value: Any) -> bool:
             return False
         raise
     return True
+
+
+COLLECTIVE = re.compile(r" (all-reduce|all-gather|all-to-all|collective-permute|reduce-scatter)(-start)?\(")
+"""An operation in which devices communicate, in the text of a compiled program."""
+
+
+@functools.cache
+def compile_collectives_again() -> None:
+    """From now on, ignore entries of JAX's persistent cache in which CPU devices communicate in several operations.
+
+    XLA runs these operations in the same order on all devices, but a program from the cache has lost a part of that
+    order (JAX 0.10.2). Devices can then wait for each other in different operations, until XLA aborts the process. JAX
+    cannot be told to leave single programs out of its cache.
+    """
+    from jax._src import compilation_cache  # imported here, so that a release without it breaks only this function
+
+    read = getattr(compilation_cache, "get_executable_and_time", None)
+    if read is None:  # meshes must work with such a release, too
+        return
+
+    @functools.wraps(read)
+    def read_unless_unordered(*args: Any, **kwargs: Any) -> Any:
+        program, seconds = read(*args, **kwargs)
+        return (None, None) if program is not None and _may_deadlock(program) else (program, seconds)
+
+    compilation_cache.get_executable_and_time = read_unless_unordered
+
+
+def _may_deadlock(program: Any) -> bool:
+    devices = program.local_devices()
+    if any(device.platform != "cpu" for device in devices) or (len(devices) == 1 and jax.process_count() == 1):
+        return False
+    return sum(len(COLLECTIVE.findall(module.to_string())) for module in program.hlo_modules()) > 1
 
 
 def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:

@@ -23,7 +23,7 @@ from jax import Array, lax
 
 from elastic_jax import stacked
 from elastic_jax._core import convolutions
-from elastic_jax._core.jax_internals import equations
+from elastic_jax._core.jax_internals import compile_collectives_again, equations
 from elastic_jax.base import PyTree
 
 STRATEGIES = ("auto", "vmap", "unrolled", "map", "pmap")
@@ -132,6 +132,7 @@ def evaluate(
 
 def pmap(evaluate: Callable[..., Any], rows: tuple[PyTree, ...], num_devices: int) -> Any:
     """Return `evaluate(rows)`, with the rows split over devices: leaves [k, ...] -> leaves [k, ...]."""
+    compile_collectives_again()
     parts = jax.tree.map(lambda leaf: leaf.reshape(num_devices, -1, *leaf.shape[1:]), rows)
     return _merge(jax.pmap(evaluate)(parts))
 
