@@ -90,7 +90,7 @@ def compile_collectives_again() -> None:
 
     XLA runs these operations in the same order on all devices, but a program from the cache has lost a part of that
     order (JAX 0.10.2). Devices can then wait for each other in different operations, until XLA aborts the process. JAX
-    cannot be told to leave single programs out of its cache.
+    does not have an option that excludes a program from its cache.
     """
     from jax._src import compilation_cache  # imported here, so that a release without it breaks only this function
 
