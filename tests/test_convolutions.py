@@ -15,6 +15,7 @@ from jax import lax
 from jax.extend.core import check_jaxpr
 from jax.sharding import PartitionSpec
 
+from elastic_jax import devices
 from elastic_jax._core import convolutions
 from elastic_jax._core.convolutions import canonicalize, count_equations, has_convolution
 
@@ -362,7 +363,7 @@ def in_lax_map(kernel: Any, inputs: Any) -> Any:
 
 def in_shard_map(kernel: Any, inputs: Any, check_vma: bool = True) -> Any:
     """Each device takes three steps along the mean gradient, outside and inside a loop, and returns its own losses."""
-    mesh = jax.make_mesh((2,), ("workers",), axis_types=(jax.sharding.AxisType.Auto,))
+    mesh = devices.make_mesh(2)
     ours, whole = PartitionSpec("workers"), PartitionSpec()
 
     def body(kernel: Any, shard: Any) -> Any:
