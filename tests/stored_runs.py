@@ -80,19 +80,21 @@ def start(name, num_steps, run_dir=None, *, algorithm=None, **changed):
     return run.run(algorithm, params, jnp.asarray(CENTERS), num_steps=num_steps, **settings | changed)
 
 
-def store(path):
-    """Archive every run in a folder of its own, without metadata about where and by whom it was written."""
+def archive(path, folders):
+    """Pack folders, without metadata about where and by whom they were written."""
 
     def kept(entry):
         entry.uid = entry.gid = 0
         entry.uname = entry.gname = ""
         return None if entry.name.endswith("commit_success.txt") else entry
 
-    with tempfile.TemporaryDirectory() as folder, tarfile.open(path, "w:xz") as archive:
-        for name in CASES:
-            start(name, STORED_STEPS, Path(folder, name))
-            archive.add(Path(folder, name), name, filter=kept)
+    with tarfile.open(path, "w:xz") as packed:
+        for folder in folders:
+            packed.add(folder, folder.name, filter=kept)
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]))
+    with tempfile.TemporaryDirectory() as runs:
+        for name in CASES:
+            start(name, STORED_STEPS, Path(runs, name))
+        archive(sys.argv[1], (Path(runs, name) for name in CASES))
