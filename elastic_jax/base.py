@@ -66,7 +66,7 @@ from __future__ import annotations
 import inspect
 import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import ModuleType
 from typing import Annotated, Any, NamedTuple, Protocol, TypeAlias, TypeVar, get_args, get_type_hints
@@ -373,6 +373,7 @@ def bind(
     update_rule: str | None = None,
     message_bits: Callable[[Params], int] | None = None,
     communication: Communication | None = None,
+    asked: Mapping[str, Any] | None = None,
     **given: Any,
 ) -> Algorithm:
     """Make an algorithm: bind to each function those of `oracle`, `num_workers` and `given` that it takes.
@@ -384,6 +385,8 @@ def bind(
         update_rule: as in `Algorithm`.
         message_bits: as in `Algorithm`.
         communication: as in `Algorithm`; default `Communication()`.
+        asked: checked arguments of `build` that the functions only get in another form, such as a clock inside a
+            schedule. Run folders record them.
         given: hyper-parameters by name.
 
     Raises:
@@ -397,6 +400,8 @@ def bind(
         partial(function, **{name: every[name] for name in names}) if names else function
         for function, names in zip(functions, taken, strict=True)
     )
+    if asked:  # kept with the step, so that an algorithm with another step does not inherit them
+        step = descriptions.remember(partial(step), "build", dict(asked))
     return Algorithm(
         init,
         step,

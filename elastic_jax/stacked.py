@@ -186,6 +186,11 @@ def put_row(rows: PyTree, index: Array, row: PyTree) -> PyTree:
     )
 
 
+def where(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
+    """Choose the tree `first` if `is_first` bool[] is True, otherwise `second`; both are computed."""
+    return jax.tree.map(partial(jnp.where, is_first), first, second)
+
+
 def where_rows(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
     """Choose each row from `first` [k, ...] if `is_first` bool[k] is True, otherwise from `second` [k, ...]."""
     return jax.tree.map(lambda a, b: jnp.where(is_first.reshape(-1, *[1] * (a.ndim - 1)), a, b), first, second)

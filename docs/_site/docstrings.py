@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 SECTIONS = re.compile(r"^(Args|Returns|Raises|Yields|Example|Examples):$")
-LABELS = re.compile(r"^(View|Global parameters|Optimiser|Limit|Time|Source|Departures?): ")
+LABELS = re.compile(r"^(View|Global parameters|Optimiser|Limit|Time|Source|Departures?|Options): ")
 CODE = re.compile(r"`[^`]+`")
 
 

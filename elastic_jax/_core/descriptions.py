@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 
 Given = ParamSpec("Given")
-Made = TypeVar("Made", bound=tuple[Any, ...])
+Made = TypeVar("Made")
 LIBRARY = "elastic_jax"
 LARGEST = 2**20
 """Largest number of entries for which an array's values are recorded, as a checksum; else only dtype and shape are."""
@@ -29,7 +29,7 @@ def part(constructor: Callable[Given, Made]) -> Callable[Given, Made]: ...
 @overload
 def part(*, name: str) -> Callable[[Callable[Given, Made]], Callable[Given, Made]]: ...
 def part(constructor: Any = None, *, name: str | None = None) -> Any:
-    """Decorate a public constructor: the part that it returns, a named tuple, remembers the call.
+    """Decorate a public constructor: the part that it returns, a named tuple or a `partial`, remembers the call.
 
     A part made by `_replace` does not remember the call, which no longer describes it.
 
@@ -49,11 +49,33 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
         is_given = any(made is argument for argument in (*args, *keywords.values()))
         if is_given or (getattr(made, "made_by", None) or ("",))[0] == recorded:  # a recursive call is recorded already
             return made
-        given = signature.bind(*args, **keywords)
-        given.apply_defaults()
-        return _remember(made, recorded, dict(given.arguments))
+        return remember(made, recorded, _given(signature, args, keywords))
 
     return call
+
+
+def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
+    """Decorate the `build` of a problem: its oracle remembers the call, without the data."""
+    name, signature = f"{build.__module__.removeprefix(f'{LIBRARY}.')}.{build.__name__}", inspect.signature(build)
+
+    @functools.wraps(build)
+    def call(*args: Any, **keywords: Any) -> Any:
+        made: Any = build(*args, **keywords)
+        given = _given(signature, args, keywords)
+        kept = {argument: value for argument, value in given.items() if argument not in _DATA}
+        return made._replace(oracle=remember(made.oracle, name, kept))
+
+    return call
+
+
+_DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "constants")
+"""Arguments of problems that hold data or are computed from them. A run has a fingerprint of its data."""
+
+
+def _given(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
+    given = signature.bind(*args, **keywords)
+    given.apply_defaults()
+    return dict(given.arguments)
 
 
 def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
@@ -124,11 +146,25 @@ def _remembering(kind: Any) -> type:
     return type(kind.__name__, (kind,), members)
 
 
-def _remember(made: Any, name: str, given: dict[str, Any]) -> Any:
-    kind: Any = type(made)
-    remembered = (kind if hasattr(made, "made_by") else _remembering(kind))(*made)
-    remembered.made_by = (name, given)
-    return remembered
+class _Partial(functools.partial[Any]):
+    """A `partial` that stores a call in a slot: with an attribute, `partial(this, ...)` would not be flattened."""
+
+    __slots__ = ("made_by",)
+    made_by: tuple[str, dict[str, Any]]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return remember, (functools.partial(self.func, *self.args, **self.keywords), *self.made_by)
+
+
+def remember(made: Any, name: str, given: dict[str, Any]) -> Any:
+    """Return a copy of a named tuple or a `partial`, with the call `name(**given)` as `made_by`."""
+    if isinstance(made, functools.partial):
+        made = _Partial(made.func, *made.args, **made.keywords)
+    else:
+        kind: Any = type(made)
+        made = (kind if hasattr(made, "made_by") else _remembering(kind))(*made)
+    made.made_by = (name, given)
+    return made
 
 
 def _reduce(made: Any) -> tuple[Any, ...]:
@@ -138,7 +174,7 @@ def _reduce(made: Any) -> tuple[Any, ...]:
 
 
 def _remember_anew(kind: type, fields: tuple[Any, ...], name: str, given: dict[str, Any]) -> Any:
-    return _remember(kind(*fields), name, given)
+    return remember(kind(*fields), name, given)
 
 
 def as_data(part: Any) -> Any:

@@ -10,11 +10,9 @@ When a worker reads new parameters, b^i becomes 0, and its old mean no longer co
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax import Array, lax
 
 from elastic_jax import links, stacked
@@ -48,55 +46,6 @@ def subtract_old(grad: PyTree, rows: Stacked[PyTree], worker: Array, *, has_old:
     old = jax.tree.map(lambda leaf: jnp.where(has_old, leaf, jnp.zeros_like(leaf)), stacked.take_row(rows, worker))
     both = grad, stacked.subtract(stacked.wide(grad), old)
     return lax.cond(worker >= 0, lambda both: both, partial(stacked.scale, jnp.nan), both)
-
-
-class Step(NamedTuple):
-    """A step of x, split into the part of the gradient that has just arrived and the rest."""
-
-    params: Params
-    """[...], parameter units. The new x."""
-    opt_state: PyTree
-    """The new state of the optimiser."""
-    update: PyTree
-    """[...], parameter units. The update from the new gradient alone: -α g for plain SGD."""
-    shift: PyTree
-    """[...], parameter units. Movement of x in addition to `weight` times `update`."""
-
-
-def take_step(
-    is_taken: Array,
-    mean_grad: PyTree,
-    grad: PyTree,
-    weight: Array,
-    *,
-    optimizer: optax.GradientTransformation,
-    opt_state: PyTree,
-    params: Params,
-    loss: Array,
-) -> Step:
-    """Let the server's optimiser take a step along `mean_grad`, or none.
-
-    Args:
-        is_taken: bool[]. If False, x and the state of the optimiser stay as they are.
-        mean_grad: [...], gradient units. The gradient of the step.
-        grad: [...], gradient units. The gradient that has just arrived.
-        weight: float[]. Its weight in `mean_grad`; 0 if no step is taken.
-        optimizer: of the server.
-        opt_state: its state.
-        params: [...], parameter units. x.
-        loss: float[], passed to the optimiser.
-    """
-    update_of = partial(stacked.update_optimizer, optimizer, opt_state=opt_state, params=params, loss=loss)
-    update, new_opt_state = update_of(stacked.like(mean_grad, grad))
-    alone, _ = update_of(grad)
-    if_taken = partial(jax.tree.map, partial(jnp.where, is_taken))
-    shift = stacked.subtract(update, stacked.scale(weight, alone))
-    return Step(
-        params=if_taken(stacked.add(params, update), params),
-        opt_state=if_taken(new_opt_state, opt_state),
-        update=alone,
-        shift=if_taken(shift, jax.tree.map(jnp.zeros_like, shift)),
-    )
 
 
 def message_seconds(link: links.Link, params: Params, reads: Array) -> Array | float:

@@ -12,14 +12,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import mixings, topologies
+from elastic_jax import mixings, stacked, topologies
 from elastic_jax._core import descriptions
 
 DISTRIBUTIONS = ("fixed", "geometric")
@@ -131,6 +131,30 @@ def draw_steps(key: Array, num_active: int, *, local_steps: int, distribution: s
     if distribution == "fixed" or local_steps == 1:
         return jnp.full(num_active, local_steps, jnp.int32)
     return jax.random.geometric(key, 1.0 / local_steps, (num_active,), jnp.int32)
+
+
+def draw_turn(key: Array, meeting: Meetings, local_steps: int, distribution: str) -> tuple[Array, Array, Array]:
+    """Draw the workers that meet next, their partners, and their numbers of steps before the meeting: int32[k] each."""
+    workers, partners = meeting.draw(key)
+    key_steps = jax.random.fold_in(key, 1) if distribution != "fixed" else key
+    steps = draw_steps(key_steps, meeting.num_active, local_steps=local_steps, distribution=distribution)
+    return workers, partners, steps
+
+
+def advance(
+    key: Array, state: Any, meeting: Meetings, local_steps: int, distribution: str
+) -> tuple[Array | None, Array, dict[str, Array]]:
+    """Return who steps now, whether they meet afterwards, and the fields of the state that say who is next.
+
+    The workers with the most steps left take one, bool[k]; None if these are always all.
+    """
+    is_active = state.remaining_steps == jnp.max(state.remaining_steps)
+    remaining = state.remaining_steps - is_active.astype(jnp.int32)
+    is_due = jnp.all(remaining == 0)
+    drawn = draw_turn(key, meeting, local_steps, distribution)
+    upcoming = stacked.where(is_due, drawn, (state.next_workers, state.next_partners, remaining))
+    fields = dict(zip(("next_workers", "next_partners", "remaining_steps"), upcoming, strict=True))
+    return None if distribution == "fixed" else is_active, is_due, fields
 
 
 def pick_one_per_pair(key: Array, partners: Array) -> Array:

@@ -8,12 +8,6 @@
     x_{t+1} = x_t - (α/K) b, b = m = 0          if m = K: an update; else x_{t+1} = x_t
     K       = max(K, K(F(x_0)/F(x_{t+1})))      at the first update after each window, see `schedules.growing`
 
-                      a worker that arrives         after an update
-    `k_sync`          waits                         all workers stop, read x_{t+1} and start again
-    `k_batch_sync`    starts again at x_t           the same
-    `k_async`         waits                         the K workers read x_{t+1} and start again; the others continue
-    `k_batch_async`   reads x_{t+1}, starts again   nothing
-
 View: x_t for `k_sync` and `k_batch_sync`; otherwise the parameters that the worker read when it started, some arrivals
 ago. F is the mean loss of all workers at x on fixed batches, which are drawn from the run's data with fixed keys. If a
 step receives a batch instead of a data set, F is the loss on that batch.
@@ -25,6 +19,14 @@ Source: Dutta, Wang, Joshi, Slow and Stale Gradients Can Win the Race, 2020, arX
 Departures: K changes at the first update after the end of a window, when the buffer is empty. K is part of the state,
 so nothing is recompiled. Only gradients that are used are computed. F costs n losses per window, but under `vmap` it is
 computed in every step, because `vmap` evaluates both branches of a condition.
+
+Options: `waiting` says who reads x and starts again.
+
+                      a worker that arrives         after an update
+    `k_sync`          waits                         all workers stop, read x_{t+1} and start again
+    `k_batch_sync`    starts again at x_t           the same
+    `k_async`         waits                         the K workers read x_{t+1} and start again; the others continue
+    `k_batch_async`   reads x_{t+1}, starts again   nothing
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from jax import Array, lax
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import arrivals, bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -122,96 +124,72 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    params, is_late = state.params, waiting.endswith("_async")
+    keys, x, is_late = base.split_key(key), state.params, waiting.endswith("_async")
 
     # read: i = argmin r, v = s^i
-    worker, elapsed = schedules.next_done(state.jobs)
-    workers = worker[None]
-    views = stacked.take_rows(state.snapshots, workers) if is_late else stacked.broadcast(params, 1)
+    arrival = arrivals.earliest(state, is_late=is_late)
+    views = stacked.take_rows(state.snapshots, arrival.workers) if is_late else stacked.broadcast(x, 1)
 
-    # compute: g = g_i(v, ξ), b = b + g, m = m + 1, u = -α g
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    # compute: g = g_i(v, ξ), b = b + g, m = m + 1
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
     grad_sum, num_come = stacked.add(state.grad_sum, stacked.first(grads)), state.num_come + 1
-    is_full = num_come >= state.num_awaited
-    share = 1 / state.num_awaited.astype(float)
-    update_of = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=params, loss=losses[0])
-    updates = jax.vmap(lambda grad: update_of(grad)[0])(grads)
-    update, opt_state = update_of(stacked.like(stacked.scale(share, grad_sum), params))
 
-    # apply: x = x - (α/K) b, b = m = 0 if m = K
-    if_full = partial(jax.tree.map, partial(jnp.where, is_full))
-    new_params = if_full(stacked.add(params, update), params)
-    weights = jnp.where(is_full, share, 0.0)[None]
-    applied_update = if_full(update, stacked.scale(0.0, update))
-    shift = stacked.subtract(applied_update, stacked.weighted_sum(weights, updates))  # exactly 0 if K = 1
+    # apply: x = x - (α/K) b and b = m = 0, if m = K
+    is_full, share = num_come >= state.num_awaited, 1 / state.num_awaited.astype(float)
+    update_of = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=x, loss=losses[0])
+    update, opt_state = update_of(stacked.like(stacked.scale(share, grad_sum), x))
+    new_x, opt_state = stacked.where(is_full, (stacked.add(x, update), opt_state), (x, state.opt_state))
+    grad_sum, num_come = stacked.where(is_full, (stacked.zeros(grad_sum), 0), (grad_sum, num_come))
 
-    # begin: workers that read x and start a new gradient
-    is_begun, jobs = _begin(
-        key_schedule, state, worker, elapsed, is_full, clock, waiting, links.round_trip_seconds(link, params)
-    )
-    snapshots = _read(state.snapshots, is_begun, new_params) if is_late else ()
-
-    # K = max(K, K(F(x_0)/F(x)))
-    is_first = state.num_steps == 0
-    seconds = state.window_seconds + elapsed
-    is_over = is_first | (is_full & (seconds >= window))
-    point = jax.tree.map(partial(jnp.where, is_first), params, new_params)
-    loss = lax.cond(
-        is_over, partial(_loss, oracle, point, data, num_workers), lambda: jnp.full((), jnp.nan, jnp.float32)
-    )
+    # adapt: K = max(K, K(F(x_0)/F(x))), at the first update after each window
+    is_first, seconds = state.num_steps == 0, state.window_seconds + arrival.elapsed
+    is_over = is_full & (seconds >= window) & ~is_first
+    loss_at = partial(_loss, oracle, stacked.where(is_first, x, new_x), data, num_workers)
+    loss = lax.cond(is_first | is_over, loss_at, lambda: jnp.float32(jnp.nan))
     first_loss = jnp.where(is_first, loss, state.first_loss)
-    new_state = State(
+    num_awaited, seconds = growth.awaited(first_loss, loss, state.num_awaited), jnp.where(is_over, 0.0, seconds)
+
+    # read again: as the rule of waiting says
+    new_state = state._replace(num_awaited=num_awaited, first_loss=first_loss, window_seconds=seconds)
+    new_state = new_state._replace(params=new_x, opt_state=opt_state, grad_sum=grad_sum, num_come=num_come)
+    new_state = _read_again(keys.schedule, new_state, arrival, is_full, clock=clock, link=link, waiting=waiting)
+    updates, weight = jax.vmap(lambda grad: update_of(grad)[0])(grads), jnp.where(is_full, share, 0.0)
+    applied = stacked.where(is_full, update, stacked.scale(0.0, update))
+    shift = stacked.subtract(applied, stacked.weighted_sum(weight[None], updates))  # exactly 0 if K = 1
+    taken = arrivals.Step(new_x, opt_state, stacked.first(updates), weight, shift)
+    return new_state, arrival.info(views, losses, grads, taken)
+
+
+def _read_again(
+    key: Array,
+    state: State,
+    arrival: arrivals.Arrival,
+    is_full: Array,
+    *,
+    clock: clocks.Clock,
+    link: links.Link,
+    waiting: str,
+) -> State:
+    """End the step: the workers that the table of the module names read x_{t+1} and start a new gradient."""
+    n, seconds = len(state.read_steps), links.round_trip_seconds(link, state.params)
+    jobs = stopped = schedules.wait(state.jobs, arrival.elapsed)
+    is_begun = jnp.arange(n, dtype=jnp.int32) == arrival.worker
+    if waiting.startswith("k_batch"):
+        jobs = arrival.restart(key, state.jobs, clock, seconds)
+    else:
+        jobs = stopped = jobs._replace(remaining_times=jnp.where(is_begun, jnp.inf, jobs.remaining_times))
+    if waiting != "k_batch_async":
+        resting = jnp.isinf(jobs.remaining_times) if waiting == "k_async" else jnp.ones(n, bool)
+        all_begin = partial(
+            schedules.begin, jax.random.fold_in(key, n), stopped, clock, resting, message_seconds=seconds
+        )
+        is_begun, jobs = is_full & resting, lax.cond(is_full, all_begin, lambda: jobs)
+    return state._replace(
         num_steps=state.num_steps + 1,
-        num_awaited=growth.awaited(first_loss, loss, state.num_awaited),
-        num_come=jnp.where(is_full, 0, num_come),
-        first_loss=first_loss,
-        window_seconds=jnp.where(is_over & ~is_first, 0.0, seconds),
-        params=new_params,
-        grad_sum=if_full(jax.tree.map(jnp.zeros_like, grad_sum), grad_sum),
-        opt_state=if_full(opt_state, state.opt_state),
-        snapshots=snapshots,
+        snapshots=_read(state.snapshots, is_begun, state.params) if waiting.endswith("_async") else (),
         read_steps=jnp.where(is_begun, state.num_steps + 1, state.read_steps),
         jobs=jobs,
     )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=updates,
-        weights=weights,
-        staleness=(state.num_steps - stacked.take_rows(state.read_steps, workers)) * int(is_late),
-        bits_sent=8 * stacked.num_bytes(params),
-        elapsed=elapsed,
-        shift=shift,
-    )
-
-
-def _begin(
-    key: Array,
-    state: State,
-    worker: Array,
-    elapsed: Array,
-    is_full: Array,
-    clock: clocks.Clock,
-    waiting: str,
-    message_seconds: float,
-) -> tuple[Array, schedules.Jobs]:
-    """Return bool[n], the workers that start again after this arrival, and the new jobs of all workers."""
-    jobs = stopped = schedules.wait(state.jobs, elapsed)
-    num_workers = state.read_steps.shape[0]
-    has_arrived = jnp.arange(num_workers, dtype=jnp.int32) == worker
-    if waiting.startswith("k_batch"):
-        jobs = schedules.begin_one(key, jobs, clock, worker, message_seconds=message_seconds)
-        if waiting == "k_batch_async":
-            return has_arrived, jobs
-    else:
-        jobs = stopped = jobs._replace(remaining_times=jnp.where(has_arrived, jnp.inf, jobs.remaining_times))
-    resting = jnp.isinf(jobs.remaining_times) if waiting == "k_async" else jnp.ones(num_workers, bool)
-    restart_key = jax.random.fold_in(key, num_workers)
-    all_begin = partial(schedules.begin, restart_key, stopped, clock, resting, message_seconds=message_seconds)
-    return is_full & resting, lax.cond(is_full, all_begin, lambda: jobs)
 
 
 def _read(snapshots: PyTree, is_begun: Array, params: Params) -> PyTree:
@@ -331,4 +309,5 @@ def build(
         link=link,
         growth=growth,
         waiting=waiting,
+        asked={"num_awaited": growth.num_awaited},
     )

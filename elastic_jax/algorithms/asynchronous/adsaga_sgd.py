@@ -44,7 +44,7 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._core.jax_internals import Tracer
-from elastic_jax._methods import bounds
+from elastic_jax._methods import arrivals, bounds
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -124,61 +124,33 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    seconds = links.round_trip_seconds(link, state.params)
+    keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i, j
-    worker, elapsed = schedules.next_done(state.jobs)
-    workers = worker[None]
-    views = stacked.take_rows(state.snapshots, workers)
-    function = jax.random.randint(jax.random.fold_in(key_samples, _FUNCTION), (), 0, num_functions, jnp.int32)
+    arrival = arrivals.earliest(state)
+    worker, views = arrival.worker, stacked.take_rows(state.snapshots, arrival.workers)
+    function = jax.random.randint(jax.random.fold_in(keys.samples, _FUNCTION), (), 0, num_functions, jnp.int32)
 
     # compute: g = ∇f_ij(v)
     own, is_there = (data, worker >= 0) if num_functions == 1 else _function(data, worker, function, num_functions)
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, own, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, own, arrival.workers)
 
     # communicate: h = g - a^ij, a^ij = g
-    entries = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), state.tables)  # entry (i, j) at i q + j
     place = worker * num_functions + function
-    both = stacked.first(grads), stacked.subtract(stacked.first(grads), stacked.take_row(entries, place))
-    # a branch makes XLA read the entry before the new one is written; otherwise it copies the tables in every step
-    grad, message = jax.lax.cond(is_there, lambda both: both, partial(stacked.scale, jnp.nan), both)
-    entries = stacked.put_row(entries, place, grad)
+    grad, message, tables = _replace_entry(state.tables, place, stacked.first(grads), is_there)
 
     # apply: x = x - α (h + ū), ū = ū + h/(n q)
-    estimate = stacked.add(message, state.mean_grad)
-    update_of = partial(
-        stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=state.params, loss=losses[0]
-    )
-    update, opt_state = update_of(estimate)
-    alone, _ = update_of(grad)
-    new_params = stacked.add(state.params, update)
-    share = stacked.scale(1.0 / (num_workers * num_functions), message)
+    update_of = partial(stacked.update_optimizer, optimizer, params=state.params, loss=losses[0])
+    update, opt_state = update_of(stacked.add(message, state.mean_grad), state.opt_state)
+    params = stacked.add(state.params, update)
+    mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / (num_workers * num_functions), message))
 
-    # read again: s^i = x, r = r - r^i and a new compute time for i
-    jobs = schedules.wait(state.jobs, elapsed)
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        params=new_params,
-        opt_state=opt_state,
-        mean_grad=stacked.add(state.mean_grad, share),
-        tables=jax.tree.map(lambda leaf, old: leaf.reshape(old.shape), entries, state.tables),
-        snapshots=stacked.put_row(state.snapshots, worker, new_params),
-        read_steps=stacked.put_row(state.read_steps, worker, state.num_steps + 1),
-        jobs=schedules.begin_one(key_schedule, jobs, clock, worker, message_seconds=seconds),
-    )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=stacked.broadcast(grad, 1),
-        updates=stacked.broadcast(alone, 1),
-        weights=jnp.ones(1),
-        staleness=state.num_steps - stacked.take_rows(state.read_steps, workers),
-        bits_sent=8 * stacked.num_bytes(new_params),
-        elapsed=elapsed,
-        shift=stacked.subtract(update, alone),
-    )
+    # read again: s^i = x
+    new_state = state._replace(params=params, opt_state=opt_state, mean_grad=mean_grad, tables=tables)
+    alone, _ = update_of(grad, state.opt_state)
+    taken = arrivals.Step(params, opt_state, alone, weight=jnp.ones(()), shift=stacked.subtract(update, alone))
+    info = arrival.info(views, losses, stacked.broadcast(grad, 1), taken)
+    return arrival.read_again(keys.schedule, new_state, clock, link), info
 
 
 def global_params(state: State) -> Params:
@@ -276,6 +248,16 @@ def build(
         num_functions=num_functions,
         step_size=size,
     )
+
+
+def _replace_entry(tables: PyTree, place: Array, grad: PyTree, is_there: Array) -> tuple[PyTree, PyTree, PyTree]:
+    """Return g, g - a^ij and the tables with a^ij = g, for `place` = i q + j; g is NaN unless `is_there`."""
+    entries = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), tables)
+    both = grad, stacked.subtract(grad, stacked.take_row(entries, place))
+    # a branch makes XLA read the entry before the new one is written; otherwise it copies the tables in every step
+    grad, change = jax.lax.cond(is_there, lambda both: both, partial(stacked.scale, jnp.nan), both)
+    entries = stacked.put_row(entries, place, grad)
+    return grad, change, jax.tree.map(lambda leaf, old: leaf.reshape(old.shape), entries, tables)
 
 
 def _function(data: PyTree, worker: Array, function: Array, num_functions: int) -> tuple[Shards, Array]:

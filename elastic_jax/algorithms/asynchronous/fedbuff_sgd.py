@@ -2,7 +2,7 @@
 
     (i_k, s_k), k = 1, ..., K                       from the clock: the first workers to finish, and their read steps
     y_k^0     = x_{s_k}
-    v_k^q     = y_k^q                               the views, q = 0, ..., H - 1; H can differ between workers
+    v_k^q     = y_k^q                               the views, q = 0, ..., H - 1
     g_k^q     = g_{i_k}(v_k^q, ξ_k^q)               `grads`
     u_k^q     = -α g_k^q                            `updates`, by the worker's optimiser
     y_k^{q+1} = y_k^q + u_k^q
@@ -10,7 +10,6 @@
     Δ         = (1/K) Σ_k ρ_k (y_k^0 - y_k^H)       the buffer, when K updates have arrived
     x_{t+1}   = x_t + outer(Δ)                      x_t - Δ for plain SGD of step size 1
     then i_k reads again: the last one to arrive reads x_{t+1}, the others x_t, immediately
-    if workers leave and return: a job that is not finished is lost, and who returns reads x_t; K does not change
 
 View: the parameters that the worker has read, plus its own steps since. Staleness is the age of the former.
 Global parameters: x_t is stored at the server.
@@ -24,11 +23,14 @@ Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024, arXiv 2
 `clocks.steps_by_speed`.
 Departures: a worker that has pushed its update starts again, so all workers that are present are busy. Gradients are
 computed when the job is done, from the parameters that the worker had read.
+
+Options: each worker may have its own H. With `members`, the job of a worker that leaves is lost, and a worker that
+returns reads x_t; K does not change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -38,7 +40,7 @@ from jax import Array, lax
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, options
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
 
@@ -104,83 +106,85 @@ def step(
     staleness_exponent: float,
 ) -> tuple[State, Info]:
     """One update: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    t, params, num_awaited = state.num_steps, state.params, schedule.num_awaited
+    keys, t, params = base.split_key(key), state.num_steps, state.params
 
     # read: i_k, s_k, y_k^0 = x_{s_k}
     message_seconds = links.round_trip_seconds(link, params)
-    schedule_state, done = schedule.next_round(key_schedule, state.schedule_state, t, message_seconds)
-    own_params = schedules.read(schedule, done, t, params, state.downloaded_params)
+    schedule_state, done = schedule.next_round(keys.schedule, state.schedule_state, t, message_seconds)
+    starts = schedules.read(schedule, done, t, params, state.downloaded_params)
 
-    # compute: g_k^q = g_{i_k}(y_k^q, ξ_k^q), u_k^q = -α g_k^q, y_k^{q+1} = y_k^q + u_k^q
-    max_steps, own_steps = _steps(local_steps, done.workers)
+    # compute, H times: g_k^q = g_{i_k}(y_k^q, ξ_k^q), u_k^q = -α g_k^q, y_k^{q+1} = y_k^q + u_k^q
+    def local_step(slots: Any, views: PyTree, opt_states: PyTree) -> tuple[PyTree, ...]:
+        losses, grads = schedules.gradients(oracle, keys.samples, schedule, slots, views, data)
+        return losses, grads, *stacked.update_optimizers(optimizer, grads, opt_states, views, losses)
+
+    jobs = _take_steps(local_step, local_steps, done, starts, stacked.init_optimizers(optimizer, starts, keys.samples))
+
+    # communicate: ρ_k = (1 + t - s_k)^{-a}, Δ = -Σ_k (ρ_k/K) (y_k^H - y_k^0)
+    staleness = t - done.read_steps
+    weights = (1 + staleness).astype(float) ** -staleness_exponent / schedule.num_awaited
+    mean_change = stacked.weighted_sum(weights, jobs.changes)
+
+    # apply: x = x + outer(Δ)
+    update, outer_opt_state = outer_optimizer.update(stacked.scale(-1.0, mean_change), state.outer_opt_state, params)
+    new_params = stacked.add(params, update)
+    downloaded_params = schedules.keep(schedule, done, t, params, new_params, state.downloaded_params)
+    new_state = State(t + 1, new_params, outer_opt_state, downloaded_params, schedule_state)
+    return new_state, jobs.info(done, params, weights, staleness, shift=stacked.subtract(update, mean_change))
+
+
+class _Jobs(NamedTuple):
+    """The local steps of K jobs."""
+
+    changes: PyTree
+    """[K, ...]. y_k^H - y_k^0."""
+    steps: tuple[PyTree, Array, PyTree, PyTree]
+    """[H, K, ...]. Views, losses, gradients and updates, for the largest H."""
+    lengths: Array | None
+    """int32[K]. H of each job; None if all are the same."""
+
+    def info(self, done: Any, params: Params, weights: Array, staleness: Array, *, shift: Params) -> Info:
+        """Return the record, with the steps of each job one after the other; the last one sends."""
+        views, losses, grads, updates = jax.tree.map(
+            lambda rows: jnp.swapaxes(rows, 0, 1).reshape(-1, *rows.shape[2:]), self.steps
+        )
+        most = len(self.steps[1])
+        places = jnp.tile(jnp.arange(1, most + 1, dtype=jnp.int32), len(weights))
+        lengths = most if self.lengths is None else jnp.repeat(self.lengths, most)
+        info = base.info(
+            workers=jnp.repeat(done.workers, most),
+            views=views,
+            losses=losses,
+            grads=grads,
+            updates=updates,
+            weights=jnp.repeat(weights, most),
+            staleness=jnp.repeat(staleness, most),
+            bits_sent=jnp.where(places == lengths, 8.0 * stacked.num_bytes(params), 0.0),
+            elapsed=done.elapsed,
+            shift=shift,
+        )
+        return info if self.lengths is None else options.without_idle(info, places <= lengths, params)
+
+
+def _take_steps(
+    local_step: Callable[..., Any], local_steps: int | tuple[int, ...], done: Any, starts: PyTree, opt_states: PyTree
+) -> _Jobs:
+    """Repeat `local_step(slots, views, opt_states) -> (losses, grads, updates, opt_states)` H times for K workers."""
+    lengths = None if isinstance(local_steps, int) else jnp.asarray(local_steps, jnp.int32)[done.workers]
+    most = local_steps if isinstance(local_steps, int) else max(local_steps)
 
     def advance(job: tuple[PyTree, PyTree, PyTree], number: Array) -> tuple[tuple[PyTree, PyTree, PyTree], PyTree]:
         views, total, opt_states = job
-        each = done._replace(repeats=done.repeats + number * num_awaited)
-        losses, grads = schedules.gradients(oracle, key_samples, schedule, each, views, data)
-        updates, opt_states = stacked.update_optimizers(optimizer, grads, opt_states, views, losses)
-        moves = updates
-        if own_steps is not None:
-            moves = stacked.where_rows(number < own_steps, updates, stacked.scale(0.0, updates))
+        slots = done._replace(repeats=done.repeats + number * len(done.workers))
+        losses, grads, updates, opt_states = local_step(slots, views, opt_states)
+        moves = (
+            updates if lengths is None else stacked.where_rows(number < lengths, updates, stacked.scale(0.0, updates))
+        )
         return (stacked.add(views, moves), stacked.add(total, moves), opt_states), (views, losses, grads, updates)
 
-    job = own_params, stacked.zeros(own_params), stacked.init_optimizers(optimizer, own_params, key_samples)
-    numbers = jnp.arange(max_steps, dtype=jnp.int32)
-    (_, total, _), rows = lax.scan(advance, job, numbers, unroll=max_steps if max_steps <= MOST_UNROLLED else 1)
-    views, losses, grads, updates = jax.tree.map(_in_a_row, rows)
-
-    # communicate: ρ_k, Δ = -Σ_k (ρ_k/K) (u_k^0 + ... + u_k^{H-1})
-    staleness = t - done.read_steps
-    weights = (1 + staleness).astype(float) ** -staleness_exponent / num_awaited
-    weighted_update = stacked.weighted_sum(weights, total)
-    weights, staleness, workers = (jnp.repeat(each, max_steps) for each in (weights, staleness, done.workers))
-    places = jnp.tile(jnp.arange(1, max_steps + 1, dtype=jnp.int32), num_awaited)
-    is_pushed = places == max_steps
-    if own_steps is not None:
-        is_taken, is_pushed = (
-            compare(places, jnp.repeat(own_steps, max_steps)) for compare in (jnp.less_equal, jnp.equal)
-        )
-        weights, staleness = jnp.where(is_taken, weights, 0), jnp.where(is_taken, staleness, 0)
-        workers = jnp.where(is_taken, workers, -1)
-        views = stacked.where_rows(is_taken, views, stacked.broadcast(params, max_steps * num_awaited))
-
-    # apply: x = x + outer(Δ)
-    outer_grad = stacked.scale(-1.0, weighted_update)
-    update, outer_opt_state = outer_optimizer.update(outer_grad, state.outer_opt_state, params)
-    new_params = stacked.add(params, update)
-    new_state = State(
-        num_steps=t + 1,
-        params=new_params,
-        outer_opt_state=outer_opt_state,
-        downloaded_params=schedules.keep(schedule, done, t, params, new_params, state.downloaded_params),
-        schedule_state=schedule_state,
-    )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=updates,
-        weights=weights,
-        staleness=staleness,
-        bits_sent=jnp.where(is_pushed, 8.0 * stacked.num_bytes(params), 0.0),
-        elapsed=done.elapsed,
-        shift=stacked.subtract(update, weighted_update),
-    )
-
-
-def _steps(local_steps: int | tuple[int, ...], workers: Array) -> tuple[int, Array | None]:
-    """Return the largest H, and H of these workers, int32[K], or None if all are the same."""
-    if isinstance(local_steps, int):
-        return local_steps, None
-    return max(local_steps), jnp.asarray(local_steps, jnp.int32)[workers]
-
-
-def _in_a_row(rows: Array) -> Array:
-    """Reshape [H, K, ...] to [K H, ...], with the steps of each job one after the other."""
-    by_job = jnp.swapaxes(rows, 0, 1)
-    return by_job.reshape(-1, *by_job.shape[2:])
+    job, numbers = (starts, stacked.zeros(starts), opt_states), jnp.arange(most, dtype=jnp.int32)
+    (_, changes, _), steps = lax.scan(advance, job, numbers, unroll=most if most <= MOST_UNROLLED else 1)
+    return _Jobs(changes, steps, lengths)
 
 
 def global_params(state: State) -> Params:
@@ -286,4 +290,5 @@ def build(
         staleness_exponent=staleness_exponent,
         step_size=size,
         is_plain=is_plain,
+        asked={"num_awaited": schedule.num_awaited, "clock": clock, "members": members},
     )

@@ -32,7 +32,7 @@ from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, mean_grads
+from elastic_jax._methods import arrivals, bounds, mean_grads
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -111,54 +111,28 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    seconds = links.round_trip_seconds(link, state.params)
+    keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i
-    worker, elapsed = schedules.next_done(state.jobs)
-    workers = worker[None]
-    views = stacked.take_rows(state.snapshots, workers)
+    arrival = arrivals.earliest(state)
+    worker, views = arrival.worker, stacked.take_rows(state.snapshots, arrival.workers)
 
     # compute: g = g_i(v, ξ)
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
 
     # communicate: ḡ = ḡ + (g - g^i)/n, g^i = g
-    has_old = state.jobs.numbers[worker] > 1
-    grad, change = mean_grads.subtract_old(stacked.first(grads), state.old_grads, worker, has_old=has_old)
+    has_old = state.jobs.numbers > 1
+    grad, change = mean_grads.subtract_old(stacked.first(grads), state.old_grads, worker, has_old=has_old[worker])
     mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / num_workers, change))
+    old_grads = stacked.put_row(state.old_grads, worker, grad)
 
     # apply: x = x - α ḡ, if every worker has arrived
-    jobs = schedules.begin_one(
-        key_schedule, schedules.wait(state.jobs, elapsed), clock, worker, message_seconds=seconds
-    )
-    is_complete = jnp.all(jobs.numbers > 1)
-    weight = jnp.where(is_complete, 1.0 / num_workers, 0.0)
-    own = {"opt_state": state.opt_state, "params": state.params, "loss": losses[0]}
-    taken = mean_grads.take_step(is_complete, mean_grad, grad, weight, optimizer=optimizer, **own)
+    is_complete, weight = jnp.all(has_old.at[worker].set(True)), 1.0 / num_workers
+    taken = arrivals.take_step(optimizer, state, is_complete, mean_grad, grad=grad, weight=weight, loss=losses[0])
+    new_state = state._replace(params=taken.params, opt_state=taken.opt_state, mean_grad=mean_grad, old_grads=old_grads)
 
     # read again: s^i = x
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        params=taken.params,
-        opt_state=taken.opt_state,
-        mean_grad=mean_grad,
-        old_grads=stacked.put_row(state.old_grads, worker, grad),
-        snapshots=stacked.put_row(state.snapshots, worker, taken.params),
-        read_steps=stacked.put_row(state.read_steps, worker, state.num_steps + 1),
-        jobs=jobs,
-    )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=stacked.broadcast(taken.update, 1),
-        weights=weight[None],
-        staleness=state.num_steps - stacked.take_rows(state.read_steps, workers),
-        bits_sent=8 * stacked.num_bytes(state.params),
-        elapsed=elapsed,
-        shift=taken.shift,
-    )
+    return arrival.read_again(keys.schedule, new_state, clock, link), arrival.info(views, losses, grads, taken)
 
 
 def global_params(state: State) -> Params:

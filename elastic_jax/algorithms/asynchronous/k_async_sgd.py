@@ -188,6 +188,7 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
+    clock = clocks.check(clock, num_workers=num_workers)
     schedule = schedules.k_async(num_workers, num_awaited, clock=clock)
     link = links.check(link)
     schedule = schedule.with_link(link)
@@ -209,4 +210,5 @@ def build(
         link=link,
         compensation=compensation,
         step_size=size,
+        asked={"num_awaited": schedule.num_awaited, "clock": clock, "staleness_compensation": staleness_compensation},
     )

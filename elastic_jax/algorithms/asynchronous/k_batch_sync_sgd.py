@@ -161,6 +161,7 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
+    clock = clocks.check(clock, num_workers=num_workers)
     schedule = schedules.k_batch_sync(num_workers, num_awaited, clock=clock)
     link = links.check(link)
     return base.bind(
@@ -171,4 +172,5 @@ def build(
         schedule=schedule,
         link=link,
         step_size=size,
+        asked={"num_awaited": schedule.num_awaited, "clock": clock},
     )

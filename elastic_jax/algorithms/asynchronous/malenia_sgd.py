@@ -26,14 +26,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import optax
 from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import mean_grads
+from elastic_jax._methods import arrivals, mean_grads
 from elastic_jax.base import Algorithm, Constants, Corrected, Info, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -102,14 +101,14 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
+    keys = base.split_key(key)
 
     # read: i = argmin r, v = x
-    worker, elapsed = schedules.next_done(state.jobs)
-    workers, views = worker[None], stacked.broadcast(state.params, 1)
+    arrival = arrivals.earliest(state, is_late=False)
+    worker, views = arrival.worker, stacked.broadcast(state.params, 1)
 
     # compute: g = g_i(v, ξ)
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
     grad = stacked.first(grads)
 
     # communicate: m^i and the mean over workers
@@ -117,36 +116,26 @@ def step(
     grad_means, change = mean_grads.add_grad(state.grad_means, worker, grad, num_grads[worker])
     mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / num_workers, change))
 
-    # apply: x = x - α (1/n) Σ m^j, if 1/((1/n) Σ 1/b^j) >= S/n
+    # apply: x = x - α (1/n) Σ m^j and all b^j = 0, if 1/((1/n) Σ 1/b^j) >= S/n
     inverses = jnp.where(num_grads > 0, 1.0 / jnp.maximum(num_grads, 1).astype(float), jnp.inf)
     is_enough = batch_size * jnp.sum(inverses) <= num_workers**2 * (1 + ROUNDING)
-    weight = jnp.where(is_enough, inverses[worker] / num_workers, 0.0)
-    own = {"opt_state": state.opt_state, "params": state.params, "loss": losses[0]}
-    taken = mean_grads.take_step(is_enough, mean_grad, grad, weight, optimizer=optimizer, **own)
+    weight = inverses[worker] / num_workers
+    taken = arrivals.take_step(optimizer, state, is_enough, mean_grad, grad=grad, weight=weight, loss=losses[0])
+    mean_grad, num_grads = stacked.where(is_enough, (stacked.zeros(mean_grad), 0), (mean_grad, num_grads))
 
     # read again: all workers after a global step, otherwise only i
     is_begun = is_enough | (jnp.arange(num_workers, dtype=jnp.int32) == worker)
-    jobs, seconds = schedules.wait(state.jobs, elapsed), mean_grads.message_seconds(link, state.params, is_enough)
+    seconds = mean_grads.message_seconds(link, state.params, is_enough)
     new_state = State(
         num_steps=state.num_steps + 1,
         params=taken.params,
         opt_state=taken.opt_state,
-        mean_grad=jax.tree.map(lambda leaf: jnp.where(is_enough, jnp.zeros_like(leaf), leaf), mean_grad),
+        mean_grad=mean_grad,
         grad_means=grad_means,
-        num_grads=jnp.where(is_enough, 0, num_grads),
-        jobs=schedules.begin(key_schedule, jobs, clock, is_begun, message_seconds=seconds),
+        num_grads=num_grads,
+        jobs=arrival.restart(keys.schedule, state.jobs, clock, seconds, is_begun),
     )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=stacked.broadcast(taken.update, 1),
-        weights=weight[None],
-        bits_sent=8 * stacked.num_bytes(state.params),
-        elapsed=elapsed,
-        shift=taken.shift,
-    )
+    return new_state, arrival.info(views, losses, grads, taken)
 
 
 def global_params(state: State) -> Params:

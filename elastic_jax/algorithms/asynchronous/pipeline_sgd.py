@@ -223,6 +223,7 @@ def build(
         step_size=size,
         update_rule=compensations.update_rule(compensation),
         communication=base.Communication(max_wait=max_wait, reads_old=max_wait > 0),
+        asked={"leaf_delays": leaf_delays, "num_stages": num_stages, "leaf_stages": leaf_stages},
     )
 
 

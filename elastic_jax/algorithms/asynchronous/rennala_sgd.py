@@ -169,6 +169,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     batch_size = arguments.integer("batch_size", batch_size, low=1)
     make = schedules.k_batch_sync if arguments.flag("stops", stops) else schedules.k_batch_fresh
+    clock = clocks.check(clock, num_workers=num_workers)
     schedule = make(num_workers, batch_size, clock=clock)
     link = links.check(link)
     return base.bind(
@@ -179,4 +180,5 @@ def build(
         schedule=schedule,
         link=link,
         step_size=size,
+        asked={"batch_size": batch_size, "stops": stops, "clock": clock},
     )

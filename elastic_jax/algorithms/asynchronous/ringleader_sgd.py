@@ -37,7 +37,7 @@ from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, mean_grads
+from elastic_jax._methods import arrivals, bounds, mean_grads
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -125,15 +125,14 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
+    keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i
-    worker, elapsed = schedules.next_done(state.jobs)
-    workers = worker[None]
-    views = stacked.take_rows(state.snapshots, workers)
+    arrival = arrivals.earliest(state)
+    worker, views = arrival.worker, stacked.take_rows(state.snapshots, arrival.workers)
 
     # compute: g = g_i(v, ξ)
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
     grad = stacked.first(grads)
 
     # communicate: m^i, and m̄ of this round or of the next one
@@ -145,40 +144,27 @@ def step(
 
     # apply: x = x - α m̄, if it is the worker's turn
     reads = ~has_read & jnp.all(state.has_read | (num_grads > 0))
-    weight = jnp.where(reads, 1.0 / (num_workers * num_grads[worker]).astype(float), 0.0)
-    own = {"opt_state": state.opt_state, "params": state.params, "loss": losses[0]}
-    taken = mean_grads.take_step(reads, mean_grad, grad, weight, optimizer=optimizer, **own)
+    weight = 1.0 / (num_workers * num_grads[worker]).astype(float)
+    taken = arrivals.take_step(optimizer, state, reads, mean_grad, grad=grad, weight=weight, loss=losses[0])
 
     # read again: s^i = x, b^i = 0; if all have read, the next round begins
     is_reader = reads & (jnp.arange(num_workers, dtype=jnp.int32) == worker)
     all_read = jnp.all(state.has_read | is_reader)
     held = jax.lax.cond(reads, lambda: taken.params, lambda: stacked.take_row(state.snapshots, worker))
-    jobs, seconds = schedules.wait(state.jobs, elapsed), mean_grads.message_seconds(link, state.params, reads)
     new_state = State(
         num_steps=state.num_steps + 1,
         params=taken.params,
         opt_state=taken.opt_state,
-        mean_grad=jax.tree.map(lambda new, old: jnp.where(all_read, new, old), next_mean_grad, mean_grad),
-        next_mean_grad=jax.tree.map(lambda leaf: jnp.where(all_read, jnp.zeros_like(leaf), leaf), next_mean_grad),
+        mean_grad=stacked.where(all_read, next_mean_grad, mean_grad),
+        next_mean_grad=stacked.where(all_read, stacked.zeros(next_mean_grad), next_mean_grad),
         grad_means=grad_means,
         num_grads=jnp.where(is_reader, 0, num_grads),
         has_read=(state.has_read | is_reader) & ~all_read,
         snapshots=stacked.put_row(state.snapshots, worker, held),
         read_steps=jnp.where(is_reader, state.num_steps + 1, state.read_steps),
-        jobs=schedules.begin_one(key_schedule, jobs, clock, worker, message_seconds=seconds),
+        jobs=arrival.restart(keys.schedule, state.jobs, clock, mean_grads.message_seconds(link, state.params, reads)),
     )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=stacked.broadcast(taken.update, 1),
-        weights=weight[None],
-        staleness=state.num_steps - stacked.take_rows(state.read_steps, workers),
-        bits_sent=8 * stacked.num_bytes(state.params),
-        elapsed=elapsed,
-        shift=taken.shift,
-    )
+    return new_state, arrival.info(views, losses, grads, taken)
 
 
 def global_params(state: State) -> Params:

@@ -7,7 +7,6 @@
     x_{t+1} = x_t + u_t, k_{t+1} = k_t + 1      if δ_t < R; with `is_strict=False` if δ_t <= R
             = x_t,       k_{t+1} = k_t          otherwise: the gradient is discarded, with weight 0
     s_{t+1}^{i_t} = x_{t+1}, k(i_t) = k_{t+1}   the worker reads again, in either case
-    s_{t+1}^j = x_{t+1}, k(j) = k_{t+1}         with `stops`, also workers that would arrive too late; they start again
 
 View: the parameters at the worker's previous arrival, or when it was stopped. Staleness counts all steps; δ counts only
 those that changed x, without discarded gradients.
@@ -18,22 +17,22 @@ Limit: with one worker this is SGD. With R = 1, only gradients at the current x_
 Source: Maranjyan, Tyurin, Richtárik, Ringmaster ASGD, ICML 2025, arXiv 2501.16168, with stops and without.
 Departures: sources differ on whether a gradient with δ = R is applied; `is_strict` chooses. Discarded gradients are
 computed, too, because all steps run the same program.
+
+Options: with `stops`, all workers that would arrive too late also read x_{t+1}, and start again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import optax
 from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import arrivals, bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -100,60 +99,30 @@ def step(
     stops: bool,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    seconds = links.round_trip_seconds(link, state.params)
+    keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i, δ
-    worker, elapsed = schedules.next_done(state.jobs)
-    workers = worker[None]
-    views = stacked.take_rows(state.snapshots, workers)
-    is_used = state.num_updates - state.read_updates[worker] <= largest_delay
+    arrival = arrivals.earliest(state)
+    views = stacked.take_rows(state.snapshots, arrival.workers)
+    is_used = state.num_updates - state.read_updates[arrival.worker] <= largest_delay
 
     # compute: g = g_i(v, ξ), u = -α g
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
-    update, opt_state = stacked.update_optimizer(
-        optimizer, stacked.first(grads), state.opt_state, state.params, losses[0]
-    )
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
+    grad = stacked.first(grads)
+    update, opt_state = stacked.update_optimizer(optimizer, grad, state.opt_state, state.params, losses[0])
 
-    # apply: x = x + u or x
-    if_used = partial(jax.tree.map, partial(jnp.where, is_used))
-    new_params = if_used(stacked.add(state.params, update), state.params)
-    num_updates = state.num_updates + is_used.astype(jnp.int32)
+    # apply: x = x + u and k = k + 1, if δ < R
+    used = stacked.add(state.params, update), opt_state, state.num_updates + 1
+    params, opt_state, k = stacked.where(is_used, used, (state.params, state.opt_state, state.num_updates))
 
-    # read again: i, and with `stops` all workers that would arrive too late
-    all_workers = jnp.arange(state.read_steps.shape[0], dtype=jnp.int32)
-    is_begun = all_workers == worker
-    if stops:
-        is_begun = is_begun | (num_updates - state.read_updates > largest_delay)
-        here = stacked.broadcast(new_params, all_workers.shape[0])
-        snapshots = stacked.where_rows(is_begun, here, state.snapshots)
-        jobs = schedules.wait(state.jobs, elapsed)
-        jobs = schedules.begin(key_schedule, jobs, clock, is_begun, message_seconds=seconds)
-    else:
-        snapshots = stacked.put_row(state.snapshots, worker, new_params)
-        jobs = schedules.wait(state.jobs, elapsed)
-        jobs = schedules.begin_one(key_schedule, jobs, clock, worker, message_seconds=seconds)
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        num_updates=num_updates,
-        params=new_params,
-        opt_state=if_used(opt_state, state.opt_state),
-        snapshots=snapshots,
-        read_steps=jnp.where(is_begun, state.num_steps + 1, state.read_steps),
-        read_updates=jnp.where(is_begun, num_updates, state.read_updates),
-        jobs=jobs,
-    )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=stacked.broadcast(update, 1),
-        weights=jnp.where(is_used, 1.0, 0.0)[None],
-        staleness=state.num_steps - stacked.take_rows(state.read_steps, workers),
-        bits_sent=8 * stacked.num_bytes(new_params),
-        elapsed=elapsed,
-    )
+    # read again: s^i = x, k(i) = k; with `stops`, so do all workers that would arrive too late
+    is_begun = jnp.arange(len(state.read_steps), dtype=jnp.int32) == arrival.worker
+    is_begun |= (k - state.read_updates > largest_delay) & stops
+    read_updates = jnp.where(is_begun, k, state.read_updates)
+    new_state = state._replace(num_updates=k, params=params, opt_state=opt_state, read_updates=read_updates)
+    new_state = arrival.read_again(keys.schedule, new_state, clock, link, is_begun if stops else None)
+    taken = arrivals.Step(params, opt_state, update, weight=jnp.where(is_used, 1.0, 0.0))
+    return new_state, arrival.info(views, losses, grads, taken)
 
 
 def global_params(state: State) -> Params:
@@ -234,4 +203,5 @@ def build(
         largest_delay=largest,
         stops=stops,
         step_size=size,
+        asked={"threshold": threshold, "is_strict": is_strict},
     )

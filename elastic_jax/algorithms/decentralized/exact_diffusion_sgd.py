@@ -194,18 +194,18 @@ def build(
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
-    if arguments.flag("is_lazy", is_lazy):
-        topology = topologies.lazy(topology)
+    mixed = topologies.lazy(topology) if arguments.flag("is_lazy", is_lazy) else topology
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        topology=topology,
-        communication=communications.of_topology(topology, is_sent_first=combine_first),
+        topology=mixed,
+        communication=communications.of_topology(mixed, is_sent_first=combine_first),
         combine_first=arguments.flag("combine_first", combine_first),
         period=arguments.integer("period", period, low=1),
         step_size=size,
+        asked={"topology": topology, "is_lazy": is_lazy},
     )
 
 

@@ -27,7 +27,6 @@ Use it instead of `outer_optimizer_sgd` if there are so many workers that waitin
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -92,39 +91,28 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the outer step at the end of a round: the equations of the module."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    keys, workers = base.split_key(key), jnp.arange(num_workers, dtype=jnp.int32)
+    num_rounds, is_due = state.num_steps // period, (state.num_steps + 1) % period == 0
 
     # read: v^i = x^i
     views = state.local_params
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
-    stepped_params = stacked.add(views, updates)
+    y = stacked.add(views, updates)
 
-    # communicate: p^i = β p^i + ε (Σ_j W_ij y^j - z^i) and x^i = z^i = z^i + p^i, if t + 1 is a multiple of H
-    is_due = (state.num_steps + 1) % period == 0
-    num_rounds = state.num_steps // period
-    meet = partial(
-        _meet,
-        mix=partial(pairs.mix, key_schedule, num_rounds),
-        outer_step_size=outer_step_size,
-        momentum=momentum,
-    )
-    local_params, outer_params, velocities = lax.cond(
-        is_due, meet, _keep, stepped_params, state.outer_params, state.velocities
-    )
+    # communicate, every H steps: p^i = β p^i + ε (Σ_j W_ij y^j - z^i), x^i = z^i = z^i + p^i
+    def meet() -> tuple[PyTree, PyTree, PyTree]:
+        pull = stacked.subtract(pairs.mix(keys.schedule, num_rounds, stacked.wide(y)), state.outer_params)
+        p = stacked.add(stacked.scale(momentum, state.velocities), stacked.scale(outer_step_size, pull))
+        z = stacked.add(state.outer_params, p)
+        return z, z, p
 
     # apply
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        local_params=local_params,
-        outer_params=outer_params,
-        velocities=velocities,
-        opt_states=opt_states,
-    )
-    messages = pairs.num_messages(key_schedule, num_rounds).astype(jnp.float32)
+    x, z, p = lax.cond(is_due, meet, lambda: (y, state.outer_params, state.velocities))
+    new_state = State(state.num_steps + 1, local_params=x, outer_params=z, velocities=p, opt_states=opt_states)
+    messages = pairs.num_messages(keys.schedule, num_rounds).astype(jnp.float32)
     return new_state, base.info(
         workers=workers,
         views=views,
@@ -133,7 +121,7 @@ def step(
         updates=updates,
         weights=jnp.full(num_workers, 1.0 / num_workers),
         bits_sent=jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)) * messages, 0.0),
-        shift=stacked.worker_mean(stacked.subtract(local_params, stepped_params)),
+        shift=stacked.worker_mean(stacked.subtract(x, y)),
     )
 
 
@@ -229,24 +217,3 @@ def build(
         momentum=arguments.real("momentum", momentum, low=0.0, below=1.0),
         step_size=size,
     )
-
-
-def _meet(
-    moved: PyTree,
-    outer_params: PyTree,
-    velocities: PyTree,
-    *,
-    mix: Callable[[PyTree], PyTree],
-    outer_step_size: float,
-    momentum: float,
-) -> tuple[PyTree, PyTree, PyTree]:
-    """Take the outer step of every worker, towards the mean of its pair."""
-    pulled = stacked.scale(outer_step_size, stacked.subtract(mix(stacked.wide(moved)), outer_params))
-    velocities = stacked.add(stacked.scale(momentum, velocities), pulled)
-    outer_params = stacked.add(outer_params, velocities)
-    return outer_params, outer_params, velocities
-
-
-def _keep(moved: PyTree, outer_params: PyTree, velocities: PyTree) -> tuple[PyTree, PyTree, PyTree]:
-    """Keep the current values: no workers meet."""
-    return moved, outer_params, velocities

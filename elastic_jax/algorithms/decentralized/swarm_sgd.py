@@ -1,27 +1,16 @@
 """SwarmSGD: pairs of workers take local steps and average; no worker waits for more than one partner.
 
-    {i, j}    a random edge, or all pairs of a random matching of the graph
-    i and j each take h local steps, one in each step of the method:
+    {i, j}    a random edge of the graph
+    i and j each take H local steps, one in each step of the method:
     v_t^i     = x_t^i                           the view: the worker's own parameters
     g_t^i     = g_i(v_t^i, ξ_t^i)               `grads`
     u_t^i     = -α g_t^i                        `updates`
     x_{t+1}^i = x_t^i + u_t^i
-    after the last one they meet; U^i is the sum of the updates of i since s^i:
-    blocking        x^i <- (x^i + Q(x^j))/2
-    non-blocking    b^i = (s^i + Q(s^j))/2,     x^i <- b^i + U^i,     s^i <- x^i for one of the two, b^i for the other
-    lagged          x^i <- (s^i + Q(s^j - U_last^j))/2 + U^i,     s^i <- x^i,     U_last^i <- U^i
-    j does the same at the same time; then the next workers are drawn
-
-h is H, or is drawn for each worker from a geometric distribution with mean H; a worker with fewer steps starts later. Q
-is the identity or a quantiser, which decodes relative to the receiver's own x^i or s^i (see `exchanges`). In the
-non-blocking form, workers exchange the parameters that they last committed. The worker that commits ends its batch, the
-other continues, and no step is counted twice. In the lagged form, the exchanged parameters also permanently miss the
-last batch.
+    after the last one they meet, and the next edge is drawn:
+    x^i       = (x^i + x^j)/2                   j does the same at the same time
 
 View: the local parameters. Staleness is the number of steps since the worker's last meeting.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Meetings do not change x, with two exceptions that are
-included in `shift`: the errors of a quantiser, whose mean is zero, and half of each batch before the last in the lagged
-form.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate, which meetings do not change.
 Optimiser: one per worker; its state stays with the worker.
 Time: `elapsed` is parallel time, 2/n per meeting, so on average each worker has one meeting per unit of time.
 Limit: with two workers and H = 1 this is synchronous SGD.
@@ -31,12 +20,23 @@ NeurIPS 2021, arXiv 1910.12308, Algorithm 1 and its non-blocking and quantised v
 Departures: the local steps are taken just before the meeting instead of being spread over the time since the last one;
 in the blocking form, this makes no difference to any worker. In the non-blocking form only one of the two workers
 commits, so that the mean is conserved. The quantiser is the cubic lattice instead of the paper's.
+
+Options: with `parallel`, all pairs of a random matching meet at once. With a geometric distribution, each worker draws
+its number of steps, with mean H; a worker with fewer steps starts later. Q is the identity or a quantiser, which
+decodes relative to the receiver's own x^i or s^i (see `exchanges`). U^i is the sum of the updates of i since s^i.
+
+    blocking        x^i <- (x^i + Q(x^j))/2
+    non-blocking    b^i = (s^i + Q(s^j))/2,     x^i <- b^i + U^i,     s^i <- x^i for one of the two, b^i for the other
+    lagged          x^i <- (s^i + Q(s^j - U_last^j))/2 + U^i,     s^i <- x^i,     U_last^i <- U^i
+
+In the non-blocking form, workers exchange the parameters that they last committed. The worker that commits ends its
+batch, the other continues, and no step is counted twice. In the lagged form, the exchanged parameters also permanently
+miss the last batch. `shift` has half of each such batch, and the errors of a quantiser, whose mean is zero.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -46,7 +46,7 @@ from jax import Array, lax
 
 from elastic_jax import base, compressors, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, exchanges, meetings
+from elastic_jax._methods import bounds, exchanges, meetings, options
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
@@ -97,7 +97,7 @@ def init(
 ) -> State:
     """Initial state: every worker starts from `params` [...]; the first pair is drawn."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
-    workers, partners, remaining = _next(key, meeting, local_steps, distribution)
+    workers, partners, remaining = meetings.draw_turn(key, meeting, local_steps, distribution)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         next_workers=workers,
@@ -127,70 +127,49 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of each worker that meets next, and the meeting when all are done: the equations of the module."""
-    key_schedule, key_samples, key_messages = base.split_key(key)
-    num_active = meeting.num_active
-    workers, partners = state.next_workers, state.next_partners
-    rows = None if meeting.all_active else workers  # None: the whole stack, in order
-    rows_of = partial(stacked.take_rows, indices=rows)
-    is_active = state.remaining_steps == jnp.max(state.remaining_steps)
+    keys, workers, partners = base.split_key(key), state.next_workers, state.next_partners
+    is_active, is_due, upcoming = meetings.advance(keys.schedule, state, meeting, local_steps, distribution)
 
     # read: v^i = x^i
-    views, last_meetings = rows_of(state.local_params), rows_of(state.meeting_steps)
+    own = _take(state, meeting)
+    views = own.local_params
 
-    # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, of the workers with the most steps left
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
-    old_opt_states = rows_of(state.opt_states)
-    updates, opt_states = stacked.update_optimizers(optimizer, grads, old_opt_states, views, losses)
-    steps = updates
-    if distribution != "fixed":
-        opt_states = stacked.where_rows(is_active, opt_states, old_opt_states)
-        steps = stacked.where_rows(is_active, updates, stacked.scale(0.0, updates))
-    live = stacked.add(views, steps)
-    distances = exchanges.moved(rows_of(state.distances), steps, quantizer=quantizer)
-    before = _Turn(live, rows_of(state.base_params), rows_of(state.last_batches), distances)
+    # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, x^i = x^i + u^i
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
+    updates, opt_states = stacked.update_optimizers(optimizer, grads, own.opt_states, views, losses)
+    stepped = _moved(own, updates, opt_states, is_active, quantizer)
 
-    # communicate: when no steps are left, they meet, and the next workers are drawn
-    remaining = state.remaining_steps - is_active.astype(jnp.int32)
-    is_due = jnp.all(remaining == 0)
-    keys = stacked.worker_keys(key_messages, workers)
-    meet = partial(_meet, mode=mode, quantizer=quantizer)
-    after, num_failures = lax.cond(is_due, meet, _keep, before, keys, key_schedule, partners)
-    next_turn = _next(key_schedule, meeting, local_steps, distribution)
-    upcoming = jax.tree.map(partial(jnp.where, is_due), next_turn, (workers, partners, remaining))
+    # communicate, after the last local step: x^i = (x^i + Q(x^j))/2
+    def meet() -> tuple[State, Array]:
+        kept, sent = _offered(stepped, mode)
+        sender_keys = stacked.worker_keys(keys.messages, workers)
+        received = exchanges.exchange(sender_keys, sent, kept, stepped.distances, partners, quantizer=quantizer)
+        average = stacked.scale(0.5, stacked.add(kept, received.rows))
+        merged = _merged(keys.schedule, stepped, average, mode)
+        return merged._replace(distances=received.distances), received.num_failures
+
+    met, num_failures = lax.cond(is_due, meet, lambda: (stepped, jnp.zeros_like(partners)))
+    is_met = is_due & (partners != jnp.arange(len(partners), dtype=jnp.int32))
+    met = met._replace(meeting_steps=jnp.where(is_met, state.num_steps + 1, own.meeting_steps))
 
     # apply
-    is_met = is_due & (partners != jnp.arange(num_active, dtype=jnp.int32))
-    put = partial(stacked.put_rows, indices=rows)
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        next_workers=upcoming[0],
-        next_partners=upcoming[1],
-        remaining_steps=upcoming[2],
-        local_params=put(state.local_params, new_rows=after.live),
-        base_params=put(state.base_params, new_rows=after.base),
-        last_batches=put(state.last_batches, new_rows=after.last_batch),
-        distances=put(state.distances, new_rows=after.distance),
-        meeting_steps=put(state.meeting_steps, new_rows=jnp.where(is_met, state.num_steps + 1, last_meetings)),
-        opt_states=put(state.opt_states, new_rows=opt_states),
-    )
-    shown_views = views
-    if distribution != "fixed":
-        shown_views = stacked.where_rows(is_active, views, stacked.broadcast(global_params(state), num_active))
-    is_conserved = quantizer is None and mode != "lagged"
-    share = jnp.full(num_active, 1.0 / num_workers)
-    return new_state, base.info(
-        workers=jnp.where(is_active, workers, -1),
-        views=shown_views,
+    weights, is_conserved = jnp.full(len(workers), 1.0 / num_workers), quantizer is None and mode != "lagged"
+    change = stacked.subtract(met.local_params, stepped.local_params)
+    info = base.info(
+        workers=workers,
+        views=views,
         losses=losses,
         grads=grads,
         updates=updates,
-        weights=jnp.where(is_active, 1.0 / num_workers, 0.0),
-        staleness=jnp.where(is_active, state.num_steps - last_meetings, 0),
+        weights=weights,
+        staleness=state.num_steps - own.meeting_steps,
         bits_sent=jnp.where(is_met, exchanges.message_bits(quantizer, stacked.first(views)), 0.0),
         elapsed=jnp.sum(is_met) / num_workers,
-        shift=None if is_conserved else stacked.weighted_sum(share, stacked.subtract(after.live, live)),
+        shift=None if is_conserved else stacked.weighted_sum(weights, change),
         num_failures=num_failures,
     )
+    new_state = _put(state, meeting, met)._replace(num_steps=state.num_steps + 1, **upcoming)
+    return new_state, info if is_active is None else options.without_idle(info, is_active, global_params(state))
 
 
 def global_params(state: State) -> Params:
@@ -291,54 +270,51 @@ def build(
         distribution=distribution,
         mode=mode,
         communication=base.Communication(waits=_waits, is_sent_first=mode != "blocking", is_parallel_time=True),
+        asked={"topology": topology, "parallel": parallel},
     )
 
 
-class _Turn(NamedTuple):
-    """The rows of the k workers of a turn."""
-
-    live: PyTree
-    """[k, ...]. x^i."""
-    base: PyTree
-    """[k, ...]. s^i; () in the blocking form."""
-    last_batch: PyTree
-    """[k, ...]. U_last^i; () except in the lagged form."""
-    distance: PyTree
-    """float32[k]. d^i; () if there are none."""
+_OF_WORKERS = ("local_params", "base_params", "last_batches", "distances", "meeting_steps", "opt_states")
 
 
-def _meet(
-    before: _Turn, keys: Array, key_schedule: Array, partners: Array, *, mode: str, quantizer: Any
-) -> tuple[_Turn, Array]:
-    """Exchange parameters in the chosen mode."""
-    # x^i, s^i or s^i - U_last^i is sent, and averaged with x^i or s^i
-    start = before.live if mode == "blocking" else before.base
-    message = stacked.subtract(start, before.last_batch) if mode == "lagged" else start
-    received = exchanges.exchange(keys, message, start, before.distance, partners, quantizer=quantizer)
-    average = stacked.scale(0.5, stacked.add(start, received.rows))
+def _take(state: State, meeting: meetings.Meetings) -> State:
+    """Return the state with only the rows of the k workers that meet next."""
+    rows = None if meeting.all_active else state.next_workers
+    return state._replace(**{name: stacked.take_rows(getattr(state, name), rows) for name in _OF_WORKERS})
+
+
+def _put(state: State, meeting: meetings.Meetings, own: State) -> State:
+    """Write back the rows of `_take`."""
+    rows = None if meeting.all_active else state.next_workers
+    fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(own, name)) for name in _OF_WORKERS}
+    return state._replace(**fields)
+
+
+def _moved(own: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any) -> State:
+    """Return the rows after x^i = x^i + u^i; workers that have not begun their steps yet stay where they are."""
+    if is_active is not None:
+        updates = stacked.where_rows(is_active, updates, stacked.scale(0.0, updates))
+        opt_states = stacked.where_rows(is_active, opt_states, own.opt_states)
+    distances = exchanges.moved(own.distances, updates, quantizer=quantizer)
+    return own._replace(local_params=stacked.add(own.local_params, updates), opt_states=opt_states, distances=distances)
+
+
+def _offered(own: State, mode: str) -> tuple[PyTree, PyTree]:
+    """Return what workers average and what they send: x^i twice, s^i twice, or s^i and s^i - U_last^i."""
+    kept = own.local_params if mode == "blocking" else own.base_params
+    return kept, stacked.subtract(kept, own.last_batches) if mode == "lagged" else kept
+
+
+def _merged(key: Array, own: State, average: PyTree, mode: str) -> State:
+    """Return the rows after a meeting: x^i is the average, plus U^i unless they block."""
     if mode == "blocking":
-        return _Turn(average, (), (), received.distances), received.num_failures
-    batch = stacked.subtract(before.live, before.base)
+        return own._replace(local_params=average)
+    batch = stacked.subtract(own.local_params, own.base_params)
     live = stacked.add(average, batch)
     if mode == "lagged":
-        return _Turn(live, live, batch, received.distances), received.num_failures
-    is_committing = meetings.pick_one_per_pair(jax.random.fold_in(key_schedule, 2), partners)
-    committed = stacked.where_rows(is_committing, live, average)
-    return _Turn(live, committed, (), received.distances), received.num_failures
-
-
-def _keep(before: _Turn, keys: Array, key_schedule: Array, partners: Array) -> tuple[_Turn, Array]:
-    """Keep the current values: no workers meet."""
-    del keys, key_schedule
-    return before, jnp.zeros(partners.shape, jnp.int32)
-
-
-def _next(key: Array, meeting: meetings.Meetings, local_steps: int, distribution: str) -> tuple[Array, Array, Array]:
-    """Draw the workers that meet next, their partners, and the number of steps before the meeting."""
-    workers, partners = meeting.draw(key)
-    key_steps = jax.random.fold_in(key, 1) if distribution != "fixed" else key
-    steps = meetings.draw_steps(key_steps, meeting.num_active, local_steps=local_steps, distribution=distribution)
-    return workers, partners, steps
+        return own._replace(local_params=live, base_params=live, last_batches=batch)
+    is_committing = meetings.pick_one_per_pair(jax.random.fold_in(key, 2), own.next_partners)
+    return own._replace(local_params=live, base_params=stacked.where_rows(is_committing, live, average))
 
 
 def _waits(moment: Any) -> Array:

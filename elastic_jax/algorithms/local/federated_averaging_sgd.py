@@ -85,45 +85,31 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    workers, are_all_active = state.participants, num_sampled == num_workers
-    weights = _shares(workers, worker_weights)
+    keys, workers, is_due = base.split_key(key), state.participants, (state.num_steps + 1) % period == 0
+    rows, weights = None if num_sampled == num_workers else workers, _shares(workers, worker_weights)
 
     # read: v^i = x^i
     views = state.local_params
+    own_states = stacked.take_rows(state.opt_states, rows)
+    if opt_states_at_joining == "reset":
+        new_states = stacked.init_optimizers(optimizer, views, keys.samples)
+        own_states = stacked.where(state.num_steps % period == 0, new_states, own_states)
+    own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))  # some have missed steps
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
-    own_states = state.opt_states if are_all_active else stacked.take_rows(state.opt_states, workers)
-    if opt_states_at_joining == "reset":
-        is_new = jnp.broadcast_to(state.num_steps % period == 0, (num_sampled,))
-        new_states = stacked.init_optimizers(optimizer, views, key_samples)
-        own_states = stacked.where_rows(is_new, new_states, own_states)
-    # workers outside the sample have missed some steps
-    own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
-    stepped_params = stacked.add(state.local_params, updates)
+    y = stacked.add(views, updates)
 
-    # communicate: x^i = Σ_S q_j y^j for the participants of the next round if t + 1 is a multiple of H, else y^i
-    is_due = (state.num_steps + 1) % period == 0
-    local_params = lax.cond(is_due, _serve, _keep, stepped_params, weights)
-    next_participants = mixings.draw_participants(key_schedule, num_sampled=num_sampled, num_workers=num_workers)
+    # communicate, every H steps: x^i = Σ_S q_j y^j, for the participants of the next round
+    x = lax.cond(is_due, lambda: stacked.broadcast(stacked.weighted_sum(weights, y), num_sampled), lambda: y)
+    drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
+    bits = jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)), 0.0)
 
     # apply
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        participants=jnp.where(is_due, next_participants, workers),
-        local_params=local_params,
-        opt_states=own_states if are_all_active else stacked.put_rows(state.opt_states, workers, own_states),
-    )
-    return new_state, base.info(
-        workers=workers,
-        views=views,
-        losses=losses,
-        grads=grads,
-        updates=updates,
-        weights=weights,
-        bits_sent=jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)), 0.0),
+    opt_states = stacked.put_rows(state.opt_states, rows, own_states)
+    return State(state.num_steps + 1, jnp.where(is_due, drawn, workers), x, opt_states), base.info(
+        workers=workers, views=views, losses=losses, grads=grads, updates=updates, weights=weights, bits_sent=bits
     )
 
 
@@ -220,14 +206,3 @@ def _shares(participants: Array, worker_weights: tuple[float, ...]) -> Array:
     """Return float[c]: q_i of the participants."""
     weights = jnp.asarray(worker_weights)[participants]
     return weights / jnp.sum(weights)
-
-
-def _serve(local_params: PyTree, weights: Array) -> PyTree:
-    """Give the weighted mean of the participants to all participants of the next round."""
-    return stacked.broadcast(stacked.weighted_sum(weights, local_params), weights.shape[0])
-
-
-def _keep(local_params: PyTree, weights: Array) -> PyTree:
-    """Keep the current values: nothing is exchanged."""
-    del weights
-    return local_params

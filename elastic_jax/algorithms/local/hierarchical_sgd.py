@@ -25,7 +25,6 @@ Departures: in HALoS neither workers nor groups wait for each other, and each se
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -114,9 +113,9 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the steps of groups when they are due: the equations of the module."""
-    key_samples = base.split_key(key).samples
-    workers = jnp.arange(num_workers, dtype=jnp.int32)
-    num_steps = state.num_steps + 1
+    key_samples, workers = base.split_key(key).samples, jnp.arange(num_workers, dtype=jnp.int32)
+    num_steps, size = state.num_steps + 1, num_workers // num_groups
+    is_due, is_global = num_steps % period == 0, num_steps % (period * global_period) == 0
 
     # read: v^i = x^i
     views = state.local_params
@@ -124,20 +123,28 @@ def step(
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
-    stepped = state._replace(
-        num_steps=num_steps, local_params=stacked.add(state.local_params, updates), opt_states=opt_states
-    )
+    stepped = state._replace(num_steps=num_steps, local_params=stacked.add(views, updates), opt_states=opt_states)
 
-    # communicate: z_q = z_q + group(...), w = w + outer(...), x^i = z_q
-    between_groups = partial(_between_groups, outer_optimizer=outer_optimizer, merge=merge)
-    is_global = num_steps % (period * global_period) == 0
-    in_groups = partial(_in_groups, group_optimizer=group_optimizer, is_global=is_global, between_groups=between_groups)
-    is_due = num_steps % period == 0
-    new_state = lax.cond(is_due, in_groups, _keep, stepped)
+    # communicate, every H₁ steps: z_q = z_q + group(z_q - the mean of y^i in q), and at the end x^i = z_q
+    def in_groups(now: State) -> State:
+        deltas = stacked.subtract(now.group_params, _group_means(now.local_params, num_groups))
+        moves, new_states = stacked.update_optimizers(group_optimizer, deltas, now.group_opt_states, now.group_params)
+        now = now._replace(group_params=stacked.add(now.group_params, moves), group_opt_states=new_states)
+        now = lax.cond(is_global, between_groups, lambda same: same, now)
+        return now._replace(local_params=stacked.take_rows(now.group_params, workers // size))
 
-    # the first worker of each group also sends for its group
-    is_first = workers % (num_workers // num_groups) == 0
-    num_messages = is_due.astype(jnp.float32) + (is_global & is_first).astype(jnp.float32)
+    # every H₁ H₂ steps: w = w + outer(the mean of s_q - z_q), s_q = z_q = b z_q + (1 - b) w
+    def between_groups(now: State) -> State:
+        delta = stacked.worker_mean(stacked.subtract(now.base_params, now.group_params))
+        move, opt_state = stacked.update_optimizer(outer_optimizer, delta, now.outer_opt_state, now.outer_params)
+        w = stacked.add(now.outer_params, move)
+        received = stacked.scale(1.0 - merge, stacked.broadcast(w, num_groups))
+        z = stacked.add(stacked.scale(merge, now.group_params), received)
+        return now._replace(outer_params=w, outer_opt_state=opt_state, group_params=z, base_params=z)
+
+    # apply; the first worker of each group also sends for its group
+    new_state = lax.cond(is_due, in_groups, lambda same: same, stepped)
+    num_messages = is_due.astype(jnp.float32) + (is_global & (workers % size == 0)).astype(jnp.float32)
     return new_state, base.info(
         workers=workers,
         views=views,
@@ -269,39 +276,9 @@ def build(
     )
 
 
-def _in_groups(
-    state: State,
-    *,
-    group_optimizer: optax.GradientTransformation,
-    is_global: Array,
-    between_groups: Callable[[State], State],
-) -> State:
-    """Take the steps of the groups, and exchange their results if that is due; workers take that of their group."""
-    num_groups, n = stacked.num_rows(state.group_params), stacked.num_rows(state.local_params)
-    shares = jnp.asarray(np.kron(np.eye(num_groups), np.full(n // num_groups, num_groups / n)))
-    pseudo_grads = stacked.subtract(state.group_params, stacked.weighted_sum(shares, state.local_params))
-    updates, opt_states = stacked.update_optimizers(
-        group_optimizer, pseudo_grads, state.group_opt_states, state.group_params
+def _group_means(rows: PyTree, num_groups: int) -> PyTree:
+    """Return the mean of each group of consecutive rows: [n, ...] -> [G, ...]."""
+    n = stacked.num_rows(rows)
+    return stacked.weighted_sum(
+        jnp.asarray(np.kron(np.eye(num_groups), np.full(n // num_groups, num_groups / n))), rows
     )
-    state = state._replace(group_params=stacked.add(state.group_params, updates), group_opt_states=opt_states)
-    state = lax.cond(is_global, between_groups, _keep, state)
-    groups = jnp.arange(n, dtype=jnp.int32) // (n // num_groups)
-    return state._replace(local_params=stacked.take_rows(state.group_params, groups))
-
-
-def _between_groups(state: State, *, outer_optimizer: optax.GradientTransformation, merge: float) -> State:
-    """Take the outer step, and merge its result into the parameters of all groups."""
-    pseudo_grad = stacked.worker_mean(stacked.subtract(state.base_params, state.group_params))
-    update, opt_state = stacked.update_optimizer(
-        outer_optimizer, pseudo_grad, state.outer_opt_state, state.outer_params
-    )
-    outer_params = stacked.add(state.outer_params, update)
-    rows = stacked.broadcast(outer_params, stacked.num_rows(state.group_params))
-    group_params = stacked.add(stacked.scale(merge, state.group_params), stacked.scale(1.0 - merge, rows))
-    return state._replace(
-        outer_params=outer_params, outer_opt_state=opt_state, group_params=group_params, base_params=group_params
-    )
-
-
-def _keep(state: State) -> State:
-    return state

@@ -30,7 +30,6 @@ Use it instead of `federated_averaging_sgd` if workers have different data.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -99,47 +98,37 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    workers = state.participants
-    size = duals.step_size_now(step_size, state.num_steps)
+    keys, workers, is_due = base.split_key(key), state.participants, (state.num_steps + 1) % period == 0
 
     # read: v^i = x^i
-    views = state.local_params
+    views, own_states = state.local_params, stacked.take_rows(state.opt_states, workers)
+    own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i + α (q^i - q)
-    own_states = stacked.take_rows(state.opt_states, workers)
-    own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
     differences = _less(stacked.take_rows(state.controls, workers), state.mean_control)
-    corrections = stacked.scale(size, differences)
-    corrected_params = stacked.add(stacked.add(views, updates), corrections)
+    corrections = stacked.scale(duals.step_size_now(step_size, state.num_steps), differences)
+    stepped_params = stacked.add(stacked.add(views, updates), corrections)
 
-    # communicate: z = z + ε mean(y - z), q^i = q^i - q + (z - y^i)/(α H), if t + 1 is a multiple of H
-    is_due = (state.num_steps + 1) % period == 0
-    serve = partial(
-        _serve,
-        step_size=step_size,
-        period=period,
-        server_step_size=server_step_size,
-        num_workers=num_workers,
-    )
-    local_params, round_start, controls, mean_control = lax.cond(
-        is_due, serve, _keep, state, corrected_params, differences
-    )
-    next_participants = mixings.draw_participants(key_schedule, num_sampled=num_sampled, num_workers=num_workers)
+    # communicate, every H steps: x^i = z = z + ε mean(y^i - z), q^i = q^i - q + (z - y^i)/(α H), q = mean(q^i)
+    def serve() -> tuple[PyTree, ...]:
+        changes = _less(*stacked.wide((stepped_params, state.round_start)))
+        z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
+        size = duals.step_size_of_round(step_size, state.num_steps, period)
+        new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
+        moved = stacked.worker_mean(stacked.subtract(new, stacked.take_rows(state.controls, workers)))
+        mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, moved))
+        return stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, workers, new), mean
 
-    # apply
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        participants=jnp.where(is_due, next_participants, workers),
-        local_params=local_params,
-        round_start=round_start,
-        controls=controls,
-        mean_control=mean_control,
-        opt_states=stacked.put_rows(state.opt_states, workers, own_states),
-    )
-    new_params, params = stacked.worker_mean(local_params), stacked.worker_mean(views)
+    unserved = stepped_params, state.round_start, state.controls, state.mean_control
+    x, z, controls, mean_control = lax.cond(is_due, serve, lambda: unserved)
+
+    # apply, and draw the participants of the next round
+    drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
+    opt_states = stacked.put_rows(state.opt_states, workers, own_states)
+    new_state = State(state.num_steps + 1, jnp.where(is_due, drawn, workers), x, z, controls, mean_control, opt_states)
+    change = stacked.subtract(stacked.worker_mean(x), stacked.worker_mean(views))
     return new_state, base.info(
         workers=workers,
         views=views,
@@ -147,8 +136,8 @@ def step(
         grads=grads,
         updates=updates,
         weights=jnp.full(num_sampled, 1.0 / num_sampled),
-        bits_sent=jnp.where(is_due, 8.0 * stacked.num_bytes(params), 0.0),
-        shift=stacked.subtract(stacked.subtract(new_params, params), stacked.worker_mean(updates)),
+        bits_sent=jnp.where(is_due, 8.0 * stacked.num_bytes(change), 0.0),
+        shift=stacked.subtract(change, stacked.worker_mean(updates)),
     )
 
 
@@ -239,34 +228,3 @@ def build(
 def _less(rows: PyTree, one: PyTree) -> PyTree:
     """Subtract one set of parameters [...] from each of the rows [c, ...]."""
     return jax.tree.map(lambda leaf, other: leaf - other[None], rows, one)
-
-
-def _serve(
-    state: State,
-    moved: PyTree,
-    differences: PyTree,
-    *,
-    step_size: Any,
-    period: int,
-    server_step_size: float,
-    num_workers: int,
-) -> tuple[PyTree, PyTree, PyTree, PyTree]:
-    """Take the server's step, compute the new controls, and give its parameters to the next participants."""
-    changes = _less(*stacked.wide((moved, state.round_start)))
-    round_start = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
-    size = duals.step_size_of_round(step_size, state.num_steps, period)
-    new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
-    control_changes = stacked.subtract(new, stacked.take_rows(state.controls, state.participants))
-    num_sampled = stacked.num_rows(moved)
-    return (
-        stacked.broadcast(round_start, num_sampled),
-        round_start,
-        stacked.put_rows(state.controls, state.participants, new),
-        stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, stacked.worker_mean(control_changes))),
-    )
-
-
-def _keep(state: State, moved: PyTree, differences: PyTree) -> tuple[PyTree, PyTree, PyTree, PyTree]:
-    """Keep the current values: nothing is exchanged."""
-    del differences
-    return moved, state.round_start, state.controls, state.mean_control

@@ -6,9 +6,6 @@
     y_{t+1}^i = y_t^i + (1/n) Σ_{j in R_t^i} u_t^j
                                                 R_t^i: senders whose messages reach i in step t, and i
     x_{t+1}   = x_t + (1/n) Σ_{j in H_t} u_t^j  H_t: workers whose update reaches a survivor
-    with substitution, where A_t are the workers alive at the start of the step:
-    y_{t+1}^i = y_t^i + (1/n) Σ_{j in R_t^i} u_t^j + (1/n) (|A_t| - |R_t^i|) u_t^i
-    x_{t+1}   = x_t + (1/n) Σ_{j in A_t} u_t^j
 
 View: the worker's own copy of the parameters. It permanently misses the last updates of crashed workers that did not
 reach it. With substitution, the worker's own updates of those steps replace them. Lost messages do not count as late,
@@ -22,6 +19,11 @@ Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918, sync
 faults, in its norm-bounded and its variance-bounded (substitution) form.
 Departures: survivors notice a crash immediately. A gradient that no survivor received counts as never computed, except
 with substitution, where every survivor has replaced it.
+
+Options: with `substitute`, where A_t are the workers alive at the start of the step,
+
+    y_{t+1}^i = y_t^i + (1/n) Σ_{j in R_t^i} u_t^j + (1/n) (|A_t| - |R_t^i|) u_t^i      own updates stand in
+    x_{t+1}   = x_t + (1/n) Σ_{j in A_t} u_t^j
 """
 
 from __future__ import annotations

@@ -1,18 +1,12 @@
 """Lossy SGD: synchronous SGD over a network that drops messages, which are sent again or permanently lost.
 
-    v_t^i       = y_t^i + (1/n) Σ_j S_t^ij      the view: everything that worker i received, and its stand-ins
+    v_t^i       = y_t^i                         the view: everything that worker i received
     g_t^i       = g_i(v_t^i, ξ_t^i)             `grads`
     u_t^i       = -α g_t^i                      `updates`
-    with piggyback, undelivered updates are sent with the next message:
-    P̂^ij        = P_t^ij + u_t^j                what j still has to send to i
+    P̂^ij        = P_t^ij + u_t^j                what j still has to send to i: dropped updates go with the next one
     y_{t+1}^i   = y_t^i + (1/n) Σ_{j in R} P̂^ij R = R_t^i: workers whose channel to i works, and i
     P_{t+1}^ij  = 0 if j in R, else P̂^ij        `pendings`
-    S_{t+1}^ij  = 0 if j in R, else S_t^ij + u_t^i
-                                                `stand_ins`, with substitution; else 0
     x_t         = y_t^i + (1/n) Σ_j P_t^ij      the same for every i
-    without piggyback, undelivered updates are lost:
-    y_{t+1}^i   = y_t^i + (1/n) Σ_{j in R} u_t^j + (1 - |R|/n) u_t^i        the last term with substitution
-    x_{t+1}     = x_t + (1/n) Σ_j u_t^j
 
 View: the worker's own copy of the parameters, without the dropped messages. With substitution, the worker's own updates
 of the same steps replace them, until they arrive or permanently. Staleness is the age of the oldest missing message
@@ -26,6 +20,16 @@ Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918, sync
 drops, in its norm-bounded and its variance-bounded (substitution) form.
 Departures: a dropped message is sent again with the next one, unless `piggyback=False`. Senders know which messages
 were delivered. Bits: one message for all receivers without pending updates, and one for each other receiver.
+
+Options: with `substitute`, a worker's own updates stand in for those that are pending.
+
+    v_t^i       = y_t^i + (1/n) Σ_j S_t^ij
+    S_{t+1}^ij  = 0 if j in R, else S_t^ij + u_t^i              `stand_ins`
+
+Without `piggyback`, undelivered updates are lost.
+
+    y_{t+1}^i   = y_t^i + (1/n) Σ_{j in R} u_t^j + (1 - |R|/n) u_t^i        the last term with `substitute`
+    x_{t+1}     = x_t + (1/n) Σ_j u_t^j
 """
 
 from __future__ import annotations
@@ -117,10 +121,7 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
-    key_schedule, key_samples, _ = base.split_key(key)
-    workers = jnp.arange(num_workers, dtype=jnp.int32)
-    weights = jnp.full(num_workers, 1.0 / num_workers)
-    num_missing = state.num_missing
+    keys, workers = base.split_key(key), jnp.arange(num_workers, dtype=jnp.int32)
 
     # read: v^i = y^i + (1/n) Σ_j S^ij
     views = state.received_params
@@ -128,49 +129,53 @@ def step(
         views = stacked.add(views, jax.vmap(stacked.worker_mean)(state.stand_ins))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
-    losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
 
     # communicate: R^i, with at most `max_missing` drops
-    is_delivered = drops.draw(key_schedule, state.num_steps, num_workers)
-    is_delivered = _within_budget(is_delivered, num_missing, piggyback=piggyback, max_missing=max_missing)
+    is_delivered = drops.draw(keys.schedule, state.num_steps, num_workers)
+    is_delivered = _within_budget(is_delivered, state.num_missing, piggyback=piggyback, max_missing=max_missing)
+    num_messages = _num_messages(state.num_missing).astype(jnp.float32) if piggyback else 1.0
 
-    # apply
-    shares = jnp.where(is_delivered, 1.0 / num_workers, 0.0)
-    if piggyback:
-        # P̂^ij = P^ij + u^j, y^i = y^i + (1/n) Σ_R P^ij + (1/n) Σ_R u^j, so that P̂ is computed only once, to be stored
-        pendings = jax.tree.map(lambda old, new: old + new[None], state.pendings, updates)
-        received = stacked.add(
-            jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.weighted_sum(shares, updates)
-        )
-        new_num_missing = jnp.where(is_delivered, 0, num_missing + 1)
-    else:
-        # y^i = y^i + (1/n) Σ_R u^j + (1 - |R|/n) u^i
-        own_shares = jnp.diag(jnp.sum(1.0 / num_workers - shares, axis=1)) if substitute else 0.0
-        received = stacked.weighted_sum(shares + own_shares, updates)
-        new_num_missing = jnp.where(is_delivered, num_missing, num_missing + 1)
-    if piggyback and substitute:
-        # S^ij = S^ij + u^i
-        stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates)
-    new_state = State(
-        num_steps=state.num_steps + 1,
-        params=() if piggyback else stacked.add(state.params, stacked.weighted_sum(weights, updates)),
-        received_params=stacked.add(state.received_params, received),
-        pendings=_keep(~is_delivered, pendings) if piggyback else (),
-        stand_ins=_keep(~is_delivered, stand_ins) if piggyback and substitute else (),
-        num_missing=new_num_missing,
-        opt_states=opt_states,
-    )
-    one_message = 8.0 * stacked.num_bytes(stacked.first(views))
-    return new_state, base.info(
+    # apply: y^i = y^i + (1/n) Σ_R u^j, and what was dropped is sent again or lost
+    deliver = _with_piggyback if piggyback else _without_piggyback
+    new_state = deliver(state, updates, is_delivered, substitute=substitute)
+    return new_state._replace(num_steps=state.num_steps + 1, opt_states=opt_states), base.info(
         workers=workers,
         views=views,
         losses=losses,
         grads=grads,
         updates=updates,
-        weights=weights,
-        staleness=jnp.max(num_missing, axis=1) if piggyback else None,
-        bits_sent=one_message * (_num_messages(num_missing).astype(jnp.float32) if piggyback else 1.0),
+        weights=jnp.full(num_workers, 1.0 / num_workers),
+        staleness=jnp.max(state.num_missing, axis=1) if piggyback else None,
+        bits_sent=8.0 * stacked.num_bytes(stacked.first(views)) * num_messages,
+    )
+
+
+def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
+    """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
+    shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
+    # two sums, so that P^ij + u^j is computed only once, to be stored
+    resent, sent = jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.weighted_sum(shares, updates)
+    pendings = jax.tree.map(lambda old, new: old + new[None], state.pendings, updates)
+    stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates) if substitute else ()
+    return state._replace(
+        received_params=stacked.add(state.received_params, stacked.add(resent, sent)),
+        pendings=_keep(~is_delivered, pendings),
+        stand_ins=_keep(~is_delivered, stand_ins),
+        num_missing=jnp.where(is_delivered, 0, state.num_missing + 1),
+    )
+
+
+def _without_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
+    """y^i = y^i + (1/n) Σ_R u^j + (1 - |R|/n) u^i, x = x + (1/n) Σ_j u^j."""
+    n = len(is_delivered)
+    shares = jnp.where(is_delivered, 1.0 / n, 0.0)
+    own_shares = jnp.diag(jnp.sum(1.0 / n - shares, axis=1)) if substitute else 0.0
+    return state._replace(
+        params=stacked.add(state.params, stacked.worker_mean(updates)),
+        received_params=stacked.add(state.received_params, stacked.weighted_sum(shares + own_shares, updates)),
+        num_missing=jnp.where(is_delivered, state.num_missing, state.num_missing + 1),
     )
 
 

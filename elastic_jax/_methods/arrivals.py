@@ -1,0 +1,121 @@
+"""Servers at which each step is the arrival of one gradient: who arrives, the step of x, and who reads again.
+
+The functions read the fields `num_steps`, `params`, `opt_state` and `jobs` of a state, and `snapshots` and `read_steps`
+if views are late.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+import optax
+from jax import Array
+
+from elastic_jax import base, links, schedules, stacked
+from elastic_jax.base import Info, Params, PyTree
+from elastic_jax.clocks import Clock
+
+
+class Step(NamedTuple):
+    """A step of x, split into the part of the gradient that has just arrived and the rest."""
+
+    params: Params
+    """[...], parameter units. The new x."""
+    opt_state: PyTree
+    """The new state of the optimiser."""
+    update: PyTree
+    """[...], parameter units. The update from the new gradient alone: -α g for plain SGD."""
+    weight: Array
+    """float[]. Its weight in the step."""
+    shift: PyTree = None
+    """[...], parameter units. Movement of x in addition to `weight` times `update`; None if there is none."""
+
+
+class Arrival(NamedTuple):
+    """The worker that finishes next."""
+
+    worker: Array
+    """int32[]. i = argmin r."""
+    elapsed: Array
+    """float32[], simulated seconds until then."""
+    staleness: Array | None
+    """int32[1], steps. The age of its view; None if that is x_t."""
+
+    @property
+    def workers(self) -> Array:
+        """int32[1]."""
+        return self.worker[None]
+
+    def restart(self, key: Array, jobs: schedules.Jobs, clock: Clock, seconds: Any, is_begun: Any = None) -> Any:
+        """Return the jobs after the worker, or all in `is_begun` bool[n], have begun one; messages take `seconds`."""
+        jobs = schedules.wait(jobs, self.elapsed)
+        if is_begun is None:
+            return schedules.begin_one(key, jobs, clock, self.worker, message_seconds=seconds)
+        return schedules.begin(key, jobs, clock, is_begun, message_seconds=seconds)
+
+    def read_again(self, key: Array, state: Any, clock: Clock, link: links.Link, is_begun: Any = None) -> Any:
+        """End the step: the worker, or all in `is_begun` bool[n], read x_{t+1} of `state` and begin a gradient."""
+        num_steps = state.num_steps + 1
+        old, new = (state.snapshots, state.read_steps), (state.params, num_steps)
+        if is_begun is None:
+            snapshots, read_steps = stacked.put_row(old, self.worker, new)
+        else:
+            snapshots, read_steps = stacked.where_rows(is_begun, stacked.broadcast(new, len(is_begun)), old)
+        jobs = self.restart(key, state.jobs, clock, links.round_trip_seconds(link, state.params), is_begun)
+        return state._replace(num_steps=num_steps, snapshots=snapshots, read_steps=read_steps, jobs=jobs)
+
+    def info(self, views: PyTree, losses: Array, grads: PyTree, taken: Step) -> Info:
+        """Return the record of the step, whose message has all parameters."""
+        return base.info(
+            workers=self.workers,
+            views=views,
+            losses=losses,
+            grads=grads,
+            updates=stacked.broadcast(taken.update, 1),
+            weights=taken.weight[None],
+            staleness=self.staleness,
+            bits_sent=8 * stacked.num_bytes(taken.params),
+            elapsed=self.elapsed,
+            shift=taken.shift,
+        )
+
+
+def earliest(state: Any, *, is_late: bool = True) -> Arrival:
+    """Return the next arrival; without `is_late`, all workers compute at x_t."""
+    worker, elapsed = schedules.next_done(state.jobs)
+    staleness = state.num_steps - stacked.take_rows(state.read_steps, worker[None]) if is_late else None
+    return Arrival(worker, elapsed, staleness)
+
+
+def take_step(
+    optimizer: optax.GradientTransformation,
+    state: Any,
+    is_taken: Array,
+    mean_grad: PyTree,
+    *,
+    grad: PyTree,
+    weight: Array | float,
+    loss: Array,
+) -> Step:
+    """Let the server's optimiser take a step along `mean_grad`, or none.
+
+    Args:
+        optimizer: of the server.
+        state: before the step.
+        is_taken: bool[]. If False, x and the state of the optimiser stay as they are.
+        mean_grad: [...], gradient units. The gradient of the step.
+        grad: [...], gradient units. The gradient that has just arrived.
+        weight: float[]. Its weight in `mean_grad`.
+        loss: float[], passed to the optimiser.
+    """
+    update_of = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=state.params, loss=loss)
+    update, opt_state = update_of(stacked.like(mean_grad, grad))
+    alone, _ = update_of(grad)
+    weight = jnp.where(is_taken, weight, 0.0)
+    shift = stacked.subtract(update, stacked.scale(weight, alone))
+    taken = stacked.add(state.params, update), opt_state, shift
+    untaken = state.params, state.opt_state, stacked.zeros(shift, is_wide=False)
+    params, opt_state, shift = stacked.where(is_taken, taken, untaken)
+    return Step(params, opt_state, alone, weight, shift)
