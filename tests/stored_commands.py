@@ -43,12 +43,12 @@ COMMANDS = {
     "times of a metric": f"train --algorithm local_sgd {SMALL} --clock exponential(0.1) --link link(0.001,1e6)",
     "times of a variant": f"train --algorithm k_async_sgd {SMALL} --clock gamma(2.0) --link link(0.001,1e6)",
     "diagnostics": f"train --algorithm outer_optimizer_sgd {SMALL} --prove --measure {DIAGNOSTICS}",
-    "members": f"train --algorithm local_sgd {SMALL} --set members=random(4,2) period=post_local(3,start=4)",
+    "members": f"train --algorithm local_sgd {SMALL} --set members=members.random(4,2) period=post_local(3,start=4)",
     "members of DiLoCo": (
-        f"train --algorithm outer_optimizer_sgd {SMALL} --set members=random(4,2) min_members=2 "
+        f"train --algorithm outer_optimizer_sgd {SMALL} --set members=members.random(4,2) min_members=2 "
         "period=post_local(3,start=4) optimizer=adam(0.01) opt_states_at_return=copied"
     ),
-    "members of FedBuff": f"train --algorithm fedbuff_sgd {SMALL} --set members=random(4,2) local_steps=2",
+    "members of FedBuff": f"train --algorithm fedbuff_sgd {SMALL} --set members=members.random(4,2) local_steps=2",
     **{name: f"train --algorithm {name}_sgd {SMALL}" for name in NEWEST},
     "sweep": (
         "sweep --algorithm local_sgd --problem log_cosh --data own.npz --regression --problem-set batch_size=2 "

@@ -23,11 +23,12 @@ from jax import Array, lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import devices, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Oracle, Params, PyTree
 from elastic_jax.oracles import batches, one_worker, strategies
 
 
+@descriptions.part(name="oracles.from_loss")
 def from_loss(
     loss: Callable[..., Array],
     *,
@@ -74,6 +75,7 @@ def from_loss(
     return _build(partial(one_worker.from_loss, loss=loss), batch_size, takes_key, strategy, chunk, mesh)
 
 
+@descriptions.part(name="oracles.from_value_and_grad")
 def from_value_and_grad(
     value_and_grad: Callable[..., tuple[Array, Params]],
     *,
@@ -101,6 +103,7 @@ def from_value_and_grad(
     return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
 
 
+@descriptions.part(name="oracles.from_grad")
 def from_grad(
     grad: Callable[..., Params],
     *,

@@ -20,7 +20,7 @@ from flax import linen as nn
 from jax import Array
 
 from elastic_jax import base, data, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import augmentation, flax_modules, normalization, supervised
 
@@ -85,6 +85,7 @@ def prepare(
     return {"params": params, "batch_stats": normalization.batch_statistics(module, params, inputs)}
 
 
+@descriptions.problem
 def from_module(
     module: nn.Module,
     *,

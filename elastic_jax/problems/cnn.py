@@ -15,7 +15,7 @@ from flax import linen as nn
 from jax import Array
 
 from elastic_jax import base, data
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.problems import classification, normalization
 
 
@@ -38,6 +38,7 @@ class CNN(nn.Module):
         return nn.Dense(self.num_classes)(hidden.reshape(hidden.shape[0], -1))
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -28,7 +28,7 @@ from flax import linen as nn
 from jax import Array
 
 from elastic_jax import base, data
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import flax_modules, sequences, supervised, transformer
 
@@ -129,6 +129,7 @@ def load(name: str, root: str | os.PathLike[str] | None = None) -> data.Dataset:
     return data.load_text(name, root).dataset
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -17,11 +17,12 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import data, oracles
-from elastic_jax._core import arguments, products
+from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Problem, PyTree
 from elastic_jax.problems import finite_sum, logistic
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

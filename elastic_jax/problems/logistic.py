@@ -22,11 +22,12 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import data, oracles
-from elastic_jax._core import arguments, products
+from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Constants, Params, Problem, PyTree, Shards
 from elastic_jax.problems import finite_sum
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -14,7 +14,7 @@ from flax import linen as nn
 from jax import Array
 
 from elastic_jax import base, data
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.problems import classification
 
 
@@ -34,6 +34,7 @@ class MLP(nn.Module):
         return nn.Dense(self.num_classes)(hidden)
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

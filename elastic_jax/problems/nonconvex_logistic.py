@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import data, oracles
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Problem, PyTree
 from elastic_jax.problems import finite_sum, logistic
 
@@ -29,6 +29,7 @@ STEEPEST = 3 * math.sqrt(3) / 8
 """max |2x / (1 + x²)²|."""
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -19,11 +19,12 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, products
+from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Constants, Problem, PyTree
 from elastic_jax.keys import unrolled
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, data, oracles
-from elastic_jax._core import arguments, arrays, convolutions
+from elastic_jax._core import arguments, arrays, convolutions, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
 
@@ -70,6 +70,7 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
         _evaluate.lower(*arrays_given, **given.arguments).compile()
 
 
+@descriptions.problem
 def build(
     *,
     init: Callable[[Array], Params],

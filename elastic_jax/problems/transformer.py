@@ -30,7 +30,7 @@ from flax import linen as nn
 from jax import Array, lax
 
 from elastic_jax import base, data
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import flax_modules, sequences, supervised
 from elastic_jax.problems.sequences import END, PADDING, START
@@ -187,6 +187,7 @@ def translate(params: Params, sources: Array, *, module: Transformer, max_length
     return written[:, 1:]
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -19,7 +19,7 @@ from flax import linen as nn
 from jax import Array
 
 from elastic_jax import base, data
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, descriptions
 from elastic_jax.problems import classification, normalization
 
 
@@ -62,6 +62,7 @@ class WideResNet(nn.Module):
         return nn.Dense(self.num_classes)(hidden.mean((1, 2)))
 
 
+@descriptions.problem
 def build(
     *,
     num_workers: int,

@@ -6,7 +6,8 @@ RUN_DIR/metrics.csv     the measurements, see `_history`
 RUN_DIR/checkpoints/    see `_checkpoints`
 RUN_DIR/lock            held by the process that writes to the folder
 
-Version 0.1 wrote format 1: it has no "format" key and describes parts by their private functions.
+A run is identified by what the user asked for: "asked" and the other settings. Folders without "asked" only have
+descriptions of the library's insides, see `_of_earlier_versions`. Format 1, of version 0.1, has no "format" key.
 """
 
 from __future__ import annotations
@@ -20,11 +21,10 @@ import math
 import os
 import platform
 import re
-import sys
 import tempfile
 import warnings
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -42,7 +42,7 @@ from elastic_jax._core import captured, descriptions, moved
 from elastic_jax._core.descriptions import as_record, checksum
 from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal, jit_fast_compile
 from elastic_jax._reports import provenance
-from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric
 
 FORMAT = 2
@@ -59,9 +59,8 @@ MAY_CHANGE = (EXTENDABLE, "num_devices")
 """Settings that may differ when a run is resumed; a different number of devices changes only rounding."""
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
-SHOWN = ("algorithm", "metrics", "optimizers")
-"""Entries that format 2 keeps for readers and does not compare: the functions behind an algorithm and its metrics, and
-the settings of its optimisers."""
+SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers")
+"""Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
 
 
 class ConfigMismatch(ValueError):  # noqa: N818  (it names what was found)
@@ -195,9 +194,7 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
     stored = read_config(path)
     if stored is not None:
-        number = stored.get("format", 1)
-        compared = record["run"] if number == FORMAT else records.compared(number)
-        _check_same(folder, stored, records, compared, environment)
+        _check_same(folder, stored, record, records)
         earlier = stored.get("earlier_environments", [])
         if stored["environment"] != environment:
             earlier = [*earlier, stored["environment"]]
@@ -207,20 +204,17 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     write_atomically(path, json.dumps(record, indent=2, default=repr) + "\n")
 
 
-def _check_same(
-    folder: Path,
-    stored: Mapping[str, Any],
-    records: Records | Plain,
-    compared: Mapping[str, Any],
-    environment: Mapping[str, Any],
-) -> None:
-    number = stored.get("format", 1)
-    free = (*MAY_CHANGE, *(() if number == 1 else SHOWN))
-    old, new = _without(stored["run"], free), _without(_plain(compared), free)
+def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain) -> None:
+    old, new, number = stored["run"], _plain(record["run"]), stored.get("format", 1)
+    if "asked" in old or not isinstance(records, Records):
+        old, new = _compared(old), _compared(new)
+    else:
+        old, new = _of_earlier_versions(old, new, number, records)
+    old, new = (_stripped(_without(run, MAY_CHANGE), {"mesh"}) for run in (old, new))
     if not list(differences(old, new)):
         return
     listed = _first_of_each(differences(old, new, defaults=_plain(records.defaults(number))))
-    if _rounds_alike(stored["environment"], environment) or not all(map(CHECKSUM.search, listed)):
+    if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, listed)):
         if listed:
             raise ConfigMismatch(
                 f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  "
@@ -235,8 +229,13 @@ def _check_same(
         )
 
 
+def _compared(run: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of a record that identify the run."""
+    return _without(run, (*SHOWN, "asked")) | dict(run.get("asked", {}))
+
+
 def _first_of_each(listed: Iterable[str]) -> list[str]:
-    """Return the differences without repetitions: metrics record the arguments of the variant again."""
+    """Return the differences without repetitions: metrics record the arguments of the problem again."""
     changes: dict[tuple[str, str], str] = {}
     for line in listed:
         path, _, change = line.partition(": ")
@@ -328,9 +327,12 @@ _MORE_COUNTS = tuple(round(10 ** (exponent / 10)) for exponent in range(4, 61))
 _SIZES = (1e-4, 1e-2, 1e2, 1e4)
 """Scale factors of the gradients in the trials with small and large gradients."""
 
+Describe = Callable[[Any], Any]
+"""`describe(value)`, as `descriptions.as_record` takes it."""
+
 
 class Records(NamedTuple):
-    """The settings of a run, convertible to plain data in every folder format."""
+    """The settings of a run."""
 
     algorithm: Algorithm
     metrics: tuple[tuple[str, Metric], ...]
@@ -345,23 +347,26 @@ class Records(NamedTuple):
 
     def compared(self, number: int) -> dict[str, Any]:
         """Return, in the given format, the settings that must not change when a run is resumed."""
-        if number == 1:
-            return {"config": self.config, **self._by_functions(), **self.settings}
-        measures = {name: _without_read(descriptions.as_record(metric)) for name, metric in self.metrics}
-        arguments = of_algorithm(self.algorithm, self.params)
-        return {"config": self.config, "arguments": arguments, "measures": measures, **self.settings}
+        whole = self.whole(number)
+        return _without(whole, ("asked", "arguments", "measures", "optimizers")) if number == 1 else _compared(whole)
 
     def whole(self, number: int) -> dict[str, Any]:
-        """Return the complete record: the compared settings, and those in `SHOWN`."""
-        bound = base.hyper_parameters(self.algorithm).items()
-        optimizers = {
-            name: captured.transforms(value) for name, value in bound if isinstance(value, optax.GradientTransformation)
+        """Return the complete record, which has the entries of every format."""
+        del number
+        responses = _responses(self.params)
+        bound = base.hyper_parameters(self.algorithm)
+        optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
+        measures = as_record(dict(self.metrics), partial(_by_call, responses=None))
+        return {
+            "config": self.config,
+            "asked": {"arguments": _asked(self.algorithm, responses), "measures": measures},
+            **self.settings,
+            "algorithm": _of_format_1(self.algorithm),
+            "arguments": _arguments(self.algorithm, bound, responses),
+            "measures": {name: as_record(metric) for name, metric in self.metrics},
+            "metrics": {name: descriptions.as_data(metric) for name, metric in self.metrics},
+            "optimizers": {name: captured.transforms(value) for name, value in optimizers.items()},
         }
-        return {**self._by_functions(), "optimizers": optimizers, **self.compared(number)}
-
-    def _by_functions(self) -> dict[str, Any]:
-        metrics = {name: _without_read(descriptions.as_data(metric)) for name, metric in self.metrics}
-        return {"algorithm": _of_format_1(self.algorithm), "metrics": metrics}
 
     def defaults(self, number: int) -> dict[str, Any]:
         """Return the values that a record of this format implies for entries that it does not have."""
@@ -381,12 +386,56 @@ class Records(NamedTuple):
         }
 
 
-def _without_read(data: dict[str, Any]) -> dict[str, Any]:
-    """Return the record of a metric without a `Running.read` of None, which earlier records do not have."""
-    measure = data.get("measure")
-    if isinstance(measure, dict) and measure.get("read", "") is None:
-        return data | {"measure": {name: value for name, value in measure.items() if name != "read"}}
-    return data
+def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
+    """Return the name of a variant and its arguments, under their names in `build`, as plain data.
+
+    Args:
+        algorithm: of a variant's `build`.
+        params: [...], only their shapes matter.
+    """
+    return _asked(algorithm, _responses(params))
+
+
+def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
+    """Do the same; for a user's variant, whose `build` can be edited, all that is bound counts as an argument."""
+    _, asked = getattr(algorithm.step, "made_by", ("", {}))
+    known = {"num_workers": algorithm.num_workers, **base.hyper_parameters(algorithm), **asked}
+    if (names := _names_in_build(algorithm)) and names <= known.keys():
+        known = {name: value for name, value in known.items() if name in names}
+    return _arguments(algorithm, known, partial(_by_call, responses=responses))
+
+
+def _names_in_build(algorithm: Algorithm) -> set[str]:
+    """Return the names of the arguments of one of the library's variants; none for any other."""
+    module = base.module_of(algorithm)
+    is_ours = module.__name__.startswith(f"{descriptions.LIBRARY}.algorithms.")
+    return set(inspect.signature(module.build).parameters) if is_ours else set()
+
+
+def _arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
+    is_plain_sgd = isinstance(values.get("step_size"), float)
+    kept = {name: value for name, value in values.items() if not (is_plain_sgd and name == "optimizer")}
+    return {"variant": base.module_of(algorithm).__name__.rpartition(".")[2], **as_record(kept, describe)}
+
+
+def _by_call(value: Any, *, responses: Describe | None) -> Any:
+    """Describe an oracle or a problem by the call that made it, and an optimiser by its `responses`."""
+    call = getattr(value.oracle if isinstance(value, Problem) else value, "made_by", None)
+    if call is None:
+        return None if responses is None else responses(value)
+    return {"part": call[0], **as_record(call[1], partial(_by_call, responses=responses))}
+
+
+def _responses(params: Params) -> Describe:
+    """Return `_of_function` for these parameters, computed once for each optimiser."""
+    known: dict[int, tuple[Any, Any]] = {}
+
+    def describe(value: Any) -> Any:
+        if id(value) not in known:
+            known[id(value)] = value, _of_function(value, params=params)  # with the value, so that its id is not reused
+        return known[id(value)][1]
+
+    return describe
 
 
 def _of_format_1(algorithm: Algorithm) -> dict[str, Any]:
@@ -395,7 +444,7 @@ def _of_format_1(algorithm: Algorithm) -> dict[str, Any]:
     return data
 
 
-def _stripped(data: Any, names: frozenset[str]) -> Any:
+def _stripped(data: Any, names: Collection[str]) -> Any:
     """Return plain data without the entries of these names, at any depth."""
     if isinstance(data, dict):
         return {name: _stripped(value, names) for name, value in data.items() if name not in names}
@@ -408,27 +457,9 @@ _NOT_IN_FORMAT_1 = frozenset(
 """Fields of parts that records of format 1 do not have."""
 
 
-def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
-    """Return the name and arguments of an algorithm as plain data.
-
-    Args:
-        algorithm: of a variant's `build`.
-        params: [...], only their shapes matter.
-    """
-    bound = base.hyper_parameters(algorithm)
-    if isinstance(bound.get("step_size"), float):
-        bound.pop("optimizer", None)  # plain SGD with this step size
-    module = getattr(algorithm.step, "func", algorithm.step).__module__
-    describe = partial(_of_function, params=params)
-    return {
-        "variant": module.rpartition(".")[2],
-        **{name: descriptions.as_record(value, describe) for name, value in bound.items()},
-    }
-
-
 def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
     """Return the variant with default arguments; None if it has no `build`, or one that requires more arguments."""
-    build = getattr(sys.modules[getattr(algorithm.step, "func", algorithm.step).__module__], "build", None)
+    build = getattr(base.module_of(algorithm), "build", None)
     try:
         return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers) if build else None
     except (TypeError, ValueError):
@@ -539,6 +570,53 @@ RENAMED = {
     "_survival_of_constant": ("_survival_of_constants",),
 }
 """{name of a private function in records of format 1: names that later versions give it}."""
+
+
+def _of_earlier_versions(
+    old: Mapping[str, Any], new: Mapping[str, Any], number: int, records: Records
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return what can be compared of a record without "asked", in format `number`, and of today's.
+
+    Format 1 knows the variant and its parts only by their functions, see `RENAMED`, and metrics by name and interval.
+    Format 2 has the calls of parts and metrics, and in between what was bound in closures.
+    """
+    runs = [_without(run, (*SHOWN, "asked")) for run in (old, new)]
+    if number == 1:
+        for run, whole in zip(runs, (old, new), strict=True):
+            intervals = {name: {"every": metric["every"]} for name, metric in whole["metrics"].items()}
+            run |= {"algorithm": whole["algorithm"], "measures": intervals}
+        return runs[0], runs[1]
+    oracle = as_record(base.oracle_of(records.algorithm), partial(_without_our_names, params=records.params))
+    shared = _shared(old["arguments"], new["arguments"] | _plain({"oracle": oracle}))
+    names = _names_in_build(records.algorithm)
+    for run, whole, arguments in zip(runs, (old, new), shared, strict=True):
+        public = {name: value for name, value in whole["arguments"].items() if name in names or not names}
+        run["arguments"] = public | arguments
+        run["measures"] = {name: _without(call, ("problem",)) for name, call in whole["measures"].items()}
+    for name in runs[0]["measures"].keys() & runs[1]["measures"].keys():
+        then, now = (run["measures"][name] for run in runs)
+        if then.get("part") == "metrics.metric" != now.get("part"):  # it had no constructor of its own yet
+            runs[0]["measures"][name] = now | {"every": then["every"]}
+    return runs[0], runs[1]
+
+
+def _without_our_names(value: Any, *, params: Params) -> Any:
+    """Describe a function of the library as nothing: only the values that are bound to it are compared."""
+    is_ours = inspect.isfunction(value) and value.__module__.partition(".")[0] == descriptions.LIBRARY
+    return {} if is_ours else _of_function(value, params=params)
+
+
+def _shared(old: Any, new: Any) -> tuple[Any, Any]:
+    """Return two records without the entries that only one has, except in calls of parts and of users' functions."""
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return old, new
+    is_call = "part" in old or "part" in new or "function" in new
+    pairs = {name: _shared(old[name], new[name]) for name in old if name in new}
+    first, second = (
+        (whole if is_call else {}) | {name: pair[side] for name, pair in pairs.items()}
+        for side, whole in enumerate((old, new))
+    )
+    return first, second
 
 
 def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Iterator[str]:

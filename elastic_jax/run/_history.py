@@ -14,7 +14,7 @@ import os
 import zlib
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
@@ -237,6 +237,13 @@ def of_history(history: Mapping[str, tuple[np.ndarray, PyTree]], *, has_seeds: b
             values = np.asarray(leaf) if has_seeds else np.asarray(leaf)[None]
             curves[label] = steps, values.reshape(len(values), len(steps), -1)
     return curves
+
+
+def stored_labels(path: Path, name: str) -> list[str]:
+    """Return the labels of the leaves of a metric in a file, without the metric's name; none if it has no rows."""
+    own = (row for row in rows(path) if row[2].startswith(f"{name}.")) if path.exists() else ()
+    first = takewhile(lambda row: row[:2] == ["0", "0"], own)
+    return list(dict.fromkeys(row[2].removeprefix(f"{name}.") for row in first))
 
 
 def rows(path: Path, *, start: int = 0) -> Iterator[list[str]]:

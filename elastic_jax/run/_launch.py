@@ -1,14 +1,15 @@
-"""The common part of `run.run` and `run.sweep`: check arguments, lay out keys and starting points, start the loop.
+"""The common part of `run.run` and `run.sweep`: check the options, lay out the run, open its folder, and begin.
 
 A *lane* is one seed of a run, or one seed at one point of a sweep.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -24,7 +25,7 @@ from elastic_jax.metrics import Metric, check_measure
 from elastic_jax.run import _folder, _program
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
-from elastic_jax.run._history import History
+from elastic_jax.run._history import History, stored_labels
 from elastic_jax.run._loop import Feed, Loop, execute, resume, start_lane, together
 from elastic_jax.run._program import Program, Shapes, measured_step, separately_evaluated, shapes, traced_once
 from elastic_jax.run._results import Result
@@ -43,68 +44,115 @@ SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
 
 
+class Options(NamedTuple):
+    """The keyword arguments of `run.run`, which documents them."""
+
+    num_steps: int
+    key: Array
+    seeds: int | None
+    share_schedule: bool
+    seed_strategy: str
+    metrics: Mapping[str, Metric]
+    chunk: int | None
+    check: str
+    on_divergence: str
+    mesh: Mesh | None
+    run_dir: Path | None
+    checkpoint_every: int | None
+    config: Mapping[str, Any]
+    config_defaults: Mapping[str, Any]
+    progress: bool
+    watch: Callable[[int, dict[str, PyTree]], None] | None
+
+
+class Layout(NamedTuple):
+    """The way in which a run is computed."""
+
+    program: Program
+    """The program of one lane."""
+    feed: Feed
+    key: Array
+    """The user's, in the form that steps get."""
+    state: PyTree
+    """Shapes of the state of one lane."""
+    shapes: Shapes
+    """Shapes of the results of one of its steps."""
+    num_lanes: int | None
+    """None for a run without seeds."""
+    strategy: str | None
+    """"vmap" or "loop"; None for a run without seeds."""
+    folder: Path | None
+    """None if this process does not save the run."""
+
+
 def launch(
     algorithm: Algorithm,
     params: Params,
     data: PyTree | Iterable[PyTree],
     *,
-    num_steps: int,
-    key: Array,
-    seeds: int | None,
-    share_schedule: bool,
-    seed_strategy: str,
-    metrics: Mapping[str, Metric] | None,
-    chunk: int | None,
-    check: str,
-    on_divergence: str,
-    mesh: Mesh | None,
-    run_dir: Path | str | None,
-    checkpoint_every: int | None,
-    config: Mapping[str, Any] | None,
-    config_defaults: Mapping[str, Any] | None,
-    progress: bool,
-    watch: Callable[[int, dict[str, PyTree]], None] | None,
     points: Sequence[PyTree] = (),
     described: Algorithm | None = None,
+    **keywords: Any,
 ) -> Result:
-    """Start `run.run`; with `points`, run every seed at each of them.
+    """Start `run.run`, given all its `keywords`; with `points`, run every seed at each of them.
 
     With points, `algorithm.init` gets (point, params) instead of `params`. Lanes are the seeds of the first point, then
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
-    arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
-    num_steps = arguments.integer("num_steps", num_steps, low=1, high=INIT - 1)
-    seeds = None if seeds is None else arguments.integer("seeds", seeds, low=1, high=INIT)
-    chunk = None if chunk is None else arguments.integer("chunk", chunk, low=1)
-    folder = None if run_dir is None else arguments.folder("run_dir", run_dir)
-    if checkpoint_every is not None:
-        checkpoint_every = arguments.integer("checkpoint_every", checkpoint_every, low=1)
-        if folder is None:
-            raise ValueError(f"checkpoint_every = {checkpoint_every} needs a run_dir to save into")
-    arguments.flag("share_schedule", share_schedule)
-    arguments.flag("progress", progress)
-    if watch is not None:
-        arguments.function("watch", watch, "of the steps taken and {metric: what was measured}")
-    arguments.one_of("seed_strategy", seed_strategy, ("auto", "vmap", "loop"))
-    arguments.one_of("check", check, ("auto", "every_step", "chunks"))
-    arguments.one_of("on_divergence", on_divergence, ("raise", "stop", "continue"))
-    arguments.keys("key", key)
-    described_key, key = f"{key.dtype} {jax.random.key_data(key).tolist()}", keys.unrolled(key)
-    if mesh is not None:
-        devices.check_mesh("mesh", mesh)
-        devices.check_divisible("num_workers", algorithm.num_workers, mesh)
-        processes.check_all_in(mesh)
-        if seeds is not None and seed_strategy == "vmap":
-            raise ValueError("seed_strategy = 'vmap' does not work with a mesh; it must be 'loop'")
+    options = _checked(Options(**keywords), algorithm)
     params = arguments.float_params("params", params)
-    measured = _check_metrics(arguments.mapping("metrics", metrics, "{name: metric}"))
-    recorded = arguments.mapping("config", config, "of plain data")
-    config_defaults = arguments.mapping("config_defaults", config_defaults, "of plain data")
+    layout = _lay_out(algorithm, params, data, points, options)
+    if (recorder := dry_run.recorder()) is not None:
+        program, feed, key, state, given, num_lanes, strategy, _ = layout
+        sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
+        return plan(recorder, program, given, key, state, params, feed.data, **sizes)
+    with _opened(layout, described or algorithm, params, options) as checkpoints:
+        loop = _begin(layout, params, points, options)
+        if checkpoints is not None:
+            resume(loop, checkpoints, progress=options.progress)
+        every, progress = options.checkpoint_every, options.progress
+        return execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
 
-    starts = [(point, params) for point in points] or [params]
-    example = jax.eval_shape(algorithm.init, _init_key(key), starts[0])
-    is_small = stacked.num_bytes(example) <= SMALL_STATE_BYTES
-    if mesh is None and seed_strategy != "vmap" and not is_small:  # in small steps, communication would cost more
+
+def _checked(given: Options, algorithm: Algorithm) -> Options:
+    """Return the options as plain integers, paths and mappings; raise an error that names one that is wrong."""
+    arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
+    every = given.checkpoint_every
+    options = given._replace(
+        num_steps=arguments.integer("num_steps", given.num_steps, low=1, high=INIT - 1),
+        seeds=None if given.seeds is None else arguments.integer("seeds", given.seeds, low=1, high=INIT),
+        chunk=None if given.chunk is None else arguments.integer("chunk", given.chunk, low=1),
+        run_dir=None if given.run_dir is None else arguments.folder("run_dir", given.run_dir),
+        checkpoint_every=None if every is None else arguments.integer("checkpoint_every", every, low=1),
+        metrics=_check_metrics(arguments.mapping("metrics", given.metrics, "{name: metric}")),
+        config=arguments.mapping("config", given.config, "of plain data"),
+        config_defaults=arguments.mapping("config_defaults", given.config_defaults, "of plain data"),
+    )
+    if every is not None and options.run_dir is None:
+        raise ValueError(f"checkpoint_every = {every} needs a run_dir to save into")
+    arguments.flag("share_schedule", options.share_schedule)
+    arguments.flag("progress", options.progress)
+    if options.watch is not None:
+        arguments.function("watch", options.watch, "of the steps taken and {metric: what was measured}")
+    arguments.one_of("seed_strategy", options.seed_strategy, ("auto", "vmap", "loop"))
+    arguments.one_of("check", options.check, ("auto", "every_step", "chunks"))
+    arguments.one_of("on_divergence", options.on_divergence, ("raise", "stop", "continue"))
+    arguments.keys("key", options.key)
+    if options.mesh is not None:
+        devices.check_mesh("mesh", options.mesh)
+        devices.check_divisible("num_workers", algorithm.num_workers, options.mesh)
+        processes.check_all_in(options.mesh)
+        if options.seeds is not None and options.seed_strategy == "vmap":
+            raise ValueError("seed_strategy = 'vmap' does not work with a mesh; it must be 'loop'")
+    return options
+
+
+def _lay_out(algorithm: Algorithm, params: Params, data: Any, points: Sequence[PyTree], options: Options) -> Layout:
+    """Choose the devices, how lanes are computed, and when losses are checked."""
+    key, mesh, folder, check = keys.unrolled(options.key), options.mesh, options.run_dir, options.check
+    state = jax.eval_shape(algorithm.init, _init_key(key), (points[0], params) if points else params)
+    is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
+    if mesh is None and options.seed_strategy != "vmap" and not is_small:  # small steps cost less than communication
         mesh = processes.get_default_mesh(algorithm.num_workers)
     if mesh is None and not processes.writes(processes.get_default_mesh()):
         folder = None  # every process computes the whole run, and only the first one saves it
@@ -114,74 +162,76 @@ def launch(
             "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"
         )
     oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
-    num_lanes = None if seeds is None and not points else len(starts) * (seeds or 1)
+
+    num_lanes = None if options.seeds is None and not points else (len(points) or 1) * (options.seeds or 1)
+    strategy = None if num_lanes is None else options.seed_strategy
+    if strategy == "auto" and mesh is not None:
+        strategy = "loop"
+    elif strategy == "auto" and jax.random.key_impl(key) in NOT_BATCHED:
+        strategy = "vmap" if _ran_batched(folder) else "loop"
+    elif strategy == "auto":  # under `vmap` convolutions become grouped convolutions, which are slow on the CPU
+        step, is_cpu = traced_once(algorithm), jax.default_backend() == "cpu"
+        strategy = "loop" if is_cpu and convolutions.has_convolution(step, key, state, feed.data) else "vmap"
+
     is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
-    is_checked = on_divergence != "continue" and not is_cheap
-    if seed_strategy == "auto" and mesh is None and jax.random.key_impl(key) in NOT_BATCHED and _ran_batched(folder):
-        seed_strategy = "vmap"  # the stored run began with it
-    strategy = _resolve(seed_strategy, num_lanes, mesh, algorithm, key, example, feed.data)
-    single = Program(algorithm, measured, False, is_checked, mesh)
-    apart = separately_evaluated(single, key, example, feed.data, is_small=is_small)
-    program = single._replace(is_batched=strategy == "vmap", apart=apart)
-    single_shapes = shapes(single, key, example, feed.data)
-    recorder = dry_run.recorder()
-    if recorder is not None:
-        return plan(
-            recorder,
-            single,
-            single_shapes,
-            key,
-            example,
-            params,
-            feed.data,
-            num_steps=num_steps,
-            num_lanes=num_lanes,
-            strategy=strategy,
-        )
-    own_keys = [key] if seeds is None else [seed_key(key, s, share_schedule) for s in range(seeds)]
-    lane_keys = own_keys * len(starts)
-    init_keys = [_init_key(lane_key) for lane_key in lane_keys]
-    starts = [start for start in starts for _ in own_keys]
-    if strategy == "vmap":
-        lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
-        starts = [_points_stacked(starts, params)] if points else [params]
-    lane_shapes = single_shapes
-    if strategy == "vmap":
-        lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(num_lanes, *leaf.shape)), single_shapes)
+    measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
+    program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
+    return Layout(program, feed, key, state, shapes(program, key, state, feed.data), num_lanes, strategy, folder)
 
-    def begin(path: Path | None) -> Loop:
-        lanes = [
-            start_lane(program, lane_shapes, lane_key, init_key, start, axes=(0, None) if points else None)
-            for lane_key, init_key, start in zip(lane_keys, init_keys, starts, strict=True)
-        ]
-        history = History(measured, single_shapes.values, num_seeds=num_lanes, path=path, writes=processes.writes(mesh))
-        return Loop(program, lanes, feed, history, num_steps, 0, chunk, may_stop=on_divergence != "continue")
 
+@contextmanager
+def _opened(layout: Layout, described: Algorithm, params: Params, options: Options) -> Iterator[Checkpoints | None]:
+    """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
+    folder, program, feed, mesh = layout.folder, layout.program, layout.feed, layout.program.mesh
     if folder is None:
         with together(mesh, None):
-            return execute(begin(None), None, checkpoint_every, on_divergence, progress, strategy, watch)
+            yield None
+        return
     settings = {
         "params": _folder.fingerprint(params),
         "data": "host-fed" if feed.is_host_fed else _folder.fingerprint(_gathered(feed.data, mesh)),
-        "key": described_key,
-        "seeds": num_lanes,
-        "share_schedule": share_schedule,
-        "seed_strategy": strategy,
-        "is_checked": is_checked,
+        "key": f"{options.key.dtype} {jax.random.key_data(options.key).tolist()}",
+        "seeds": layout.num_lanes,
+        "share_schedule": options.share_schedule,
+        "seed_strategy": layout.strategy,
+        "is_checked": program.is_checked,
         "num_devices": None if mesh is None else mesh.size,
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
-        "num_steps": num_steps,
+        "num_steps": options.num_steps,
     }
-    records = Records(described or algorithm, measured, params, recorded, config_defaults, settings)
+    records = Records(described, program.metrics, params, options.config, options.config_defaults, settings)
     with (
         together(mesh, folder),
         _folder.opened(folder, records, mesh),
         Checkpoints(folder / _folder.CHECKPOINTS, mesh=mesh) as checkpoints,
     ):
-        loop = begin(folder / _folder.METRICS)
-        resume(loop, checkpoints, progress=progress)
-        return execute(loop, checkpoints, checkpoint_every, on_divergence, progress, strategy, watch)
+        yield checkpoints
+
+
+def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Options) -> Loop:
+    """Return the loop before its first step, with a key and an initial state for each lane."""
+    single, key, feed, is_batched = layout.program, layout.key, layout.feed, layout.strategy == "vmap"
+    is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
+    apart = separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
+    program = single._replace(is_batched=is_batched, apart=apart)
+
+    seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
+    starts = [start for start in [(point, params) for point in points] or [params] for _ in seed_keys]
+    lane_keys, lane_shapes = seed_keys * (len(points) or 1), layout.shapes
+    init_keys = [_init_key(lane_key) for lane_key in lane_keys]
+    if is_batched:
+        lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
+        starts = [_points_stacked(starts, params)] if points else [params]
+        lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
+    lanes = [
+        start_lane(program, lane_shapes, *lane, axes=(0, None) if points else None)
+        for lane in zip(lane_keys, init_keys, starts, strict=True)
+    ]
+    path, writes = layout.folder and layout.folder / _folder.METRICS, processes.writes(program.mesh)
+    history = History(program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes)
+    may_stop = options.on_divergence != "continue"
+    return Loop(program, lanes, feed, history, options.num_steps, 0, options.chunk, may_stop=may_stop)
 
 
 def seed_key(key: Array, seed: int, share_schedule: bool = False) -> Array:
@@ -218,25 +268,11 @@ def _init_key(key: Array) -> Array:
     return base.step_key(key[0] if key.ndim else key, INIT)
 
 
-def _resolve(
-    seed_strategy: str,
-    num_lanes: int | None,
-    mesh: Mesh | None,
-    algorithm: Algorithm,
-    key: Array,
-    state: PyTree,
-    data: PyTree,
-) -> str | None:
-    """Return how lanes are run, "vmap" or "loop"; None for a single run."""
-    if num_lanes is None:
-        return None
-    if seed_strategy != "auto":
-        return seed_strategy
-    if mesh is not None or jax.random.key_impl(key) in NOT_BATCHED:
-        return "loop"
-    # under `vmap` convolutions become grouped convolutions, which are slow on the CPU
-    is_slow = jax.default_backend() == "cpu" and convolutions.has_convolution(traced_once(algorithm), key, state, data)
-    return "loop" if is_slow else "vmap"
+def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
+    """Return the metric with the entries that a stored run has, if they may differ between versions, as checks do."""
+    resumed = getattr(metric, "resumed", None)
+    leaves = stored_labels(folder / _folder.METRICS, name) if resumed and folder else []
+    return resumed(leaves) if resumed and leaves else metric
 
 
 def _ran_batched(folder: Path | None) -> bool:
@@ -245,7 +281,7 @@ def _ran_batched(folder: Path | None) -> bool:
     return earlier is not None and earlier.get("run", {}).get("seed_strategy") == "vmap"
 
 
-def _check_metrics(metrics: Mapping[str, Metric]) -> tuple[tuple[str, Metric], ...]:
+def _check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
     for name, metric in metrics.items():
         if not isinstance(name, str) or not name.isidentifier():
             raise ValueError(f"metrics has the name {name!r}; it must be a Python identifier")
@@ -253,7 +289,7 @@ def _check_metrics(metrics: Mapping[str, Metric]) -> tuple[tuple[str, Metric], .
         arguments.instance(where, metric, Metric, "e.g. metrics.loss(100)")
         arguments.integer(f"{where}.every", metric.every, low=1, high=INIT)
         check_measure(f"{where}.measure", metric.measure)
-    return tuple(metrics.items())
+    return metrics
 
 
 # Dry runs: the cost of a run is recorded instead of taking its steps, see `elastic_jax.dry_run`.

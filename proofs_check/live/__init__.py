@@ -10,9 +10,8 @@ key. Only a small record per check is carried through the run: its worst step so
 The fields of the state and the variant's declared arguments decide which checks apply; the others are skipped, with
 the reason. For statements that need many runs, or ∇f on all data at every view, use `elastic-jax prove`.
 
-Cost: a few passes over the state, less than one additional gradient. On the CNN with CIFAR-10, 8 workers of 32 images,
-`asynchronous_sgd`, the processor time of a step grew from 86 to 105 ms, 1.22 times (medians of 12 interleaved chunks of
-one process on two busy cores; wall clock 1.30 times, of the fastest chunks 1.16), that of compilation from 18 to 22 s.
+Cost: a few passes over the state, less than one additional gradient. With `asynchronous_sgd` on the CNN with CIFAR-10
+and 8 workers of 32 images, a step and its compilation take 1.2 times the processor time (medians of 12 chunks).
 """
 
 from __future__ import annotations
@@ -20,10 +19,12 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any, cast
 
 import numpy as np
 
 from elastic_jax import metrics
+from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from proofs_check.live import carried as carry
@@ -57,11 +58,22 @@ def checks(algorithm: Algorithm, params: Params, problem: Problem | None = None)
 
 
 def metric(checks: Sequence[Check], every: int = 1) -> Metric:
-    """Return a metric that makes the checks in every step of a run and reports their records every `every` steps."""
-    measures = {check.label: check.measure for check in checks if check.measure is not None}
-    return metrics.metric(
-        Running(partial(carry.start, measures=measures), partial(carry.update, measures=measures)), every
-    )
+    """Return a metric that makes the checks in every step of a run and reports their records every `every` steps.
+
+    A resumed run continues with the checks that it began with, also if this version of the library has others.
+    """
+    made = _metric(checks, every, [check.label for check in checks if check.measure is not None])
+    made.resumed = lambda leaves: _metric(checks, every, [leaf.partition(".")[0] for leaf in leaves])
+    return cast(Metric, made)
+
+
+def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
+    """Return the metric with a record under each of these labels that belongs to a check."""
+    pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
+    measures = {label: check.measure for label, check in pairs if label is not None}
+    running = Running(partial(carry.start, measures=measures), partial(carry.update, measures=measures))
+    asked = {"checks": sorted(measures), "every": every}
+    return descriptions.remember(metrics.metric(running, every), "live.metric", asked)
 
 
 class Watch:
@@ -78,8 +90,8 @@ class Watch:
     def __call__(self, num_steps: int, carried: dict[str, PyTree]) -> None:
         """Report new violations in `carried`, the values that metrics carry after `num_steps` steps, by name."""
         del num_steps
-        for check in self._checks:
-            record = carried[NAME].get(check.label) if check.label not in self._reported else None
+        for check, label in zip(self._checks, carry.labels_among(self._checks, carried[NAME]), strict=True):
+            record = None if check.measure is None or check.label in self._reported else carried[NAME].get(label)
             if record is not None and np.any(np.asarray(record.first_violated) >= 0):
                 self._reported.add(check.label)
                 self._tell(judged.describe_violation(judged.verdict(check, record)))
@@ -93,7 +105,9 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
         values: measurements of that metric, {label: `Record` of [m] or [S, m]} for m measurements and S seeds.
     """
 
-    def last(label: str) -> Record:
-        return Record(*(np.asarray(part)[..., -1] for part in values[label]))  # type: ignore[arg-type]
+    def verdict(check: Check, label: str | None) -> Verdict:
+        if check.measure is None or label is None:
+            return judged.verdict(check._replace(reason=check.reason or "the run began without this check"), None)
+        return judged.verdict(check, Record(*(np.asarray(part)[..., -1] for part in values[label])))  # type: ignore[arg-type]
 
-    return [judged.verdict(check, None if check.measure is None else last(check.label)) for check in checks]
+    return list(map(verdict, checks, carry.labels_among(checks, values)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -19,7 +19,7 @@ class Check(NamedTuple):
 
     id: str
     what: str
-    """The claim that is checked. It is part of `label`: older runs with `--prove` cannot be resumed if it changes."""
+    """The claim that is checked."""
     measure: Callable[[Step], Comparison] | None = None
     """None if it is skipped."""
     reason: str = ""
@@ -28,7 +28,25 @@ class Check(NamedTuple):
     @property
     def label(self) -> str:
         """The key of this check in carried records, measurements and run folders: letters, digits and underscores."""
-        return "".join(letter if letter.isalnum() else "_" for letter in f"{self.id} {self.what}" if letter.isascii())
+        return _as_label(f"{self.id} {self.what}")
+
+
+def _as_label(text: str) -> str:
+    return "".join(letter if letter.isalnum() else "_" for letter in text if letter.isascii())
+
+
+def labels_among(checks: Sequence[Check], labels: Iterable[str]) -> list[str | None]:
+    """Return the label of each check among those of a run: its own, else one of its id that another version worded."""
+    known = list(dict.fromkeys(labels))
+    others = [label for label in known if all(label != check.label for check in checks)]
+
+    def find(check: Check) -> str | None:
+        if check.label in known:
+            return check.label
+        label = next((label for label in others if label.startswith(_as_label(f"{check.id} "))), None)
+        return label and others.pop(others.index(label))
+
+    return [find(check) for check in checks]
 
 
 class Record(NamedTuple):
@@ -44,7 +62,11 @@ class Record(NamedTuple):
     """int32[]. Steps in which the comparison could have failed."""
 
 
-def start(*, measures: Mapping[str, Callable[[Step], Comparison]]) -> dict[str, PyTree]:
+Measures = Mapping[str, Callable[[Step], Comparison] | None]
+"""{label: measure}; None for a check that an earlier version began, whose record stays as it is."""
+
+
+def start(*, measures: Measures) -> dict[str, PyTree]:
     """Return the records before the first step. Each has its own arrays, so that all buffers can be donated."""
     return {
         "largest_grad": jnp.zeros((), jnp.float32),
@@ -61,15 +83,16 @@ def start(*, measures: Mapping[str, Callable[[Step], Comparison]]) -> dict[str, 
     }
 
 
-def update(
-    carried: dict[str, PyTree], moment: Moment, *, measures: Mapping[str, Callable[[Step], Comparison]]
-) -> dict[str, PyTree]:
+def update(carried: dict[str, PyTree], moment: Moment, *, measures: Measures) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
     step = rounding.measure_step(moment, carried["largest_grad"], carried["drift"])
     return {
         "largest_grad": step.largest_grad,
         "drift": step.drift,
-        **{label: _updated(carried[label], measure(step), moment.num_steps) for label, measure in measures.items()},
+        **{
+            label: carried[label] if measure is None else _updated(carried[label], measure(step), moment.num_steps)
+            for label, measure in measures.items()
+        },
     }
 
 

@@ -22,6 +22,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, metrics, stacked
+from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm
 from elastic_jax.metrics import Metric, Moment, Running
 from proofs_check.recorded.bounds import GRADIENTS, Bound, conditions
@@ -44,6 +45,7 @@ class _Sums(NamedTuple):
     """int32[]. Number of steps in which x did not move by -α times the mean gradient of all workers."""
 
 
+@descriptions.part(name="live.rate_terms")
 def rate_terms(every: int) -> Metric:
     """float[2]: mean of ‖x_s - v_s^i‖² over i, summed over steps s < t; and the number of steps unlike plain SGD."""
     return metrics.metric(Running(_start, _update, _read), every)

@@ -1,0 +1,107 @@
+"""Folders that the commands of released versions wrote are resumed, with the result of an uninterrupted command."""
+
+import contextlib
+import functools
+import json
+import tarfile
+import tempfile
+from pathlib import Path
+
+import jax
+import numpy as np
+import offered
+import pytest
+import stored_commands
+from commands import exit_status
+from stored_commands import COMMANDS
+
+from elastic_jax.run._checkpoints import Checkpoints
+
+END = 60
+WITHOUT_EFFECT = {"json", "root", "run-dir"}
+"""Flags that do not change what a folder holds."""
+
+pytestmark = [
+    pytest.mark.usefixtures("as_users_run"),
+    pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
+    pytest.mark.filterwarnings("ignore:(?s).*was started on another machine or with other versions"),
+]
+
+
+def folders():
+    """Yield (archive, name) of all stored folders."""
+    for path in sorted((Path(__file__).parent / "stored").glob("commands_*.tar.xz")):
+        with tarfile.open(path) as archive:
+            yield from ((path, name) for name in archive.getnames() if "/" not in name)
+
+
+FOLDERS = sorted(folders(), key=lambda folder: folder[1])
+
+
+def flags_without_a_folder(names):
+    used = {
+        (words[0], word) for words in ([*COMMANDS[name].split(), "--num-steps"] for name in names) for word in words
+    }
+    flags = [each for each in offered.flags() if each[0] in ("train", "sweep") and each[1] not in WITHOUT_EFFECT]
+    return [f"{command} --{flag}" for command, flag in flags if (command, f"--{flag}") not in used]
+
+
+def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
+    """If this fails, add a command to `stored_commands`, and store its folder with the version that has the flag."""
+    names = {name for _, name in FOLDERS}
+    assert flags_without_a_folder(names) == []
+    assert names == COMMANDS.keys()
+    assert flags_without_a_folder(names - {"diagnostics"}) == ["train --measure"]
+
+
+def results(name):
+    """Run a command in the current folder; return the numbers and verdicts that it writes."""
+    stored_commands.write_own_data()
+    words = stored_commands.words(name, END)
+    if name == "devices":  # tests have started JAX with four
+        words[words.index("--num-devices") + 1] = "4"
+    assert exit_status(*words, "--json", "result.json") == 0
+    record = json.loads(Path("result.json").read_text(encoding="utf-8"))
+    proofs = [{key: check[key] for key in ("id", "verdict", "num_steps")} for check in record.get("proofs", [])]
+    return {key: record.get(key) for key in ("metrics", "points", "claims")} | {"proofs": proofs}
+
+
+@functools.cache
+def uninterrupted(name):
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        return results(name)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize(("archive", "name"), FOLDERS, ids=lambda value: str(getattr(value, "name", value)))
+def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
+    """Every stored checkpoint and piece is used, not computed again."""
+    expected, restored, restore = uninterrupted(name), set(), Checkpoints.restore
+    monkeypatch.chdir(tmp_path)
+    with tarfile.open(archive) as packed:
+        packed.extractall(members=[each for each in packed if each.name.split("/")[0] == name], filter="data")
+    checkpoints = {path.resolve() for path in Path(name).rglob("checkpoints")}
+    pieces = {path: path.read_bytes() for path in Path(name).glob("pieces/*.npz")}
+
+    def watched(self, template):
+        found = restore(self, template)
+        restored.update([self.folder] if found else [])
+        return found
+
+    monkeypatch.setattr(Checkpoints, "restore", watched)
+    found = results(name)
+    assert checkpoints or pieces
+    assert restored == checkpoints
+    assert {path: path.read_bytes() for path in pieces} == pieces
+    if found["metrics"] and "total_gradients" not in found["metrics"]:  # a run keeps the metrics that it began with
+        found["metrics"]["total_gradients"] = expected["metrics"]["total_gradients"]
+    jax.tree.map(assert_close, found, expected)
+
+
+def assert_close(found, expected):
+    """Compare with a tolerance, since machines round differently."""
+    if isinstance(expected, float):
+        np.testing.assert_allclose(found, expected, rtol=1e-3, atol=1e-5)
+    else:
+        assert found == expected
