@@ -29,10 +29,11 @@ WRITE_BYTECODE = PYTHONDONTWRITEBYTECODE= $(BIN)/python -c \
 # The files with tests of a mark: to read all others takes a quarter of a minute.
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
 
-.PHONY: help install demo test test-slow test-optimized test-proofs lint types prove bench bench-peers data test-data docs site accelerator clean
+.PHONY: help install install-docs demo test test-ci test-slow test-other test-optimized test-proofs test-wheel test-site test-pytorch check-all
+.PHONY: lint types prove bench bench-peers data test-data docs site accelerator clean
 
 help:  ## what can be made
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
 $(VENV)/.installed: pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), "Python >= 3.11 is needed: make PYTHON=python3.12"'
@@ -43,11 +44,17 @@ $(VENV)/.installed: pyproject.toml $(CONSTRAINTS)
 
 install: $(VENV)/.installed  ## the library and its tests, in a virtual environment
 
+install-docs: install
+	$(INSTALL) -e '.[docs]'
+
 demo: install  ## the main job: train a CNN on real digits with each family of methods (ARGS=--all for every variant)
 	$(BIN)/elastic-jax reproduce families_on_digits $(ARGS)
 
 test: install  ## the quick tests
 	$(QUICK) $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m 'not (realdata or slow or proofs or optimized)' $(ARGS)
+
+test-ci: install  ## the quick tests, and the slow ones of `.ci/run`: the two promises, the laws, each statement in one setting
+	$(QUICK) $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m '(ci or not slow) and not (realdata or proofs or optimized)' $(ARGS)
 
 test-slow: install  ## tests that take more than 0.25 s with nothing compiled, or are one of many alike
 	$(QUICK) $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m 'slow and not (optimized or realdata)' $(ARGS)
@@ -57,6 +64,25 @@ test-optimized: install  ## bit-for-bit tests of programs as XLA optimises them
 
 test-proofs: install  ## every statement of the theory in all its settings, and every bug that is planted for it
 	PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html" $(QUICK) $(KEPT) $(BIN)/python -m pytest -q -m proofs $(call marked,proofs) $(ARGS)
+
+test-wheel: install  ## the wheel alone, on the newest Python with the newest packages: commands, first examples, some tests
+	$(KEPT) .ci/wheel
+
+test-site: install-docs  ## every page, notebook and docstring of the site, without a warning
+	$(QUICK) $(KEPT) PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m sphinx -q -W --keep-going docs site/html
+
+# PyTorch is not in the environment, whose other tests must pass without it. It comes without its dependencies, which are
+# gigabytes for GPUs in some builds.
+test-pytorch: install-docs  ## the examples for users of PyTorch
+	$(PYTHON) -m pip install --quiet --no-deps --upgrade --target $(VENV)/pytorch \
+		torch==2.13.0 sympy mpmath transformers==5.27.1 kernels==0.19.3 regex tomlkit
+	PYTHONPATH=$(VENV)/pytorch $(BIN)/python -c 'import torch, transformers'
+	PYTHONPATH="$(CURDIR)/$(VENV)/pytorch" $(KEPT) $(BIN)/python -m pytest -q tests/test_from_pytorch.py
+
+test-other: install
+	$(MAKE) test-slow ARGS="-m 'slow and not (ci or optimized or realdata)' $(ARGS)"
+
+check-all: install-docs lint types test-ci test-other test-optimized test-wheel test-proofs test-site test-pytorch data test-data  ## everything
 
 lint: install  ## style and imports
 	$(BIN)/ruff check .
@@ -93,8 +119,7 @@ docs: install  ## write the generated tables of README.md and docs/ anew
 	$(BIN)/python docs/_site/statements.py
 	$(BIN)/python docs/_site/rates.py
 
-site: install  ## the documentation as a web site, in site/html/: all pages, notebooks and the reference
-	$(INSTALL) -e '.[docs]'
+site: install-docs  ## the documentation as a web site, in site/html/: all pages, notebooks and the reference
 	$(QUICK) $(KEPT) PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python docs/_site/proofs.py
 	$(QUICK) $(KEPT) $(BIN)/python -m sphinx -j 2 -q -W --keep-going docs site/html
 

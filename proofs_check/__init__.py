@@ -13,7 +13,7 @@ import sys
 from types import ModuleType
 
 from elastic_jax._core import arguments
-from proofs_check import view_gaps
+from elastic_jax._methods import view_gaps as view_gaps
 from proofs_check.theory import (
     assignments,
     compression,
@@ -43,7 +43,7 @@ FAMILIES = (
 
 for _family in FAMILIES:  # so that `import proofs_check.identities` works too
     sys.modules.setdefault(f"{__name__}.{_family.__name__.rpartition('.')[2]}", _family)
-lacks = sys.modules[f"{__name__}.lacks"] = view_gaps  # an alias of `view_gaps`
+lacks = sys.modules[f"{__name__}.lacks"] = sys.modules[f"{__name__}.view_gaps"] = view_gaps  # its former places
 
 ABOUT_METHODS = (
     *(assignments, stale_gradients),

@@ -17,8 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import problems
+from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Constants, Problem
-from proofs_check import planted, settings, two_samples, view_gaps
+from proofs_check import _stash, planted, settings, two_samples
 from proofs_check import trajectory as trajectories
 from proofs_check.record import Check, Comparison, Hypothesis, judge
 from proofs_check.trajectory import Trajectory
@@ -194,7 +195,7 @@ def exact(
     for setting in subset(applicable, number=2):
         algorithm = built(setting, num_workers, step_size)
         runs = _exact_runs(setting, step_size, max_tosses, num_workers)
-        yield from of_runs(setting.name, algorithm, {name: runs[name] for name in names}, step_size)
+        yield from of_runs(setting.name, algorithm, {name: runs[name]() for name in names}, step_size)
 
 
 def of_runs(setting: str, algorithm: Algorithm, runs: Mapping[str, Trajectory], step_size: float) -> Iterator[Case]:
@@ -210,6 +211,7 @@ def sampled(
     *,
     step_size: float = STEP_SIZE,
     num_steps: int = NUM_STEPS,
+    num_seeds: int = NUM_SEEDS,
     is_default: bool = True,
     applies_to: Callable[[Algorithm], bool] = lambda _: True,
 ) -> Iterator[Case]:
@@ -219,6 +221,7 @@ def sampled(
         names: labels of `SAMPLED_PROBLEMS`.
         step_size: α.
         num_steps: T.
+        num_seeds: S.
         is_default: True for variants on their defaults, False for settings with parts.
         applies_to: selects by what an algorithm declares; it is given the one built for `two_samples`.
     """
@@ -227,8 +230,8 @@ def sampled(
     )
     for setting in subset(applicable, number=1):
         for name in names:
-            algorithm, run = _sampled_run(setting, name, step_size, num_steps)
-            text = f"{setting.name} on {name}, {NUM_SEEDS} seeds"
+            algorithm, run = _sampled_run(setting, name, step_size, num_steps, num_seeds)
+            text = f"{setting.name} on {name}, {num_seeds} seeds"
             yield Case(text, algorithm, run, sampled_problem(name).constants, step_size)
 
 
@@ -266,16 +269,25 @@ def takes_all(algorithm: Algorithm) -> bool:
     return trajectories.num_active(algorithm) == algorithm.num_workers
 
 
-def dropping(names: tuple[str, ...], *, divisor: str = "workers", is_adaptive: bool = False) -> Iterator[Case]:
+def dropping(
+    names: tuple[str, ...],
+    *,
+    divisor: str = "workers",
+    is_adaptive: bool = False,
+    step_size: float = STEP_SIZE,
+    max_tosses: int = MAX_TOSSES,
+) -> Iterator[Case]:
     """Yield cases of `planted.dropping_sgd` over all paths: in every other step half of the gradients never arrive.
 
     Args:
         names: objectives of `two_samples`.
         divisor: "workers", or "present" as a bug.
         is_adaptive: whether losses depend on the samples, as a bug.
+        step_size: α.
+        max_tosses: coins of a run.
     """
-    algorithm, runs = _dropping_runs(divisor, is_adaptive)
-    yield from of_runs("half lost in odd steps", algorithm, {name: runs[name] for name in names}, STEP_SIZE)
+    algorithm, runs = _dropping_runs(divisor, is_adaptive, step_size, max_tosses)
+    yield from of_runs("half lost in odd steps", algorithm, {name: runs[name] for name in names}, step_size)
 
 
 def replicated(build: Callable[..., Problem], *, num_workers: int) -> Problem:
@@ -337,24 +349,27 @@ def built(setting: settings.Setting, num_workers: int = NUM_WORKERS_EXACT, step_
 @functools.cache
 def _exact_runs(
     setting: settings.Setting, step_size: float, max_tosses: int, num_workers: int
-) -> dict[str, Trajectory]:
+) -> dict[str, Callable[[], Trajectory]]:
     algorithm = built(setting, num_workers, step_size)
     num_layers = NUM_LAYERS if has_layers(algorithm) else 1
-    return trajectories.every_path(algorithm, two_samples.objectives(), max_tosses=max_tosses, num_layers=num_layers)
+    runs = trajectories.every_path(algorithm, two_samples.objectives(), max_tosses=max_tosses, num_layers=num_layers)
+    return {name: _stash.put(run) for name, run in runs.items()}
 
 
 @functools.cache
-def _dropping_runs(divisor: str, is_adaptive: bool) -> tuple[Algorithm, dict[str, Trajectory]]:
+def _dropping_runs(
+    divisor: str, is_adaptive: bool, step_size: float, max_tosses: int
+) -> tuple[Algorithm, dict[str, Trajectory]]:
     algorithm = planted.dropping_sgd(
-        two_samples.oracle, num_workers=NUM_WORKERS_EXACT, step_size=STEP_SIZE, divisor=divisor, is_adaptive=is_adaptive
+        two_samples.oracle, num_workers=NUM_WORKERS_EXACT, step_size=step_size, divisor=divisor, is_adaptive=is_adaptive
     )
-    return algorithm, trajectories.every_path(algorithm, two_samples.objectives(), max_tosses=MAX_TOSSES)
+    return algorithm, trajectories.every_path(algorithm, two_samples.objectives(), max_tosses=max_tosses)
 
 
-@functools.cache
+@_stash.cache
 def _sampled_run(
-    setting: settings.Setting, problem_name: str, step_size: float, num_steps: int
+    setting: settings.Setting, problem_name: str, step_size: float, num_steps: int, num_seeds: int
 ) -> tuple[Algorithm, Trajectory]:
     problem = sampled_problem(problem_name)
     algorithm = settings.build(setting, problem.oracle, problem.num_workers, step_size)
-    return algorithm, trajectories.sampled(algorithm, problem, num_steps=num_steps, num_seeds=NUM_SEEDS)
+    return algorithm, trajectories.sampled(algorithm, problem, num_steps=num_steps, num_seeds=num_seeds)

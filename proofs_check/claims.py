@@ -18,6 +18,8 @@ Statements about other things than the runs of an algorithm have cases of their 
 from __future__ import annotations
 
 import functools
+import inspect
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -307,37 +309,71 @@ def tried(
         **sizes: further arguments of `cases.exact`.
     """
 
-    def make_cases() -> Iterator[Case]:
+    def make_cases(
+        *,
+        step_size: float = step_size,
+        max_tosses: int = sizes.pop("max_tosses", cases.MAX_TOSSES),
+        num_seeds: int = cases.NUM_SEEDS,
+        num_steps: int = cases.NUM_STEPS,
+    ) -> Iterator[Case]:
         from proofs_check import tightness  # its instances come from statements, which import this module
 
-        yield from cases.exact(names, step_size=step_size, applies_to=applies_to, **sizes) if names else ()
-        yield from cases.dropping(losing) if losing else ()
+        exact: dict[str, Any] = {"step_size": step_size, "max_tosses": max_tosses}
+        sampled: dict[str, Any] = {"step_size": step_size, "num_seeds": num_seeds, "num_steps": num_steps}
+        yield from cases.exact(names, applies_to=applies_to, **exact, **sizes) if names else ()
+        yield from cases.dropping(losing, **exact) if losing else ()
         yield from tightness.hardest(applies_to) if with_hardest else ()
         for chosen in (True, False) if is_default is None else (is_default,):
-            yield from cases.sampled(seeds, step_size=step_size, is_default=chosen, applies_to=applies_to)
+            yield from cases.sampled(seeds, is_default=chosen, applies_to=applies_to, **sampled)
 
     return make_cases
 
 
+SIZES = (
+    *("step_size", "sampled_step_size", "max_tosses", "num_seeds", "num_steps"),
+    *("num_draws", "num_runs", "num_workers", "dim"),
+)
+"""Keywords that `check` of a statement accepts, since released versions have offered them."""
+
+
 def add_functions(module: ModuleType) -> None:
-    """Give a statement that consists of claims the functions `check` and `control` that other statements define."""
-    for name, function in (("check", checks), ("control", controls)):
-        if not hasattr(module, name):
-            setattr(module, name, functools.partial(function, module))
+    """Give a statement `check(**sizes)` and `control()`; if it consists of claims, it defines neither."""
+    module.check = functools.partial(_check, module, getattr(module, "check", None))  # type: ignore[attr-defined]
+    if not hasattr(module, "control"):
+        module.control = functools.partial(controls, module)  # type: ignore[attr-defined]
 
 
-def checks(module: ModuleType) -> list[Check]:
+def _check(module: ModuleType, own: Callable[[], list[Check]] | None, /, **sizes: Any) -> list[Check]:
+    """Check a statement with the sizes that its `tried` takes, and warn of the others."""
+    taken = () if own else inspect.signature(module.tried).parameters
+    for name in sizes:
+        if name not in SIZES:
+            raise TypeError(f"check() of {module.ID} got an unexpected keyword argument {name!r}")
+        if name not in taken:
+            text = f"{name} = {sizes[name]!r} is ignored: {module.ID} chooses its own; leave it out of check()"
+            warnings.warn(text, DeprecationWarning, stacklevel=2)
+    return own() if own else checks(module, **{name: value for name, value in sizes.items() if name in taken})
+
+
+def checks(module: ModuleType, **sizes: Any) -> list[Check]:
     """Return the records of a statement that consists of claims, one for each form and case."""
-    return [one for case in module.tried() for one in judged(module.ID, _chosen(module, case), case)]
+    return [one for case in module.tried(**sizes) for one in in_case(module, case)]
 
 
 def controls(module: ModuleType) -> list[Check]:
     """Return the records of its planted bugs."""
-    return [
-        record.planted(one, bug.name, expected=bug.expected)
-        for bug in module.bugs()
-        for one in judged(module.ID, _chosen(module, bug.case, bug.claims), bug.case, bug.misread)
-    ]
+    return [one for bug in module.bugs() for one in with_bug(module, bug)]
+
+
+def in_case(module: ModuleType, case: Case | Recording) -> list[Check]:
+    """Return the records of one of its cases."""
+    return judged(module.ID, _chosen(module, case), case)
+
+
+def with_bug(module: ModuleType, bug: Bug) -> list[Check]:
+    """Return the records of one of its planted bugs."""
+    found = judged(module.ID, _chosen(module, bug.case, bug.claims), bug.case, bug.misread)
+    return [record.planted(one, bug.name, expected=bug.expected) for one in found]
 
 
 def _chosen(module: ModuleType, case: Any, chosen: Sequence[Claim | str] | None = None) -> list[Claim]:

@@ -9,6 +9,7 @@ samples] that `base.split_key` takes: the schedule is one for all runs and indep
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -29,6 +30,10 @@ FEW_STEPS = 45_000
 
 BLOCK = 1024
 """Number of points of a sampled run that are evaluated at once."""
+
+KEPT_PROGRAMS = 24
+"""Number of runs between two calls of `jax.clear_caches`. Most have a program of their own, of about 20 MB."""
+_runs = itertools.count(1)
 
 UNUSED: dict[str, Any] = dict.fromkeys(("losses", "bits_sent", "elapsed", "num_failures"), ())
 """Fields of `Info` that no statement reads. They are dropped, so that they are not computed."""
@@ -134,6 +139,7 @@ def every_path(
             the number of runs is 2 to the number of coins.
         num_layers: number of equally large leaves that the parameters are split into; the trajectory stores them flat.
     """
+    _limit_programs()
     with jax.enable_x64(True):
         named = list(objectives.values())
         coefficients = jax.tree.map(lambda *leaves: jnp.asarray(np.stack(leaves)), *[o.coefficients for o in named])
@@ -177,6 +183,7 @@ def sampled(
         seed: determines the schedule and the samples.
         has_own_schedules: give each run its own schedule, so that means are over schedules too.
     """
+    _limit_programs()
     with jax.enable_x64(True):
         key_schedule, key_samples = run_key(seed, is_exact=False)
         key_params = _keys(seed, is_exact=False)[2]
@@ -191,6 +198,11 @@ def sampled(
         values, slopes = evaluated(points, data, objective=problem.objective)
         run = laid_out(jax.device_get(seen), values, slopes, is_exact=False)
         return run._replace(has_own_schedules=has_own_schedules)
+
+
+def _limit_programs() -> None:
+    if next(_runs) % KEPT_PROGRAMS == 0:
+        jax.clear_caches()
 
 
 def run_key(seed: int = 0, *, is_exact: bool) -> Array:

@@ -1,7 +1,6 @@
 """Strict JAX for every test, four virtual devices, and keys derived from the test's name."""
 
 import gc
-import os
 import zlib
 
 import hypothesis
@@ -15,12 +14,6 @@ jax.config.update("jax_num_cpu_devices", 4)
 jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_numpy_dtype_promotion", "strict")
-
-
-def pytest_configure(config):
-    """Skip tests that have passed with the same content if SKIP_UNCHANGED names a folder for the records."""
-    if os.environ.get("SKIP_UNCHANGED"):
-        config.pluginmanager.import_plugin("skip_unchanged")
 
 
 @pytest.fixture

@@ -158,7 +158,6 @@ def test_build_rejects_a_step_size_with_an_optimizer(module):
     rejects("step_size", 0.1, module.build, print, num_workers=4, step_size=0.1, optimizer=optax.sgd(0.1))
 
 
-@pytest.mark.parametrize("module", VARIANTS.values(), ids=VARIANTS)
 @pytest.mark.parametrize(
     "params",
     [
@@ -175,10 +174,15 @@ def test_build_rejects_a_step_size_with_an_optimizer(module):
     ],
     ids=lambda params: repr(params)[:20],
 )
-def test_init_rejects_anything_but_a_tree_of_floats(module, params):
-    """Parameters are floating-point arrays or a tree of them. The error says which leaf is not."""
+def test_anything_but_a_tree_of_floats_is_rejected_as_parameters(params):
+    """The error says which leaf is not a floating-point array."""
+    refuses("params.* it must be a floating-point array", arguments.float_params, "params", params)
+
+
+@pytest.mark.parametrize("module", VARIANTS.values(), ids=VARIANTS)
+def test_init_checks_its_parameters(module):
     algorithm = module.build(print, num_workers=4)
-    refuses("params.* it must be a floating-point array", algorithm.init, jax.random.key(0), params)
+    refuses("params.* it must be a floating-point array", algorithm.init, jax.random.key(0), {"w": [1, 2.0]})
 
 
 BARRIERS = (barriers.number, barriers.own_norm_sum, barriers.own_norm_squared, barriers.missing_norm)

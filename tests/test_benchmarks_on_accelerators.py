@@ -21,8 +21,8 @@ from elastic_jax.benchmarks._accelerator import (
     report,
     trajectories,
 )
+from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
 from elastic_jax.benchmarks._accelerator.parts import Part
-from elastic_jax.benchmarks._accelerator.sides import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
 from elastic_jax.benchmarks.relaxed import CASES
 
 PLANTED = """

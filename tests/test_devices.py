@@ -38,15 +38,9 @@ def mesh() -> Mesh:
     return devices.make_mesh(4)
 
 
-@pytest.mark.parametrize(
-    ("variant", "dtype"),
-    [
-        *((first, "float64") for first in FIRST_OF_FAMILIES),
-        *(pytest.param(other, "float64", marks=pytest.mark.slow) for other in OTHERS),
-        *(pytest.param(variant, "float32", marks=pytest.mark.slow) for variant in trajectories.VARIANTS),
-    ],
-)
 @pytest.mark.slow
+@pytest.mark.parametrize("dtype", [pytest.param("float64", marks=pytest.mark.ci), "float32"])
+@pytest.mark.parametrize("variant", trajectories.VARIANTS)
 def test_a_mesh_gives_the_trajectory_of_one_device_with_one_compilation(variant, dtype, mesh):
     """Law 8 with state, data and oracle sharded over 4 devices."""
     sharded = trajectories.run(variant, dtype, mesh=mesh, oracle_mesh=mesh)
@@ -65,7 +59,7 @@ def test_a_mesh_gives_the_same_trajectory_if_some_workers_are_awaited(variant, m
 
 
 @pytest.mark.parametrize(
-    "variant", [*FIRST_OF_FAMILIES, *(pytest.param(other, marks=pytest.mark.slow) for other in OTHERS)]
+    "variant", [*(pytest.param(each, marks=pytest.mark.ci) for each in FIRST_OF_FAMILIES), *OTHERS]
 )
 @pytest.mark.slow
 def test_pmap_of_the_oracle_gives_the_trajectory_of_one_device(variant, mesh):

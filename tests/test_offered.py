@@ -13,6 +13,8 @@ from experiments import elastic_scheduler, error_runtime_trade_off
 from experiments.parts import answer, images
 from proofs_check import cases
 
+pytestmark = pytest.mark.ci
+
 
 def test_no_public_name_is_gone():
     """If this fails, keep the old name or argument as an alias. `python tests/offered.py` adds new names."""
@@ -74,6 +76,25 @@ def test_every_statement_can_be_checked_by_itself():
         verdicts = {check.verdict for check in proofs_check.statement("EC:I1").check()}
     assert "holds" in verdicts
     assert "violated" not in verdicts
+
+
+@pytest.mark.slow
+def test_check_takes_the_keywords_of_released_versions():
+    """They are used if the statement still has a choice; otherwise they are ignored, with a warning."""
+    with cases.sizes(is_quick=True):
+        short = proofs_check.statement("EC:I7").check(step_size=0.03125, max_tosses=4)
+        assert {check.setting.rpartition(", ")[2] for check in short} == {"all 16 paths"}
+        with pytest.warns(DeprecationWarning, match="num_draws = 3 is ignored: EC:I7") as warned:
+            assert proofs_check.statement("EC:I7").check(step_size=0.03125, max_tosses=4, num_draws=3) == short
+    assert warned[0].filename == __file__
+    with pytest.raises(TypeError, match="'step_sise'"):
+        proofs_check.statement("EC:I7").check(step_sise=0.1)
+
+
+def test_the_tables_of_the_proof_page_can_be_imported_from_their_former_place():
+    with pytest.warns(DeprecationWarning, match="has moved to proofs_check.page.tables"):
+        former = importlib.import_module("proofs_check.tables.swarms")
+    assert former is importlib.import_module("proofs_check.page.tables.swarms")
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import errno
 import functools
+import inspect
 import json
 import os
 import pickle
@@ -17,12 +18,15 @@ import numpy as np
 import optax
 import pytest
 import stored_runs
-from laws.cases import CASES
+from laws.cases import DEFAULTS, SINGLE
 
-from elastic_jax import compressors, delays, devices, run
+from elastic_jax import clocks, compressors, delays, devices, run
 from elastic_jax._core import by_name, descriptions
+from elastic_jax.algorithms import k_async_sgd
+from elastic_jax.problems import logistic
 from elastic_jax.run import _folder
 from elastic_jax.run._checkpoints import Checkpoints
+from proofs_check import live
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
 
@@ -136,12 +140,56 @@ def test_every_argument_is_in_the_record():
     """Records of two cases of the laws are only equal if the algorithms print the same, up to explicit defaults."""
     params = {"w": np.zeros(2, np.float32)}
     seen = {}
-    for case in CASES:
+    for case in SINGLE:
         algorithm = case.build()
         record = json.dumps(_folder.of_algorithm(algorithm, params), sort_keys=True)
         seen.setdefault(record, {})[case.name] = repr(algorithm)
     assert [texts for texts in seen.values() if len(set(texts.values())) > 1] == []
-    assert len(seen) > 0.9 * len(CASES)
+    assert len(seen) > 0.9 * len(SINGLE)
+
+
+@pytest.mark.parametrize("case", DEFAULTS, ids=lambda case: case.name)
+def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
+    """If this fails, give `base.bind` the arguments that no function takes as `asked`."""
+    names = inspect.signature(case.module.build).parameters.keys() - {"optimizer"}  # which the step size stands for
+    assert _folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
+
+
+def untidy(record):
+    """Rename all that is bound, as another version might."""
+    if isinstance(record, dict):
+        return {f"{name}_before": untidy(value) for name, value in record.items()}
+    return "_before" if isinstance(record, str) else record
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
+    """Not by the library's closures. Arguments of the variant, the problem and the metrics count, and the checks."""
+
+    def begin(num_steps, *, reg=0.01, every=2, checks=slice(None), **given):
+        problem = logistic.build(num_workers=4, dim=2, num_examples=8, reg=reg)
+        algorithm, params = k_async_sgd.build(problem.oracle, num_workers=4, **given), np.zeros(2, np.float32)
+        measured = {live.NAME: live.metric(live.checks(algorithm, params)[checks], every)}
+        key = jax.random.key(0)
+        return run.run(
+            algorithm, params, problem.data, num_steps=num_steps, key=key, metrics=measured, run_dir=tmp_path
+        )
+
+    begin(4)
+    record = json.loads((tmp_path / "config.json").read_text())
+    record["run"] |= {name: untidy(record["run"][name]) for name in _folder.SHOWN}
+    (tmp_path / "config.json").write_text(json.dumps(record))
+    for changed, difference in [
+        ({"num_awaited": 3}, r"arguments.num_awaited: \d -> 3"),
+        ({"clock": clocks.constant()}, "arguments.clock.part"),
+        ({"reg": 0.1}, "arguments.oracle.reg: 0.01 -> 0.1"),
+        ({"every": 3}, "measures.proofs.every: 2 -> 3"),
+        ({"checks": slice(2)}, "measures.proofs.checks"),
+    ]:
+        with pytest.raises(run.ConfigMismatch, match=difference):
+            begin(6, **changed)
+    assert begin(6, clock=clocks.exponential()).num_steps == 6
 
 
 def test_every_constructor_of_a_part_records_its_call():

@@ -132,7 +132,6 @@ def test_notebooks_are_executed_again_if_the_library_changes(tmp_path, monkeypat
     """Compiled modules do not count; the versions that were used last are kept."""
     monkeypatch.setattr(executed, "ROOT", tmp_path)
     monkeypatch.delenv("NOTEBOOKS", raising=False)
-    monkeypatch.delenv("ALL", raising=False)
     (tmp_path / "elastic_jax").mkdir()
     first = executed.folder()
     (tmp_path / "elastic_jax/run.pyc").touch()
@@ -142,8 +141,6 @@ def test_notebooks_are_executed_again_if_the_library_changes(tmp_path, monkeypat
         (tmp_path / "elastic_jax/run.py").write_text(f"x = {number}")
         assert executed.folder() != first
     assert not first.exists()
-    monkeypatch.setenv("ALL", "1")
-    assert executed.folder() != executed.folder()
 
 
 def test_links_of_the_proof_page_lead_to_the_code_on_the_site(tmp_path):

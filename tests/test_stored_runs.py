@@ -26,10 +26,13 @@ from elastic_jax.run import _folder
 
 HOME = Path(elastic_jax.__file__).parent
 STORED = Path(__file__).parent / "stored"
-FOLDERS = [("format_1", name) for name in stored_runs.PARTS] + [("format_2", name) for name in stored_runs.CASES]
+with tarfile.open(STORED / "format_2.tar.xz") as packed:
+    FOLDERS = [("format_1", name) for name in stored_runs.PARTS]
+    FOLDERS += [("format_2", name) for name in packed.getnames() if "/" not in name]
 END = 20
 
 pytestmark = [
+    pytest.mark.ci,
     pytest.mark.usefixtures("as_users_run"),
     pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
 ]
@@ -37,12 +40,10 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory):
-    """Return {format: folder with its runs}; those of variants that were added later are empty."""
+    """Return {format: folder with its runs}."""
     folder = tmp_path_factory.mktemp("unpacked")
     with tarfile.open(STORED / "format_2.tar.xz") as archive:
         archive.extractall(folder, filter="data")
-    for name in stored_runs.CASES:
-        (folder / name).mkdir(exist_ok=True)
     return {"format_1": STORED / "format_1", "format_2": folder}
 
 
@@ -94,6 +95,30 @@ def test_another_configuration_than_that_of_an_old_run_is_noticed(tmp_path):
             stored_runs.start("delayed_sgd", END, folder, algorithm=stored_runs.build("delayed_sgd", parts))
     with pytest.raises(run.ConfigMismatch, match="key: "):
         stored_runs.start("delayed_sgd", END, folder, key=jax.random.key(6))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "changed"),
+    [
+        ("k_async_sgd", {"num_awaited": 3}),
+        ("k_async_sgd", {"clock": clocks.gamma(3.0)}),
+        ("k_async_sgd", {"staleness_compensation": 0.1}),
+        ("swarm_sgd", {"topology": topologies.ring}),
+        ("ringmaster_sgd", {"threshold": 2}),
+        ("local_sgd", {"num_sampled": 2}),
+        ("outer_optimizer_sgd", {"error_feedback": True}),
+        ("outer_optimizer_sgd", {"optimizer": stored_runs.optax.adamw(0.02)}),
+    ],
+)
+def test_another_argument_than_that_of_a_run_of_format_2_is_noticed(name, changed, tmp_path, unpacked):
+    """These records do not have all arguments under their public names."""
+    folder, algorithm = (
+        copied(name, tmp_path, unpacked["format_2"]),
+        stored_runs.build(name, stored_runs.CASES[name][0] | changed),
+    )
+    with pytest.raises(run.ConfigMismatch):
+        stored_runs.start(name, END, folder, algorithm=algorithm)
 
 
 GO_ON = """
@@ -152,10 +177,8 @@ def later_version(tmp_path):
         package / "algorithms/local/local_sgd.py",
         ("^class State.*$", r'ADDED = {"num_more": lambda state: state.num_steps + 7}\n\n\n\g<0>'),
         ("^    num_steps: Array$", "    num_steps: Array\n    num_more: Array"),
-        (
-            r"State\(\s*num_steps=(state.num_steps \+ 1|jnp.zeros\(\(\), jnp.int32\)),",
-            r"\g<0> num_more=\1 + 7,",
-        ),
+        (r"State\(\s*num_steps=(jnp.zeros\(\(\), jnp.int32\)),", r"\g<0> num_more=\1 + 7,"),
+        (r"State\((state.num_steps \+ 1),", r"\g<0> \1 + 7,"),
     )
     return package
 

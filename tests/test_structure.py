@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 
+import networkx
 import pytest
 
 import elastic_jax
@@ -19,8 +20,13 @@ HOME = pathlib.Path(elastic_jax.__file__).parent
 ROOT = HOME.parent
 VARIANTS = algorithms.variants()
 CONTRACT = ["SGD_LIMIT", "State", "init", "step", "global_params", "consistency_bound", "build"]
-FILES = sorted(path for path in HOME.rglob("*.py"))
-MODULES = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in FILES}
+PROJECT = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
+    for package in ("elastic_jax", "proofs_check", "experiments")
+    for path in sorted((ROOT / package).rglob("*.py"))
+}
+MODULES = {name: path for name, path in PROJECT.items() if name.startswith("elastic_jax")}
+FILES = list(MODULES.values())
 
 PARTS = (
     "_methods barriers clocks compensations compressors crashes data deadlines delays devices drops links members "
@@ -33,8 +39,9 @@ LEVELS = {
     **dict.fromkeys(PARTS.split(), 2),
     "algorithms": 3,
     "_core.by_name": 4,
-    **dict.fromkeys(("laws", "proofs_check"), 5),
-    **dict.fromkeys(("cli", "experiments", "benchmarks"), 6),
+    "laws": 5,
+    "proofs_check": 6,
+    **dict.fromkeys(("cli", "experiments", "benchmarks"), 7),
 }
 """Levels of the packages. Each may import from its own level and below."""
 MEASUREMENT = 4
@@ -56,7 +63,7 @@ def imported(path):
             assert node.level == 0, f"{path} imports relatively"
             for alias in node.names:
                 whole = f"{node.module}.{alias.name}"
-                yield whole if whole in MODULES else node.module
+                yield whole if whole in PROJECT else node.module
 
 
 def level(module):
@@ -77,13 +84,20 @@ def upward(files):
 
 
 def test_imports_only_point_down():
-    """The levels are: arguments, base, stacked, parts, algorithms, run and metrics, proofs_check, experiments, cli."""
-    others = {
-        ".".join(path.relative_to(ROOT).with_suffix("").parts): path
-        for package in ("proofs_check", "experiments")
-        for path in (ROOT / package).rglob("*.py")
-    }
-    assert upward({**MODULES, **others}) == []
+    """The levels are: arguments, base, parts, algorithms, run and metrics, laws, proofs_check, experiments, cli."""
+    assert upward(PROJECT) == []
+
+
+def test_no_modules_import_each_other():
+    """Also not inside functions, or by way of others. Only commands do, so that `--help` need not import JAX."""
+    graph = networkx.DiGraph(
+        (name, target)
+        for name, path in PROJECT.items()
+        for target in imported(path)
+        if not name.startswith("elastic_jax.cli")
+    )
+    graph.remove_nodes_from(name for name, path in PROJECT.items() if path.stem == "__init__")  # packages export theirs
+    assert [circle for circle in networkx.strongly_connected_components(graph) if len(circle) > 1] == []
 
 
 def test_an_import_from_a_higher_level_is_noticed(tmp_path):

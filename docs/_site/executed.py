@@ -1,6 +1,6 @@
 """Choose the folder for executed notebooks: a new one whenever the library, or a package that it needs, changes.
 
-NOTEBOOKS=FOLDER keeps them in this folder, which several checkouts can share. ALL=1 executes all notebooks.
+NOTEBOOKS=FOLDER keeps them in this folder, which several checkouts can share.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import os
 import platform
 import shutil
 import sys
-import tempfile
 from importlib import metadata
 from pathlib import Path
 
@@ -22,8 +21,6 @@ NUM_KEPT = 4
 
 def folder() -> Path:
     """Return the folder for the current content, after deleting those that have not been used for longest."""
-    if os.environ.get("ALL") == "1":
-        return Path(tempfile.mkdtemp())
     parent = Path(os.environ.get("NOTEBOOKS") or ROOT / "site/notebooks")
     current = parent / content(ROOT)
     current.mkdir(parents=True, exist_ok=True)

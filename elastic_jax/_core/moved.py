@@ -59,6 +59,8 @@ HOMES = {
 }
 """{present module: former modules whose contents it has}; `*` stands for the former name."""
 MOVED = {former: home.replace("*", former) for home, all_former in HOMES.items() for former in all_former.split()}
+TABLES = ("proofs_check.tables", "proofs_check.page.tables")
+"""The former and the present name of a package outside the library."""
 ELSEWHERE = {
     "cli.train": "cli.flags cli.sweep",
     "run": "run._launch",
@@ -106,6 +108,8 @@ class Finder(MetaPathFinder):
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the spec of a module that has moved, or of one that contained such a module; None for any other."""
+        if f"{fullname}.".startswith(f"{TABLES[0]}."):
+            return ModuleSpec(fullname, Former())
         package, _, name = fullname.partition(".")
         if package != PACKAGE or not name:
             return None
@@ -125,7 +129,7 @@ class Former(Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Replace `module` in `sys.modules`, where the import system looks it up."""
         former = module.__name__
-        home = present(former.removeprefix(f"{PACKAGE}."))
+        home = present(former.removeprefix(f"{PACKAGE}.")) if former.startswith(PACKAGE) else former.replace(*TABLES)
         warnings.warn(f"{former} has moved to {home}", DeprecationWarning, stacklevel=2)
         sys.modules[former] = importlib.import_module(home)
         for around in (home, former.rpartition(".")[0]):

@@ -55,12 +55,13 @@ def file_for(name: str) -> str:
 
 def outcomes(own: Iterable[Own], *, is_quick: bool, algorithm: str | None) -> Iterator[Outcome]:
     """Check statements of the user's own, for their methods or for the defaults of a single variant."""
-    from proofs_check.own import checks, saved
+    from proofs_check.own import checks
+    from proofs_check.worst_cases import properties
 
     for each in own:
         statement = with_method(each.statement, algorithm)
         if each.instances:
-            yield saved.outcome(statement, each.instances)
+            yield properties.outcome(statement, each.instances)
         else:
             yield checks.outcome(statement, is_quick=is_quick)
 

@@ -26,6 +26,7 @@ from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._methods import view_gaps
 from elastic_jax.laws import quick_keys, runs, settings
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module
 from elastic_jax.laws.cases import Case as Case
@@ -107,18 +108,20 @@ def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> No
     state = jax.eval_shape(algorithm.init, key, params)
     new_state, info = jax.eval_shape(algorithm.step, key, state, data)
 
-    assert _avals(state) == _avals(start), "init is not the same under jit"
-    assert _avals(new_state) == _avals(state), "step changes the type of the state"
-    assert not any(weak for _, _, weak in _avals(state)[0]), "a leaf of the state is weakly typed"
+    assert runs.avals(state) == runs.avals(start), "init is not the same under jit"
+    assert runs.avals(new_state) == runs.avals(state), "step changes the type of the state"
+    assert not any(weak for _, _, weak in runs.avals(state)[0]), "a leaf of the state is weakly typed"
     floats = [leaf.dtype for leaf in jax.tree.leaves(jax.eval_shape(algorithm.global_params, state))]
     assert set(floats) == {jnp.dtype(dtype)}, "x has another dtype than params"
-    assert _avals(jax.eval_shape(algorithm.global_params, state))[1] == jax.tree.structure(params)
+    assert runs.avals(jax.eval_shape(algorithm.global_params, state))[1] == jax.tree.structure(params)
 
     k = info.workers.shape[0]
     for name in ("views", "grads", "updates"):
         expected = jax.eval_shape(lambda: stacked.broadcast(params, k))
-        assert _avals(getattr(info, name))[0] == _avals(expected)[0], f"{name} is not [k, ...] of the dtype of params"
-    assert _avals(info.shift)[0] == _avals(jax.eval_shape(lambda: params))[0], (
+        assert runs.avals(getattr(info, name))[0] == runs.avals(expected)[0], (
+            f"{name} is not [k, ...] of the dtype of params"
+        )
+    assert runs.avals(info.shift)[0] == runs.avals(jax.eval_shape(lambda: params))[0], (
         "shift is not [...] of the dtype of params"
     )
     assert (info.workers.dtype, info.workers.shape) == (jnp.int32, (k,))
@@ -127,12 +130,6 @@ def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> No
     assert (info.num_failures.dtype, info.num_failures.shape) == (jnp.int32, (k,))
     assert (info.elapsed.dtype, info.elapsed.shape) == (jnp.float32, ())
     assert info.weights.shape == info.losses.shape == (k,)
-
-
-def _avals(tree: Any) -> Any:
-    """Return the shape, dtype and weak type of every leaf, and the tree structure."""
-    leaves, treedef = jax.tree.flatten(tree)
-    return [(leaf.shape, leaf.dtype, getattr(leaf, "weak_type", False)) for leaf in leaves], treedef
 
 
 def law_traces_once(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> None:
@@ -225,8 +222,7 @@ def law_strategies(case: Case, dtype: Any = jnp.float64) -> None:
 def law_strategies_at_views(case: Case, dtype: Any = jnp.float64) -> None:
     """At the views of the run, the oracle's results do not depend on how it evaluates the workers.
 
-    This is equivalent to `law_strategies` for variants that call the oracle as `Info` says, which that law has checked
-    on their defaults. It is cheaper, because cases with the same number of active workers share one program.
+    This tests the oracle, not the variant, which only provides the views and the number of active workers.
     """
     info = runs.run(case).batch(runs.FIRST_SAMPLES).info
     views, workers = info.views.astype(dtype), np.maximum(info.workers, 0)
@@ -507,23 +503,23 @@ def law_marks(case: Case) -> None:
 
     This is checked for views that are earlier x, as a whole or leaf by leaf, and for those whose mean is x.
     """
-    from proofs_check import view_gaps  # which reads the cases of the laws
-
     params, info = runs.run(case).batch(runs.FIRST_SAMPLES)
     is_used = info.workers >= 0
     if np.all(np.abs(info.views - params[:-1, None])[is_used] <= runs.ROUNDING):
-        return
+        raise DoesNotApply("all views are x_t")
     reasons = view_gaps.with_params(case.build(), settings.params())
     if instruction := view_gaps.unmarked(reasons):
         raise DoesNotApply(instruction)
     if reasons == {base.mark(base.Late)}:
         past = params[np.maximum(np.arange(runs.NUM_STEPS)[:, None] - info.staleness, 0)]
         runs.agree(info.views[is_used], past[is_used], "a view is not x of `staleness` steps ago, as `Late` says")
-    if reasons == {base.mark(base.LateLeaves)}:
+    elif reasons == {base.mark(base.LateLeaves)}:
         _has_late_leaves(params, info)
-    if reasons == {base.mark(base.Unmixed)} and info.workers.shape[1] == case.num_workers and is_used.all():
+    elif reasons == {base.mark(base.Unmixed)} and info.workers.shape[1] == case.num_workers and is_used.all():
         mean = np.einsum("tk,tkd->td", info.weights, info.views)
         runs.agree(mean, params[:-1], "x is not the mean of the views, as `Unmixed` says", axes="step coordinate")
+    else:
+        raise DoesNotApply("views with these marks are checked by `elastic-jax prove` and `train --prove`")
 
 
 def _has_late_leaves(params: np.ndarray, info: base.Info) -> None:
@@ -551,6 +547,8 @@ def law_unused_slots(case: Case) -> int:
         assert not np.any(getattr(info, name)[is_unused]), f"{name} of an unused slot is not 0"
     runs.agree((info.views - params[:, :-1, None])[is_unused], 0.0, "the view of an unused slot is not x")
     assert not np.all(is_unused, axis=-1).any(), "a step without active workers"
+    if not is_unused.any():
+        raise DoesNotApply("all slots are used in every step")
     return int(is_unused.sum())
 
 

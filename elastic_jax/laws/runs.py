@@ -109,3 +109,9 @@ def agree(actual: Any, desired: Any, law: str, tolerance: float = ROUNDING, *, a
         where = ", ".join(f"{name} {index}" for name, index in zip(axes.split(), place, strict=False))
         found = f"{law}: got {got[place]:.6g}, expected {expected[place]:.6g}{where and f', at {where}'}"
         raise AssertionError("; ".join(filter(None, (found, hint))))
+
+
+def avals(tree: Any) -> Any:
+    """Return the shape, dtype and weak type of every leaf, and the tree structure."""
+    leaves, treedef = jax.tree.flatten(tree)
+    return [(leaf.shape, leaf.dtype, getattr(leaf, "weak_type", False)) for leaf in leaves], treedef

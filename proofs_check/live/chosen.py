@@ -12,10 +12,11 @@ import numpy as np
 
 from elastic_jax import compressors, metrics, stacked
 from elastic_jax._core import arguments
+from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Constants, Params, Problem, module_of
 from elastic_jax.compressors import Compressor
 from elastic_jax.metrics import Measure
-from proofs_check import cases, missing_messages, view_gaps
+from proofs_check import cases, missing_messages
 from proofs_check.live import steps, views
 from proofs_check.live.carried import Check
 from proofs_check.live.rounding import Comparison, Step

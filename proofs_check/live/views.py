@@ -18,9 +18,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import links, schedules, stacked
-from elastic_jax._methods import membership
+from elastic_jax._methods import membership, view_gaps
 from elastic_jax.base import PyTree
-from proofs_check import view_gaps
 from proofs_check.live import messages, rounding
 from proofs_check.live.carried import Check
 from proofs_check.live.messages import differs_by

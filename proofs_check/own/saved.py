@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
 import zipfile
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -19,13 +17,12 @@ from elastic_jax import delays
 from elastic_jax._core import arguments
 from elastic_jax._core.jax_internals import jit_fast_compile
 from proofs_check import claims
-from proofs_check.own import checks, evaluation, functions
+from proofs_check.own import evaluation, functions
 from proofs_check.own.evaluation import Sides
 from proofs_check.own.functions import Family, Member
 from proofs_check.own.paths import Paths
 from proofs_check.own.runs import flat
 from proofs_check.own.statements import Method, Statement
-from proofs_check.report import Outcome
 from proofs_check.worst_cases import interpolants
 
 FORMAT = 1
@@ -144,18 +141,3 @@ def _params(
     member: Member, keys: Array, signs: Array, *, statement: Statement, method: Method, family: Family
 ) -> Array:
     return flat(evaluation.roll(statement, method, family, member, keys, signs).params, 1)
-
-
-def outcome(statement: Statement, files: Sequence[Path]) -> Outcome:
-    """Check a statement on saved problems alone."""
-    from proofs_check.worst_cases import properties  # it imports this module
-
-    started_at, records = time.perf_counter(), []
-    for file in files:
-        instance = load(file)
-        sides = run(statement, instance)
-        method = method_of(statement, instance)
-        setting, chosen = f"{method.name} on {file.name}", paths_of(statement, instance)
-        tests = [*checks.assumptions(statement, method), *properties.of_class(statement, instance)]
-        records.append(checks.judged(statement, method.name, setting, tests, sides, chosen))
-    return Outcome(statement.name, records, [], time.perf_counter() - started_at)

@@ -19,9 +19,9 @@ import proofs_check
 from elastic_jax._reports import provenance
 from proofs_check import record
 from proofs_check.page import articles, plots, systems
+from proofs_check.page.tables import TABLES
 from proofs_check.page.words import badge, status
 from proofs_check.report import Outcome
-from proofs_check.tables import TABLES
 
 TEMPLATE = Path(__file__).with_name("template.html")
 TABLES_LEAD = """<p>Each table compares the bounds for a system with measurements. The bar is <b>measured / claimed</b>

@@ -8,10 +8,10 @@ from html import escape
 
 from elastic_jax import algorithms
 from proofs_check import report
+from proofs_check.page.tables import Row, Table
 from proofs_check.page.words import anchor, badge, file_of, form_status, forms, place, status
 from proofs_check.record import Check
 from proofs_check.report import Outcome
-from proofs_check.tables import Row, Table
 
 
 def section(table: Table, by_id: Mapping[str, Outcome], prefix: str) -> str:

@@ -6,7 +6,10 @@ found, at the points of a run and around them. A worst case that fails one does 
 
 from __future__ import annotations
 
+import time
+from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 
 import jax.numpy as jnp
 import numpy as np
@@ -14,11 +17,12 @@ from jax import Array
 
 from elastic_jax._core.jax_internals import jit_fast_compile
 from proofs_check import claims
-from proofs_check.own import functions, saved
+from proofs_check.own import checks, functions, saved
 from proofs_check.own.functions import Family, Member
 from proofs_check.own.saved import Instance
 from proofs_check.own.statements import Statement
 from proofs_check.record import Hypothesis
+from proofs_check.report import Outcome
 from proofs_check.worst_cases import membership
 from proofs_check.worst_cases.membership import TOLERANCE
 
@@ -60,6 +64,19 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
         variance = float(_noise_sq(member, params, family=family))
         tests.append(_at_most("σ²", variance, constants.grad_variance, constants.grad_variance))
     return tests
+
+
+def outcome(statement: Statement, files: Sequence[Path]) -> Outcome:
+    """Check a statement on saved problems alone."""
+    started_at, records = time.perf_counter(), []
+    for file in files:
+        instance = saved.load(file)
+        sides = saved.run(statement, instance)
+        method = saved.method_of(statement, instance)
+        setting, chosen = f"{method.name} on {file.name}", saved.paths_of(statement, instance)
+        tests = [*checks.assumptions(statement, method), *of_class(statement, instance)]
+        records.append(checks.judged(statement, method.name, setting, tests, sides, chosen))
+    return Outcome(statement.name, records, [], time.perf_counter() - started_at)
 
 
 def _at_most(name: str, measured: float, claimed: float, scale: float) -> Hypothesis:

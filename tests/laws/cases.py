@@ -1,6 +1,7 @@
 """Every registered variant with its defaults, with each of its parts, and at its limit. None is listed by name."""
 
 from elastic_jax import algorithms
+from elastic_jax.laws import settings
 from elastic_jax.laws.cases import Case, at_its_limit, of_module
 
 
@@ -14,10 +15,45 @@ def _in_turn(cases):
     }
 
 
-CASES: list[Case] = [case for name, module in algorithms.variants().items() for case in of_module(name, module)]
-DEFAULTS = [case for case in CASES if case.is_default]
+def _promises(case):
+    """Return what decides which laws apply to a case."""
+    constants = settings.bounded(case.num_workers)[0][2]
+    has_bound = case.build().consistency_bound(constants, settings.params()) is not None
+    return has_bound, case.loses_mass, case.is_adaptive, case.build().update_rule
+
+
+def _together(cases, place):
+    """Return fewer cases of one variant, in which each value of its own arguments still meets the same laws.
+
+    Optimisers and step sizes rule out most laws. Variants take turns with them, by their `place`.
+    """
+    combined = []
+    for case in (case for case in cases if case.is_plain and not case.is_default):
+        promises = _promises(case)
+        for number, (other, its_promises) in enumerate(combined):
+            if its_promises != promises or case.arguments.keys() & other.arguments.keys():
+                continue
+            name = f"{other.name[:-1]}, {case.name.partition('(')[2]}"
+            both = Case(name, case.module, {**other.arguments, **case.arguments})
+            if both.refusal() is None and _promises(both) == promises:
+                combined[number] = both, promises
+                break
+        else:
+            combined.append((case, promises))
+    others = [case for case in cases if not case.is_plain]
+    return [*(case for case, _ in combined), *others[place % max(len(others), 1) :][:1]]
+
+
+_OF_VARIANTS = [list(of_module(name, module)) for name, module in algorithms.variants().items()]
+SINGLE = [case for cases in _OF_VARIANTS for case in cases]
+"""Cases in which at most one argument differs from its default."""
+DEFAULTS = [case for case in SINGLE if case.is_default]
+COMBINED = [case for place, cases in enumerate(_OF_VARIANTS) for case in _together(cases, place)]
+CASES = list(dict.fromkeys([*SINGLE, *COMBINED]))
 LIMITS = [case for name, module in algorithms.variants().items() for case in at_its_limit(name, module)]
-SLOW = ({case for case in CASES if not case.is_default} - _in_turn(CASES)) | (set(LIMITS) - {*LIMITS[::16], *DEFAULTS})
-"""Cases that only `make test-slow` runs."""
+IN_CI = {*DEFAULTS, *COMBINED, *LIMITS}
+"""Cases that `.ci/run` checks; `make check-all` has all."""
+SLOW = ({case for case in CASES if not case.is_default} - _in_turn(SINGLE)) | (set(LIMITS) - {*LIMITS[::16], *DEFAULTS})
+"""Cases that `make test` leaves out."""
 SLOW_RUNS = set(CASES) - set(DEFAULTS[::8])
-"""Cases that only `make test-slow` runs for laws that compile a program per case."""
+"""Cases that `make test` leaves out for laws that compile a program per case."""

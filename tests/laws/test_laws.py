@@ -6,12 +6,16 @@ import jax.numpy as jnp
 import pytest
 
 from elastic_jax import laws
-from laws.cases import CASES, DEFAULTS, LIMITS, SLOW, SLOW_RUNS
+from elastic_jax.algorithms import k_batch_sync_sgd
+from laws.cases import CASES, DEFAULTS, IN_CI, LIMITS, SLOW, SLOW_RUNS
 
 
 def over(cases, slow=SLOW):
     """Test each case, and skip it with a reason if the law does not apply."""
-    marked = [pytest.param(case, id=case.name, marks=[pytest.mark.slow] * (case in slow)) for case in cases]
+    marked = [
+        pytest.param(case, id=case.name, marks=[pytest.mark.slow] * (case in slow) + [pytest.mark.ci] * (case in IN_CI))
+        for case in cases
+    ]
 
     def decorate(test):
         @functools.wraps(test)
@@ -152,16 +156,14 @@ def test_the_oracles_strategy_does_not_change_results(case):
     laws.law_strategies(case)
 
 
-@over([case for case in CASES if not case.is_default], SLOW_RUNS)
-def test_the_oracles_strategy_does_not_change_results_at_the_views_of_a_run(case):
-    """Variants with their parts share one program."""
-    laws.law_strategies_at_views(case)
-
-
-@over(DEFAULTS, SLOW_RUNS)
-def test_the_oracles_strategy_does_not_change_results_in_float32(case):
-    """Results agree to 1e-6 at the views of a run."""
-    laws.law_strategies_at_views(case, jnp.float32)
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("num_active", range(1, 6))
+def test_the_oracles_strategy_does_not_change_results_for_any_number_of_active_workers(num_active):
+    """Results agree to 1e-12 in float64 and to 1e-6 in float32, also with more gradients than workers."""
+    case = laws.Case("", k_batch_sync_sgd, {"num_awaited": num_active})
+    for dtype in (jnp.float64, jnp.float32):
+        laws.law_strategies_at_views(case, dtype)
 
 
 @over(CASES, SLOW_RUNS)

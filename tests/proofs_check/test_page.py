@@ -9,10 +9,10 @@ import proofs_check
 from elastic_jax import algorithms
 from proofs_check import page, record, report
 from proofs_check.page import articles, plots
+from proofs_check.page.tables import TABLES
 from proofs_check.page.words import anchor, file_of, typeset
 from proofs_check.record import Check
 from proofs_check.report import Outcome
-from proofs_check.tables import TABLES
 
 STATEMENTS = proofs_check.statements()
 VOID = {"meta", "br", "input"}

@@ -3,8 +3,10 @@
 import functools
 import inspect
 import json
+import multiprocessing
 import os
 import re
+import sys
 import time
 from pathlib import Path
 
@@ -30,7 +32,8 @@ STATEMENTS = proofs_check.statements()
 def few_programs(request):
     """No compiled program outlives a test that tries many settings."""
     yield
-    if request.node.get_closest_marker("proofs") or request.node.get_closest_marker("slow"):
+    marks = {mark.name for mark in request.node.iter_markers()}
+    if marks & {"proofs", "slow"} and "ci" not in marks:
         report.clear_jit_caches()
 
 
@@ -50,6 +53,25 @@ def outcomes(request):
 def checks(outcomes):
     """The records of each statement, by its id."""
     return lambda id: outcomes[id].checks
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("id", STATEMENTS)
+def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(id):
+    """Settings are tried until it holds in one. Statements that are not made of claims are checked whole."""
+    module, verdicts = STATEMENTS[id], set()
+    with cases.sizes(is_quick=True):
+        found = (
+            (claims.in_case(module, case) for case in module.tried()) if hasattr(module, "tried") else [module.check()]
+        )
+        for checks in found:
+            verdicts |= {check.verdict for check in checks}
+            if "holds" in verdicts:
+                break
+    assert verdicts & {"holds", "violated"} == {"holds"}
+    controls = claims.with_bug(module, next(iter(module.bugs()))) if hasattr(module, "bugs") else module.control()
+    assert {control.control_tripped for control in controls} == {True}
 
 
 @pytest.mark.proofs
@@ -85,6 +107,19 @@ def test_what_is_quick_tries_fewer_settings_and_says_that_no_bug_was_planted(id,
     assert whole.controls
 
 
+@pytest.mark.proofs
+@pytest.mark.parametrize("id", ["EC:I1"])
+def test_all_proofs_fit_into_the_memory_of_a_laptop(id, outcomes):
+    """Each of the two processes stays below 2.5 GB."""
+    resource = pytest.importorskip("resource")
+    for process in multiprocessing.active_children():
+        process.join()
+    peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    print(f"{len(outcomes)} statements, the largest process {peak / 1e9:.2f} GB")
+    assert outcomes[id].checks
+    assert peak <= 2.5e9
+
+
 @pytest.mark.slow
 def test_several_processes_find_what_one_does():
     """In the same order, bit for bit."""
@@ -108,7 +143,9 @@ def test_every_planted_bug_is_noticed(id, outcomes):
 def test_a_tight_form_is_attained(id, checks):
     """A form that is called tight has a setting, without statistical error, where both sides agree to 1e-9."""
     found = checks(id)
-    for name in {c.name for c in found if c.kind == "tight"}:
+    if not (tight := {c.name for c in found if c.kind == "tight"}):
+        pytest.skip("no form is called tight")
+    for name in tight:
         ratios = [c.ratio for c in found if c.name == name and c.is_exact and c.ratio is not None]
         assert max(ratios) == pytest.approx(1, abs=1e-9), name
 
@@ -221,7 +258,7 @@ def _takes_usual_steps(module):
 
 @pytest.mark.proofs
 @pytest.mark.parametrize("id", STATEMENTS)
-def test_nothing_sampled_is_skipped_but_for_a_cap_an_unknown_bound_or_the_dead(id, checks):
+def test_sampled_settings_are_skipped_only_for_known_reasons(id, checks):
     """On the library's problems the variants on their defaults are what the theorems are about.
 
     Only a form that needs all n gradients of a step is skipped where workers have died, one that needs a limit of what

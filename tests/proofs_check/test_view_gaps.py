@@ -11,7 +11,8 @@ import pytest
 
 import proofs_check
 from elastic_jax import algorithms, base
-from proofs_check import cases, claims, planted, settings, two_samples, view_gaps
+from elastic_jax._methods import view_gaps
+from proofs_check import cases, claims, planted, settings, two_samples
 from proofs_check.theory.identities import conserved_mass
 from proofs_check.trajectory import Trajectory
 

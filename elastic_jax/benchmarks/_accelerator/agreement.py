@@ -23,8 +23,8 @@ from functools import partial
 import numpy as np
 
 from elastic_jax.benchmarks._accelerator import sides
+from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, DEFAULT, EXACT, VARIANTS, Trajectory, of_model
 from elastic_jax.benchmarks._accelerator.findings import Finding, attempt
-from elastic_jax.benchmarks._accelerator.sides import BFLOAT16, DEFAULT, EXACT, VARIANTS, Trajectory, of_model
 
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
 VARIANT_LIMIT = 1e-5
@@ -61,7 +61,7 @@ def model(size: str, name: str) -> Iterator[Finding]:
 
     Args:
         size: "small" or "full".
-        name: as `sides.of_model` takes it.
+        name: as `cases.of_model` takes it.
     """
     precisions = (EXACT, BFLOAT16) if size == "small" else (EXACT, BFLOAT16, DEFAULT)  # a CPU rounds no factors
     cases = {precision: of_model(name, precision) for precision in precisions}

@@ -8,41 +8,8 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
-from typing import NamedTuple
 
-import numpy as np
-
-VARIANTS = (
-    "top 1 %, memory",
-    "crashes",
-    "messages late",
-    "whole views late",
-    "arrival order",
-    "inconsistent reads",
-    "4 of 8 awaited",
-    "an outer optimiser",
-    "neighbours on a ring",
-    "pairs, a matching",
-)
-"""Names in `benchmarks.relaxed.CASES`, each of another variant."""
-EXACT, DEFAULT, BFLOAT16 = "float32", "float32 as JAX rounds products", "bfloat16"
-"""Precisions of a model. By default GPUs round the factors of float32 products to TF32, and TPUs to bfloat16."""
-
-
-def of_model(name: str, precision: str) -> str:
-    """Return the case of a model ("cnn", "resnet" or "language_model") in one of these precisions."""
-    return f"{name}, {precision}"
-
-
-class Trajectory(NamedTuple):
-    """Record of T steps."""
-
-    params: np.ndarray
-    """float32[T + 1, d]: x_0 to x_T."""
-    workers: np.ndarray
-    """int32[T, k]: active workers."""
-    staleness: np.ndarray
-    """int32[T, k], steps."""
+from elastic_jax.benchmarks._accelerator.cases import Trajectory
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from elastic_jax import algorithms, base, data, keys, problems
 from elastic_jax._core import jax_internals
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.benchmarks import relaxed
-from elastic_jax.benchmarks._accelerator.sides import BFLOAT16, EXACT, Trajectory
+from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, EXACT, Trajectory
 from elastic_jax.problems import language_model, quadratic
 
 MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
@@ -35,7 +35,7 @@ def follow(case: str, size: str) -> Trajectory:
     """Compute a case on the default device.
 
     Args:
-        case: one of `sides.VARIANTS`, or as `sides.of_model` names it.
+        case: one of `cases.VARIANTS`, or as `cases.of_model` names it.
         size: of models, "small" or "full"; small ones are compiled quickly and run slowly.
     """
     if case in relaxed.CASES:

@@ -14,11 +14,12 @@ from jax import Array
 
 from elastic_jax import compressors, problems
 from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Problem, PyTree
 from elastic_jax.compressors import Compressor
 from elastic_jax.compressors.compressor import scoped
 from elastic_jax.laws.quick_keys import quick_key
-from proofs_check import cases, settings, trajectory, view_gaps
+from proofs_check import cases, settings, trajectory
 from proofs_check.cases import Case
 from proofs_check.record import Hypothesis
 from proofs_check.settings import Setting

@@ -6,14 +6,13 @@ seeds. Exact expectations are taken over all paths of two workers.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from elastic_jax import mixings, topologies
 from elastic_jax.base import Algorithm
 from elastic_jax.mixings import Mixing
-from proofs_check import cases, mixed, settings, trajectory, two_samples
+from proofs_check import _stash, cases, mixed, settings, trajectory, two_samples
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
 from proofs_check.settings import Setting
@@ -104,7 +103,7 @@ def pathwise(
         yield _over_seeds(setting, plant)
 
 
-@functools.cache
+@_stash.cache
 def _over_seeds(setting: Setting, plant: Plant) -> Case:
     problem = cases.sampled_problem(PROBLEM)
     algorithm = plant(settings.build(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE))
@@ -113,7 +112,7 @@ def _over_seeds(setting: Setting, plant: Plant) -> Case:
     return Case(text, algorithm, run, problem.constants, cases.STEP_SIZE)
 
 
-@functools.cache
+@_stash.cache
 def on_paths(
     name: str,
     algorithm: Algorithm,

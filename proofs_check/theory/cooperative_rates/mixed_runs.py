@@ -5,7 +5,6 @@ If workers differ, gradients and `view_slopes` are those of each worker's f_i, a
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -13,7 +12,7 @@ import jax
 import numpy as np
 
 from elastic_jax.base import Algorithm, Oracle, Problem
-from proofs_check import cases, settings, trajectory, two_samples
+from proofs_check import _stash, cases, settings, trajectory, two_samples
 from proofs_check.cases import Case
 from proofs_check.claims import Bug, Bugs, Plant
 from proofs_check.theory.cooperative import noise, planted, runs
@@ -97,7 +96,7 @@ def sampled(
         yield _sample(setting, name, step_size, has_own_schedules)
 
 
-@functools.cache
+@_stash.cache
 def _sample(setting: settings.Setting, name: str, step_size: float, has_own_schedules: bool) -> Case:
     problem = instances.problem(name)
     algorithm = settings.build(setting, problem.oracle, instances.NUM_WORKERS, step_size)

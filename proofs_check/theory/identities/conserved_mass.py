@@ -37,8 +37,9 @@ from functools import partial
 
 import jax.numpy as jnp
 
+from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
-from proofs_check import cases, claims, planted, view_gaps
+from proofs_check import cases, claims, planted
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.record import Hypothesis

@@ -20,8 +20,9 @@ Source
 
 from __future__ import annotations
 
+from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
-from proofs_check import cases, claims, missing_messages, planted, view_gaps
+from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 
 ID = "EC:I2"

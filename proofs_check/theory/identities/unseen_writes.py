@@ -23,8 +23,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
-from proofs_check import cases, claims, missing_messages, planted, view_gaps
+from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proofs_check.tables.table import Row, Table
+from proofs_check.page.tables.table import Row, Table
 
 RESTS = (
     Row(

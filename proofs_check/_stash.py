@@ -1,0 +1,53 @@
+"""Runs that statements share, kept in a temporary file: in memory, those of all settings take several gigabytes."""
+
+from __future__ import annotations
+
+import functools
+import os
+import tempfile
+from collections.abc import Callable
+from typing import IO, Any, NamedTuple, ParamSpec, TypeVar
+
+import jax
+import numpy as np
+
+Given = ParamSpec("Given")
+Tree = TypeVar("Tree")
+ON_DISK = "/var/tmp"
+"""The folder of the file, unless TMPDIR names one: many systems keep /tmp in memory."""
+
+
+class _Place(NamedTuple):
+    """Where an array begins in the file, bytes."""
+
+    offset: int
+
+
+def put(tree: Tree) -> Callable[[], Tree]:
+    """Move the NumPy arrays of a tree to the file; return a function that reads the tree again."""
+    file, (leaves, treedef) = _file(), jax.tree.flatten(tree)
+
+    def write(array: np.ndarray) -> _Place:
+        offset = file.seek(0, os.SEEK_END)
+        np.save(file, array)
+        return _Place(offset)
+
+    def read(place: _Place) -> Any:
+        file.seek(place.offset)
+        return np.load(file)
+
+    kept = [write(leaf) if isinstance(leaf, np.ndarray) else leaf for leaf in leaves]
+    return lambda: jax.tree.unflatten(treedef, [read(leaf) if isinstance(leaf, _Place) else leaf for leaf in kept])
+
+
+def cache(function: Callable[Given, Tree]) -> Callable[Given, Tree]:
+    """Decorate a function like `functools.cache`, with the arrays of its results in the file."""
+    stashed: Any = functools.cache(lambda *args, **keywords: put(function(*args, **keywords)))
+    return functools.wraps(function)(lambda *args, **keywords: stashed(*args, **keywords)())
+
+
+@functools.cache
+def _file() -> IO[bytes]:
+    """Return the file of this process, which the system deletes when it ends."""
+    is_usable = "TMPDIR" not in os.environ and os.access(ON_DISK, os.W_OK)
+    return tempfile.TemporaryFile(dir=ON_DISK if is_usable else None)
