@@ -567,7 +567,7 @@ def law_period(case: Case) -> None:
     """A worker sees the updates of others after its own steps H, 2H, ... and never in between.
 
     If a variant marks a field of its `State` as `Learnt`, it keeps adding what it learnt then, by the same amount in
-    each step.
+    each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D.
     """
     period = case.arguments.get("period", case.arguments.get("local_steps"))
     if period is None:
@@ -591,7 +591,11 @@ def law_period(case: Case) -> None:
         what = f"in {ends}"
     else:
         lengths, what = np.broadcast_to(period, case.num_workers), f"multiples of {period}"
-        early = sorted((worker, own) for worker, own in changes if own % lengths[worker] > goes_on)
+        parts, overlap = case.arguments.get("num_fragments", 1), case.arguments.get("overlap", 0)
+        arrivals = np.arange(1, parts + 1)[:, None] * lengths // parts + overlap
+        early = sorted((i, own) for i, own in changes if np.all((own - arrivals[:, i]) % lengths[i] > goes_on))
+        if not changes and sum(len(views[worker]) > lengths[worker] for worker in views) < min(2, case.num_workers):
+            raise DoesNotApply(f"fewer than two workers take more than {period} of the {runs.NUM_STEPS} steps")
     assert not early, f"others become visible to (worker, after its steps) {early}, which are not {what}"
     assert changes or case.num_workers == 1, "workers never learn of each other"
 

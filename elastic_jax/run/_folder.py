@@ -206,10 +206,8 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
 
 def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain) -> None:
     old, new, number = stored["run"], _plain(record["run"]), stored.get("format", 1)
-    if "asked" in old or not isinstance(records, Records):
-        old, new = _compared(old), _compared(new)
-    else:
-        old, new = _of_earlier_versions(old, new, number, records)
+    if isinstance(records, Records):
+        old, new = map(_compared, (old, new)) if "asked" in old else _of_earlier_versions(old, new, number, records)
     old, new = (_stripped(_without(run, MAY_CHANGE), {"mesh"}) for run in (old, new))
     if not list(differences(old, new)):
         return

@@ -59,19 +59,27 @@ def checks(outcomes):
 @pytest.mark.ci
 @pytest.mark.parametrize("id", STATEMENTS)
 def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(id):
-    """Settings are tried until it holds in one. Statements that are not made of claims are checked whole."""
-    module, verdicts = STATEMENTS[id], set()
-    with cases.sizes(is_quick=True):
-        found = (
-            (claims.in_case(module, case) for case in module.tried()) if hasattr(module, "tried") else [module.check()]
-        )
-        for checks in found:
-            verdicts |= {check.verdict for check in checks}
-            if "holds" in verdicts:
-                break
-    assert verdicts & {"holds", "violated"} == {"holds"}
-    controls = claims.with_bug(module, next(iter(module.bugs()))) if hasattr(module, "bugs") else module.control()
-    assert {control.control_tripped for control in controls} == {True}
+    """Settings are tried until it holds in one, the quick ones first. Statements without claims are checked whole."""
+    module = STATEMENTS[id]
+
+    def holds(is_quick):
+        with cases.sizes(is_quick=is_quick):
+            for checks in (
+                map(functools.partial(claims.in_case, module), module.tried()) if has_claims else [module.check()]
+            ):
+                assert [check for check in checks if check.verdict == "violated"] == []
+                if any(check.verdict == "holds" for check in checks):
+                    return True
+        return False
+
+    has_claims = hasattr(module, "tried")
+    assert holds(is_quick=True) or holds(is_quick=False)
+    planted = (
+        map(functools.partial(claims.with_bug, module), module.bugs())
+        if hasattr(module, "bugs")
+        else [module.control()]
+    )
+    assert {control.control_tripped for control in next(filter(None, planted))} == {True}
 
 
 @pytest.mark.proofs

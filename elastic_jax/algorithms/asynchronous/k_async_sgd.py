@@ -188,7 +188,6 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock = clocks.check(clock, num_workers=num_workers)
     schedule = schedules.k_async(num_workers, num_awaited, clock=clock)
     link = links.check(link)
     schedule = schedule.with_link(link)
@@ -201,6 +200,7 @@ def build(
                 f"step_size = {step_size!r}, optimizer = {optimizer!r}"
             )
         compensation = schedules.Compensation(staleness_compensation, size)
+    clock = clocks.check(clock, num_workers=num_workers)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -158,9 +158,9 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock = clocks.check(clock, num_workers=num_workers)
     schedule = schedules.k_sync(num_workers, num_awaited, clock=clock)
     link = links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -169,9 +169,9 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     batch_size = arguments.integer("batch_size", batch_size, low=1)
     make = schedules.k_batch_sync if arguments.flag("stops", stops) else schedules.k_batch_fresh
-    clock = clocks.check(clock, num_workers=num_workers)
     schedule = make(num_workers, batch_size, clock=clock)
     link = links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
