@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import gc
 import math
@@ -38,8 +39,8 @@ CAPTION = (
 )
 RECORDED_CAPTION = f"closest call: how near the worst step came to a violation. {_RATIOS}--html has every statement."
 
-KEPT_PROGRAMS = 8
-"""Number of statements between calls of `clear_jit_caches`. Neighbours share programs; 8 use about 10,000 pages."""
+KEPT_PROGRAMS = 2
+"""Number of statements between calls of `clear_jit_caches`. Neighbours share programs, which can take 300 MB each."""
 
 
 class Outcome(NamedTuple):
@@ -102,6 +103,9 @@ def clear_jit_caches() -> None:
     statements in one process the compiler would crash at that limit.
     """
     jax.clear_caches()
+    gc.collect()
+    with suppress(AttributeError, OSError, TypeError):  # only glibc has it
+        ctypes.CDLL(None).malloc_trim(0)  # or it keeps what XLA's threads have freed, hundreds of megabytes
 
 
 def outcomes(

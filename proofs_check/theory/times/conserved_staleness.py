@@ -34,7 +34,6 @@ Source
 
 from __future__ import annotations
 
-import functools
 import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -44,7 +43,7 @@ import numpy as np
 
 from elastic_jax import schedules
 from elastic_jax.laws.quick_keys import quick_key
-from proofs_check import cases
+from proofs_check import _stash, cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.times import machine, planted
 from proofs_check.theory.times.machine import NUM_WORKERS, Run
@@ -157,7 +156,7 @@ LONG_RUN = Claim("long run", "lower", lambda run: means(run)[:, -1:], lambda run
 CLAIMS = (JOBS, SLOTS, MEAN)
 
 
-@functools.cache
+@_stash.cache
 def ruled(label: str, plant: machine.Plant = machine.right) -> Recording:
     """Return the runs of one of `RULES` on all distributions of times."""
     rule, k, given = RULES[label]

@@ -6,7 +6,6 @@ itself; the rule and the clock that the `Run` declares do not change.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,7 +20,7 @@ from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax.clocks import Clock
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.schedules import Schedule
-from proofs_check import trajectory
+from proofs_check import _stash, trajectory
 from proofs_check.claims import Claim, Recording, Side
 
 NUM_WORKERS = 5
@@ -92,7 +91,7 @@ def right(schedule: Schedule) -> Schedule:
     return schedule
 
 
-@functools.cache
+@_stash.cache
 def case(rule: str, num_awaited: int, clock: str, plant: Plant = right) -> Recording:
     """Run a rule of `schedules` for `NUM_WORKERS` workers on one of `CLOCKS`, with independent draws in each run.
 
