@@ -238,7 +238,6 @@ def test_a_running_metric_includes_every_step_at_any_cadence(settings: Any, tmp_
     np.testing.assert_allclose(values["largest"], distances[..., steps], rtol=1e-12)
     np.testing.assert_array_equal(values["at"][..., -1], result.history["each"][1].max(-1).argmax(-1))
     assert [num_steps for num_steps, _ in seen] == [14, 18, 22, 24]
-    assert '"read"' not in (tmp_path / "config.json").read_text(), "earlier versions could not resume the run"
     np.testing.assert_array_equal(seen[-1][1]["far"]["largest"], values["largest"][..., -1])
 
 

@@ -341,7 +341,8 @@ def test_each_method_to_start_from_obeys_every_law(kind, tmp_path):
     by_verdict = {laws.HOLDS: set(), laws.UNMET: set()}
     for finding in laws.check(algorithms.variant(str(file))):  # KeyError if a law is broken
         by_verdict[finding.verdict].add(finding.law)
-    others = {"cooperative", "delays", *(["period"] if kind not in ("local", "server") else [])}
+    others = {"cooperative", "delays", "unused slots", *(["period"] if kind not in ("local", "server") else [])}
+    others |= {"marks"} if kind == "synchronous" else set()  # whose views are x_t
     assert by_verdict[laws.UNMET] - by_verdict[laws.HOLDS] == others
     assert "sgd limit" in by_verdict[laws.HOLDS] or kind == "synchronous"
     algorithm = algorithms.variant(str(file)).build(print, num_workers=2)
