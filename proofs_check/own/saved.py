@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import zipfile
 from dataclasses import replace
@@ -141,3 +142,10 @@ def _params(
     member: Member, keys: Array, signs: Array, *, statement: Statement, method: Method, family: Family
 ) -> Array:
     return flat(evaluation.roll(statement, method, family, member, keys, signs).params, 1)
+
+
+def __getattr__(name: str) -> Any:
+    """Find `outcome` at its former place; the module that has it imports this one."""
+    if name != "outcome":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return importlib.import_module("proofs_check.worst_cases.properties").outcome
