@@ -64,17 +64,20 @@ VALUES: Mapping[str, Any] = {
     "period": 3,
     "pull": 0.3,
     "quantizer": compressors.lattice(16),
+    "proximal": 0.5,
     "rank": 1,
     "reference_step_size": 0.5,
     "rho": 0.0,
     "rule": "drop",
     "schedule": schedules.random,
+    "server_optimizer": optax.sgd(1.0, momentum=0.5),
     "server_step_size": 0.5,
     "staleness_compensation": 0.01,
     "staleness_exponent": 0.0,
     "threshold": 2,
     "topology": topologies.star,
     "waiting": "k_batch_async",
+    "warmup_steps": 3,
     "weight_decay": 0.1,
     "window": 2.0,
     "worker_weights": (1.0, 2.0, 3.0, 4.0),
@@ -84,6 +87,7 @@ VALUES: Mapping[str, Any] = {
 _LEAVING = {"members": members.random(4, 2)}
 TOGETHER: Mapping[str, Mapping[str, Any]] = {
     "penalty": {"penalty": 1 / cases.STEP_SIZE, "step_size": None},
+    "mean_over": {"compressor": compressors.top_k(0.25), "mean_over": "senders"},
     "min_members": {**_LEAVING, "min_members": 3},
     "opt_states_at_return": {**_LEAVING, "opt_states_at_return": "reset"},
 }

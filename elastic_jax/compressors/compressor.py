@@ -57,6 +57,8 @@ class Compressor(NamedTuple):
     """True if E‖C(w)‖² <= ‖w‖² for every message, so compression never increases the norm."""
     nearness: Nearness | None = None
     """None if only the shape of the reference is used."""
+    is_sparse: bool = False
+    """True if only some entries are sent, and the others are decoded as 0."""
 
 
 def check_decodes_alone(name: str, compressor: Compressor) -> Compressor:
@@ -240,6 +242,7 @@ def contracted(compressor: Compressor) -> Compressor:
         variance_factor=partial(_variance_left, compressor=compressor),
         is_pathwise=False,
         is_shrinking=True,
+        is_sparse=compressor.is_sparse,
     )
 
 

@@ -362,7 +362,7 @@ def top_k(fraction: float, *, scope: str = "leaf", values: Compressor | None = N
         compress=partial(_top_k, fraction=fraction),
         bits=partial(_bits_indexed, fraction=fraction),
         contraction=partial(_kept_fraction, fraction=fraction),
-    )
+    )._replace(is_sparse=True)
     if values is None:
         return selection
     arguments.instance("values", values, Compressor, "e.g. compressors.four_means()")
@@ -394,7 +394,7 @@ def random_k(fraction: float, *, is_scaled: bool = False, scope: str = "leaf") -
         variance=partial(_scaled_variance, fraction=fraction) if is_scaled else UNKNOWN,
         is_pathwise=False,
         is_shrinking=not is_scaled,
-    )
+    )._replace(is_sparse=True)
 
 
 def num_kept(fraction: float, size: int) -> int:

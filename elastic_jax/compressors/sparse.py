@@ -38,6 +38,7 @@ def with_values(
         variance_factor=UNKNOWN,
         is_pathwise=selection.is_pathwise and values.is_pathwise,
         is_shrinking=selection.is_shrinking and values.is_shrinking,
+        is_sparse=True,
     )
 
 

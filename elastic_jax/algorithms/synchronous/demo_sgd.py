@@ -3,9 +3,10 @@
     v_t^i     = x_t                                     the view
     g_t^i     = g_i(v_t^i, ξ_t^i)                       `grads`
     m_t^i     = β m_t^i + g_t^i                         each worker's own momentum
-    q_t^i     = DCT⁻¹(C(DCT(m_t^i)))                    C(...) is sent: by default the 1/128 largest frequencies
-    m_{t+1}^i = m_t^i - q_t^i                           `momenta`: what is sent leaves the momentum
-    x_{t+1}   = x_t - α sign((1/n) Σ_i q_t^i)           the global step; `updates`
+    q_t^i     = C(DCT(m_t^i))                           `messages`: by default the 1/128 largest frequencies
+    m_{t+1}^i = m_t^i - DCT⁻¹(q_t^i)                    `momenta`: what is sent leaves the momentum
+    q̄_t       = Σ_i q_t^i / n_t                         n_t: for each frequency, the number of its senders
+    x_{t+1}   = x_t - α sign(DCT⁻¹(q̄_t))                the global step; `updates`
 
 The DCT is the orthonormal discrete cosine transform (type 2) of each chunk of at most 64 × 64 parameters, or 64 of a
 vector. It mixes all entries of a chunk, so even a few frequencies move all parameters of the chunk by α.
@@ -21,13 +22,15 @@ the authors' code, github.com/bloc97/DeMo.
 Departures: the code adds α g to the momentum. This is the same if α is constant, since signs and the choice of the
 largest frequencies do not depend on the scale. C chooses from 4,096 numbers of a vector at a time, not from 64, and the
 code's chunks differ for sides that 64 does not divide, see `compressors.chunks`.
+
+Options: with `mean_over="workers"`, n_t = n.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -36,11 +39,14 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import communications
+from elastic_jax._methods import communications, senders
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.compressors import chunks
 
 SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
+
+CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
+"""Runs that were stored without this argument divided every frequency by n."""
 
 
 class State(NamedTuple):
@@ -76,11 +82,12 @@ def step(
     optimizer: optax.GradientTransformation,
     compressor: compressors.Compressor,
     momentum: float,
+    mean_over: str = "senders",
     num_workers: int,
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     _, key_samples, key_messages = base.split_key(key)
-    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    workers, weights = jnp.arange(num_workers, dtype=jnp.int32), jnp.full(num_workers, 1.0 / num_workers)
 
     # read: v^i = x
     views = stacked.broadcast(state.params, num_workers)
@@ -89,13 +96,15 @@ def step(
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
     momenta = stacked.add(stacked.scale(momentum, state.momenta), grads)
 
-    # communicate: q^i = DCT⁻¹(C(DCT(m^i))), m^i = m^i - q^i
+    # communicate: q^i = C(DCT(m^i)), m^i = m^i - DCT⁻¹(q^i), q̄ = Σ_i q^i / n_t
     frequencies = _in_chunks(jax.scipy.fft.dctn, momenta)
     messages = compressors.compress_rows(compressor, stacked.worker_keys(key_messages, workers), frequencies)
     sent = _in_chunks(jax.scipy.fft.idctn, messages)
+    mean = senders.mean(weights, messages, compressor=compressor, mean_over=mean_over)
 
-    # apply: x = x - α sign((1/n) Σ_i q^i)
-    signs = stacked.like(jax.tree.map(jnp.sign, stacked.worker_mean(sent)), state.params)
+    # apply: x = x - α sign(DCT⁻¹(q̄))
+    direction = stacked.first(_in_chunks(jax.scipy.fft.idctn, stacked.broadcast(mean, 1)))
+    signs = stacked.like(jax.tree.map(jnp.sign, direction), state.params)
     loss = jnp.mean(losses)
     update, opt_state = stacked.update_optimizer(optimizer, signs, state.opt_state, state.params, loss)
     new_state = State(
@@ -110,7 +119,7 @@ def step(
         losses=losses,
         grads=grads,
         updates=stacked.broadcast(update, num_workers),
-        weights=jnp.full(num_workers, 1.0 / num_workers),
+        weights=weights,
         bits_sent=float(compressor.bits(state.params)),
     )
 
@@ -134,6 +143,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     compressor: compressors.Compressor | None = None,
     momentum: float = 0.999,
+    mean_over: str = "senders",
 ) -> Algorithm:
     """DeMo with n workers.
 
@@ -146,6 +156,7 @@ def build(
         compressor: C, from `compressors`, applied to the frequencies; default `top_k(1 / 128, scope="chunk")`, which is
             32 of 64 × 64 numbers.
         momentum: β in [0, 1), the decay of each worker's momentum.
+        mean_over: "senders": a frequency is averaged over the workers that sent it; or "workers": over all n.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -173,6 +184,7 @@ def build(
         optimizer=optimizer,
         compressor=compressor,
         momentum=arguments.real("momentum", momentum, low=0.0, below=1.0),
+        mean_over=arguments.one_of("mean_over", mean_over, senders.MEANS),
         step_size=size,
     )
 
