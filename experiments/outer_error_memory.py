@@ -20,7 +20,7 @@ sending every number once takes 64. It also hurts with outer momentum, by factor
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -52,8 +52,8 @@ MOMENTA: Mapping[str, float | None] = {PLAIN: None, NESTEROV: 0.9}
 EFFECTS = tuple((outer, memory) for outer in MOMENTA for memory in (DECAYING, KEPT))
 """(Outer optimiser, memory) of the runs with a memory."""
 STARTS: Mapping[str, Mapping[str, float]] = {
-    PLAIN: {FULL: 1.0, NONE: 4.0, DECAYING: 4.0, KEPT: 2.0},
-    NESTEROV: {FULL: 0.7, NONE: 0.7, DECAYING: 0.2, KEPT: 0.2},
+    PLAIN: {FULL: 1.0, NONE: 4.0, DECAYING: 1.0, KEPT: 1.0},
+    NESTEROV: {FULL: 0.175, NONE: 0.35, DECAYING: 0.05, KEPT: 0.025},
 }
 """{outer optimiser: {memory: learning rate at which the search starts}}."""
 
@@ -74,6 +74,8 @@ class Config(language_training.Sizes):
     inner_rate: float = 0.004
     fraction: float = 1 / 64
     """Part of the numbers that is sent, in two bits each."""
+    mean_over: str = field(default="senders", metadata={record.FORMERLY: "workers"})
+    """Over whom an entry is averaged: its "senders", as in the code of SparseLoCo's authors, or all "workers"."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -113,7 +115,8 @@ def ways(config: Config) -> dict[str, Way]:
     """Return every outer optimiser with uncompressed messages, and with each memory."""
     sent = compressors.top_k(config.fraction, scope="chunk", values=compressors.four_means())
     parts: dict[str, dict[str, Any]] = {FULL: {}} | {
-        name: {"compressor": sent, "error_feedback": each} for name, each in MEMORIES.items()
+        name: {"compressor": sent, "error_feedback": each, "mean_over": config.mean_over}
+        for name, each in MEMORIES.items()
     }
     return {
         f"{outer}, {name}": Way(partial(language_training.diloco, momentum=momentum, **part))

@@ -1,11 +1,13 @@
 """Saved bits are read off between measurements, and all results are written."""
 
 import dataclasses
+import json
 
 import numpy as np
 import pytest
 
 from experiments import outer_error_memory as experiment
+from experiments.parts import record
 
 
 def test_saved_bits_are_those_that_uncompressed_training_needs_for_the_same_loss():
@@ -21,3 +23,22 @@ def test_all_is_written_and_finished_pieces_are_kept(tmp_path, as_users_run):
     answer = experiment.main(config, size="tiny", run_dir=tmp_path)
     assert len(answer.claims) > 0
     assert len(list((tmp_path / "pieces").glob("*.npz"))) == 2 * 8 * (1 + 2)
+
+
+def test_a_folder_from_before_the_mean_over_senders_continues_with_the_mean_over_workers(tmp_path):
+    config = experiment.SIZES["smoke"]
+    assert record.open_folder(tmp_path, config, size="smoke").mean_over == "senders"
+    stored = json.loads((tmp_path / "config.json").read_text(encoding="utf-8"))
+    del stored["mean_over"]
+    (tmp_path / "config.json").write_text(json.dumps(stored), encoding="utf-8")
+    for _ in range(2):  # the first start rewrites the record
+        with pytest.warns(UserWarning, match="started with mean_over = 'workers' and continues with it"):
+            assert record.open_folder(tmp_path, config, size="smoke") == dataclasses.replace(
+                config, mean_over="workers"
+            )
+
+
+def test_a_folder_with_the_mean_over_senders_is_not_mixed_with_the_other_mean(tmp_path):
+    record.open_folder(tmp_path, experiment.Config(), size="small")
+    with pytest.raises(ValueError, match="mean_over = senders there, workers now"):
+        record.open_folder(tmp_path, experiment.Config(mean_over="workers"), size="small")

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 import time
+import warnings
 import zipfile
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -23,26 +24,45 @@ from elastic_jax.run._folder import write_atomically
 CONFIG = "config.json"
 PIECES = "pieces"
 SECONDS = "_seconds"
+FORMERLY = "formerly"
+"""Key in the metadata of a field that corrects a result: the value with which folders without the field were made."""
+
+Config = TypeVar("Config")
 
 
-def open_folder(run_dir: Path, config: Any, *, size: str) -> None:
+def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
     """Create the folder and write `config`, a dataclass; raise `ValueError` if it holds results of another one.
 
-    Fields that are missing in a stored record are taken to have had their defaults.
+    Fields that are missing in a stored record are taken to have had their defaults, or their values `FORMERLY`.
+
+    Returns:
+        The configuration to run with: `config`, except that a folder with a value `FORMERLY` keeps it, with a warning.
     """
-    described, defaults = (json.loads(json.dumps({"size": size, **asdict(each)})) for each in (config, type(config)()))
+    given: Any = config
+    described, defaults = (json.loads(json.dumps({"size": size, **asdict(each)})) for each in (given, type(given)()))
+    former = {each.name: each.metadata[FORMERLY] for each in fields(given) if FORMERLY in each.metadata}
     path = run_dir / CONFIG
     if path.exists() and (run_dir / PIECES).exists():
         try:
-            found = _filled(json.loads(path.read_text(encoding="utf-8")), defaults)
+            found = _filled(json.loads(path.read_text(encoding="utf-8")), defaults | former)
         except ValueError as error:
             raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
+        old = {name: value for name, value in former.items() if found.get(name) == value != described[name]}
+        described |= old
         names = sorted(name for name in {*found, *described} if found.get(name) != described.get(name))
         if names:
             differences = ", ".join(f"{name} = {found.get(name)} there, {described.get(name)} now" for name in names)
             raise ValueError(f"{run_dir} holds a run with another configuration: {differences}; give another --run-dir")
+        for name, value in old.items():
+            warnings.warn(
+                f"{run_dir} was started with {name} = {value!r} and continues with it; for the corrected "
+                f"{name} = {getattr(config, name)!r}, give another --run-dir",
+                stacklevel=2,
+            )
+        config = replace(given, **old) if old else config
     (run_dir / PIECES).mkdir(parents=True, exist_ok=True)
     write_atomically(path, json.dumps(described, indent=2) + "\n")
+    return config
 
 
 def _filled(found: Any, defaults: Any) -> Any:
