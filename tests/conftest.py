@@ -16,6 +16,11 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 
 
+def pytest_configure(config):
+    """Most tests try every optimiser with every variant on purpose; those of this warning ask for it."""
+    config.addinivalue_line("filterwarnings", "ignore:.* gives each worker its own optimiser")
+
+
 @pytest.fixture
 def key(request: pytest.FixtureRequest) -> jax.Array:
     """Return a key that depends only on the test's name, not on the date or the order of tests."""

@@ -23,6 +23,9 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments, descriptions
+from elastic_jax.compressors.casts import bfloat16 as bfloat16
+from elastic_jax.compressors.casts import float16 as float16
+from elastic_jax.compressors.compressor import AllReduce as AllReduce
 from elastic_jax.compressors.compressor import Compressor as Compressor
 from elastic_jax.compressors.compressor import Nearness as Nearness
 from elastic_jax.compressors.compressor import check_decodes_alone, constant, decode_whole, sizes
@@ -39,6 +42,7 @@ from elastic_jax.compressors.entrywise import top_k as top_k
 from elastic_jax.compressors.entrywise import two_means as two_means
 from elastic_jax.compressors.lattice import lattice as lattice
 from elastic_jax.compressors.low_rank import power as power
+from elastic_jax.compressors.low_rank import power_sgd as power_sgd
 
 PyTree = Any
 

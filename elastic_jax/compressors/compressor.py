@@ -38,6 +38,17 @@ class Nearness(NamedTuple):
     """True if no distance was given; workers then keep a running maximum of the distances that they measure."""
 
 
+class AllReduce(NamedTuple):
+    """The mean of compressed messages that can be added up on their way."""
+
+    init: Callable[[Array, PyTree], tuple[Array, ...]]
+    """`init(key, params [...]) -> factors`: arrays that all workers share from one step to the next."""
+    mean: Callable[[PyTree, tuple[Array, ...], Array], tuple[PyTree, PyTree, tuple[Array, ...]]]
+    """`mean(rows [n, ...], factors, num_steps) -> (mean [...], what is sent of the rows [n, ...], new factors)`."""
+    num_rounds: int = 1
+    """Number of all-reduces, one after the other."""
+
+
 class Compressor(NamedTuple):
     """A compressor, created e.g. by `compressors.top_k(0.01)`."""
 
@@ -59,6 +70,8 @@ class Compressor(NamedTuple):
     """None if only the shape of the reference is used."""
     is_sparse: bool = False
     """True if only some entries are sent, and the others are decoded as 0."""
+    all_reduce: AllReduce | None = None
+    """How `data_parallel_sgd` averages the messages; None if each is compressed alone, and all are gathered."""
 
 
 def check_decodes_alone(name: str, compressor: Compressor) -> Compressor:

@@ -10,9 +10,10 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
+from elastic_jax import stacked
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import PyTree
-from elastic_jax.compressors.compressor import UNKNOWN, Compressor, decode_whole, wide
+from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide
 
 
 @descriptions.part(name="compressors.power")
@@ -27,7 +28,7 @@ def power(rank: int, *, num_iterations: int = 2) -> Compressor:
     δ = r/min(a, b) in expectation. This is attained if all singular values are equal, because P then covers all
     singular vectors equally; otherwise it covers more of those with larger values. Biased.
     Bits: r (a + b) numbers.
-    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727, for one worker's message. In
+    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727, for one worker's message. With
     `power_sgd`, the complete method, all workers share P and continue from the last Q.
 
     Args:
@@ -49,12 +50,87 @@ def power(rank: int, *, num_iterations: int = 2) -> Compressor:
     )
 
 
-def sides(leaf: Any, rank: int) -> tuple[int, int] | None:
+@descriptions.part(name="compressors.power_sgd")
+def power_sgd(rank: int = 1, *, min_compression_rate: float = 2.0) -> Compressor:
+    """PowerSGD for `data_parallel_sgd`: PyTorch's `powerSGD_hook`, in which workers share the factors of each matrix.
+
+        P = orth((1/n) Σ_i M^i Q),    Q = (1/n) Σ_i (M^i)ᵀ P        two all-reduces; Q is kept for the next step
+
+    The mean is P Qᵀ, and worker i has sent P Pᵀ M^i. PyTorch subtracts the mean from every memory instead, which gives
+    the same parameters. The first Q is Gaussian. Matrices are as in `power`, with Q on the last axis: PyTorch's Q fits
+    a `Linear.weight`, not its transpose, a flax kernel.
+
+    In other variants, where messages are compressed one by one, it is `power` with one iteration, and so is its δ.
+    Bits: r (a + b) numbers for each compressed matrix.
+    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727; the defaults are PyTorch's.
+
+    Args:
+        rank: r >= 1, PyTorch's `matrix_approximation_rank`.
+        min_compression_rate: >= 1; a matrix is compressed only if it has more than this many times the numbers of its
+            factors.
+
+    Raises:
+        TypeError, ValueError: naming the argument, its value and its range.
+    """
+    which: dict[str, Any] = {
+        "rank": arguments.integer("rank", rank, low=1),
+        "rate": arguments.real("min_compression_rate", min_compression_rate, low=1.0),
+    }
+    return power(rank)._replace(
+        encode=partial(_encode, **which, num_iterations=1),
+        bits=partial(num_bits, **which),
+        contraction_factor=partial(_kept, **which),
+        all_reduce=AllReduce(partial(first_factors, **which), partial(_mean, **which), num_rounds=2),
+    )
+
+
+def first_factors(key: Array, params: PyTree, *, rank: int, rate: float = 1.0) -> tuple[Array, ...]:
+    """Return a Gaussian Q [b, r] for each matrix of `params` that is compressed."""
+    matrices = [leaf for leaf in jax.tree.leaves(params) if sides(leaf, rank, rate)]
+    return tuple(
+        jax.random.normal(jax.random.fold_in(key, place), (leaf.shape[-1], rank), leaf.dtype)
+        for place, leaf in enumerate(matrices)
+    )
+
+
+def shared_step(
+    rows: PyTree, factors: tuple[Array, ...], *, rank: int, rate: float = 1.0
+) -> tuple[PyTree, PyTree, tuple[Array, ...]]:
+    """Return the mean P Qᵀ [...], each worker's P Pᵀ M [n, ...] and the new Q, for the messages `rows` [n, ...]."""
+    leaves, treedef = jax.tree.flatten(rows)
+    old = iter(factors)
+    means, sent, new = zip(
+        *(
+            _in_factors(leaf, next(old)) if sides(leaf[0], rank, rate) else (stacked.worker_mean(leaf), leaf, None)
+            for leaf in leaves
+        ),
+        strict=True,
+    )
+    return treedef.unflatten(means), treedef.unflatten(sent), tuple(each for each in new if each is not None)
+
+
+def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, **which: Any) -> tuple[PyTree, PyTree, Any]:
+    del num_steps
+    return shared_step(rows, factors, **which)
+
+
+def _in_factors(rows: Array, factor: Array) -> tuple[Array, Array, Array]:
+    """Return P Qᵀ, each worker's P Pᵀ M and the new Q, for one leaf [n, ..., b]."""
+    matrices = rows.reshape(rows.shape[0], -1, rows.shape[-1])
+    mean = stacked.worker_mean(matrices)
+    left = orthonormal(products.matmul(mean, factor.astype(mean.dtype)))
+    new_factor = products.matmul(mean.T, left)
+    sent = products.einsum("ar,nrb->nab", left, products.einsum("ar,nab->nrb", left, matrices))
+    product = products.matmul(left, new_factor.T)
+    return product.reshape(rows.shape[1:]), sent.reshape(rows.shape), new_factor.astype(factor.dtype)
+
+
+def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
     """Return (a, b) for a leaf that is sent as factors of this rank, or None if it is sent uncompressed."""
     if len(leaf.shape) < 2 or not leaf.size:
         return None
     rows, columns = math.prod(leaf.shape[:-1]), leaf.shape[-1]
-    return (rows, columns) if rank * (rows + columns) < rows * columns else None
+    return (rows, columns) if rate * rank * (rows + columns) < rows * columns else None
 
 
 def orthonormal(matrix: Array) -> Array:
@@ -62,12 +138,12 @@ def orthonormal(matrix: Array) -> Array:
     return jnp.linalg.qr(wide(matrix))[0].astype(matrix.dtype)
 
 
-def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int) -> PyTree:
+def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate: float = 1.0) -> PyTree:
     leaves, treedef = jax.tree.flatten(message)
     return jax.tree.unflatten(
         treedef,
         [
-            _of_rank(jax.random.fold_in(key, place), leaf, rank, num_iterations) if sides(leaf, rank) else leaf
+            _of_rank(jax.random.fold_in(key, place), leaf, rank, num_iterations) if sides(leaf, rank, rate) else leaf
             for place, leaf in enumerate(leaves)
         ],
     )
@@ -82,14 +158,14 @@ def _of_rank(key: Array, leaf: Array, rank: int, num_iterations: int) -> Array:
     return products.matmul(left, right.T).reshape(leaf.shape).astype(leaf.dtype)
 
 
-def num_bits(message: PyTree, *, rank: int) -> int:
+def num_bits(message: PyTree, *, rank: int, rate: float = 1.0) -> int:
     """Return the bits of the factors of all matrices, and of the uncompressed leaves."""
     return sum(
-        8 * leaf.dtype.itemsize * (rank * sum(found) if (found := sides(leaf, rank)) else leaf.size)
+        8 * leaf.dtype.itemsize * (rank * sum(found) if (found := sides(leaf, rank, rate)) else leaf.size)
         for leaf in jax.tree.leaves(message)
     )
 
 
-def _kept(message: PyTree, *, rank: int) -> float:
-    factored_sides = [sides(leaf, rank) for leaf in jax.tree.leaves(message)]
+def _kept(message: PyTree, *, rank: int, rate: float = 1.0) -> float:
+    factored_sides = [sides(leaf, rank, rate) for leaf in jax.tree.leaves(message)]
     return min((rank / min(each) for each in factored_sides if each), default=1.0)

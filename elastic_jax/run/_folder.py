@@ -59,8 +59,12 @@ MAY_CHANGE = (EXTENDABLE, "num_devices")
 """Settings that may differ when a run is resumed; a different number of devices changes only rounding."""
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
-SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers")
+OLD_RULES = "old_rules"
+"""Entry with the arguments by which a run of an earlier version goes on, see `_old_rules`."""
+SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", OLD_RULES)
 """Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
+_ONLY_WARN = frozenset({"own_optimizers"})
+"""Arguments of `build` that do not affect the results."""
 
 
 class ConfigMismatch(ValueError):  # noqa: N818  (it names what was found)
@@ -407,7 +411,7 @@ def _names_in_build(algorithm: Algorithm) -> set[str]:
     """Return the names of the arguments of one of the library's variants; none for any other."""
     module = base.module_of(algorithm)
     is_ours = module.__name__.startswith(f"{descriptions.LIBRARY}.algorithms.")
-    return set(inspect.signature(module.build).parameters) if is_ours else set()
+    return set(inspect.signature(module.build).parameters) - _ONLY_WARN if is_ours else set()
 
 
 def _arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
@@ -457,9 +461,10 @@ _NOT_IN_FORMAT_1 = frozenset(
 
 def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
     """Return the variant with default arguments; None if it has no `build`, or one that requires more arguments."""
-    build = getattr(base.module_of(algorithm), "build", None)
+    module = base.module_of(algorithm)
+    build, old_rules = getattr(module, "build", None), getattr(module, "CORRECTED", {})
     try:
-        return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers) if build else None
+        return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers, **old_rules) if build else None
     except (TypeError, ValueError):
         return None
 

@@ -22,7 +22,7 @@ from elastic_jax._core import arguments, convolutions
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.costs import Cost
 from elastic_jax.metrics import Metric, check_measure
-from elastic_jax.run import _folder, _program
+from elastic_jax.run import _folder, _old_rules, _program
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._history import History, stored_labels
@@ -101,12 +101,16 @@ def launch(
     """
     options = _checked(Options(**keywords), algorithm)
     params = arguments.float_params("params", params)
+    rules = _old_rules.of_folder(options.run_dir, described or algorithm)
+    if described is None:  # a sweep has applied them to its `build`
+        _old_rules.announce(options.run_dir, algorithm, rules)
+        algorithm = _old_rules.applied(algorithm, rules)
     layout = _lay_out(algorithm, params, data, points, options)
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
         return plan(recorder, program, given, key, state, params, feed.data, **sizes)
-    with _opened(layout, described or algorithm, params, options) as checkpoints:
+    with _opened(layout, described or algorithm, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options)
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
@@ -180,7 +184,9 @@ def _lay_out(algorithm: Algorithm, params: Params, data: Any, points: Sequence[P
 
 
 @contextmanager
-def _opened(layout: Layout, described: Algorithm, params: Params, options: Options) -> Iterator[Checkpoints | None]:
+def _opened(
+    layout: Layout, described: Algorithm, params: Params, options: Options, rules: Mapping[str, Any]
+) -> Iterator[Checkpoints | None]:
     """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
     folder, program, feed, mesh = layout.folder, layout.program, layout.feed, layout.program.mesh
     if folder is None:
@@ -199,6 +205,7 @@ def _opened(layout: Layout, described: Algorithm, params: Params, options: Optio
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
+        **({_folder.OLD_RULES: rules} if rules else {}),
     }
     records = Records(described, program.metrics, params, options.config, options.config_defaults, settings)
     with (

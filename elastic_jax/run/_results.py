@@ -12,6 +12,7 @@ import numpy as np
 
 from elastic_jax import bands
 from elastic_jax._core import arguments, descriptions
+from elastic_jax._methods import stored
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run import _folder, _history
 from elastic_jax.run._history import Curves
@@ -49,6 +50,14 @@ class Result(NamedTuple):
     """"vmap" or "loop"; None without seeds."""
     num_failures: int
     """Number of messages that were decoded wrongly: `Info.num_failures`, summed over steps and seeds."""
+
+    @property
+    def stored_params(self) -> Params:
+        """[...] or [S, ...]. The parameters that the first worker stores, or the server: those to save or export.
+
+        `params` is x, which with error feedback, local steps or late messages is a virtual iterate that no machine has.
+        """
+        return stored.params(self.state, self.params, axis=int(self.seed_strategy is not None))
 
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame: one number a row, with the columns step, seed, metric, entry and value.

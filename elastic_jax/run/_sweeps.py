@@ -25,7 +25,7 @@ from elastic_jax import base, processes
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run import _folder
+from elastic_jax.run import _folder, _old_rules
 from elastic_jax.run._launch import launch
 from elastic_jax.run._loop import is_host_fed
 from elastic_jax.run._results import Result, Sweep
@@ -123,6 +123,11 @@ def sweep(
         if not can_widen(over):
             raise ValueError(f"widen = {widen!r} needs a name with two or more real numbers in over, e.g. [0.01, 0.1]")
     points = _points(build, grid)
+    first_folder = None if run_dir is None else Path(run_dir) / "0"
+    if rules := _old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
+        _old_rules.announce(first_folder, points[0].algorithm, rules)
+        build = partial(_by_old_rules, build, rules)
+        points = _points(build, grid)
     params = arguments.float_params("params", params)
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
@@ -223,6 +228,10 @@ def _points(build: Build, grid: Grid) -> list[Point]:
         labels, values = ({name: pair[side] for name, pair in zip(grid, choice, strict=True)} for side in (0, 1))
         points.append(Point(labels, values, build(**values)))
     return points
+
+
+def _by_old_rules(build: Build, rules: Mapping[str, Any], /, **point: Any) -> Algorithm:
+    return _old_rules.applied(build(**point), rules)
 
 
 def _by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:

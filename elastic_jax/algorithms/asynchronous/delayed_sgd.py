@@ -28,7 +28,7 @@ from jax import Array
 from elastic_jax import base, compensations, stacked
 from elastic_jax import delays as delay_models
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"delays": delay_models.constant(0)}
@@ -137,6 +137,7 @@ def build(
     delays: delay_models.DelayModel | None = None,
     max_delay: int | None = None,
     compensation: compensations.Compensation | None = None,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Delayed SGD with n workers.
 
@@ -150,6 +151,8 @@ def build(
         max_delay: >= 0, number of past steps whose parameters are stored; default the maximum of `delays`. A model that
             can draw longer delays is an error. If a model exceeds its declared maximum, views become NaN.
         compensation: correction of late gradients before the optimiser, from `compensations`; default none.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -172,7 +175,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     delays = delay_models.uniform(4) if delays is None else delays
     max_delay = delay_models.check_fits(delays, max_delay=max_delay, num_workers=num_workers)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -184,3 +187,4 @@ def build(
         update_rule=compensations.update_rule(compensation),
         communication=base.Communication(max_wait=max_delay, reads_old=True),
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers, worker_optimizers.STALE)

@@ -31,7 +31,7 @@ from jax import Array
 
 from elastic_jax import base, compensations, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, stages
+from elastic_jax._methods import bounds, stages, worker_optimizers
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -164,6 +164,7 @@ def build(
     leaf_stages: Mapping[str, int] | Callable[[str], int] | None = None,
     prediction: float = 0.0,
     compensation: compensations.Compensation | None = None,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Pipeline SGD with n workers, each of which is a whole pipeline.
 
@@ -186,6 +187,8 @@ def build(
         prediction: p >= 0. Views are extrapolated by p τ_ℓ of their last steps: 0 is off, 1 predicts x_t. This helps
             optimisers with momentum, and makes plain SGD less stable.
         compensation: correction of late gradients before the optimiser, from `compensations`; default none.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range; by `init` if a function returns a wrong
@@ -212,7 +215,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     delays = stages.leaf_delays(leaf_delays, num_stages, leaf_stages)
     max_wait = stages.constant_delay(delays)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -225,6 +228,7 @@ def build(
         communication=base.Communication(max_wait=max_wait, reads_old=max_wait > 0),
         asked={"leaf_delays": leaf_delays, "num_stages": num_stages, "leaf_stages": leaf_stages},
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers, worker_optimizers.STALE)
 
 
 def _entries(history: Params, step: Array) -> Params:

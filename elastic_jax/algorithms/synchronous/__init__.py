@@ -7,6 +7,7 @@ from elastic_jax._core import registry
 if TYPE_CHECKING:
     from elastic_jax.algorithms.synchronous import synchronous_sgd as synchronous_sgd  # isort: skip, represents the family
     from elastic_jax.algorithms.synchronous import crash_sgd as crash_sgd
+    from elastic_jax.algorithms.synchronous import data_parallel_sgd as data_parallel_sgd
     from elastic_jax.algorithms.synchronous import demo_sgd as demo_sgd
     from elastic_jax.algorithms.synchronous import ef21_sgd as ef21_sgd
     from elastic_jax.algorithms.synchronous import elastic_scheduling_sgd as elastic_scheduling_sgd

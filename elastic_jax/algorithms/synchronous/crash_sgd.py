@@ -38,6 +38,7 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax import crashes as crash_models
 from elastic_jax._core import arguments
+from elastic_jax._methods import worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
@@ -172,6 +173,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     crashes: crash_models.CrashModel | None = None,
     substitute: bool = False,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Synchronous SGD with n workers that crash.
 
@@ -184,6 +186,8 @@ def build(
         crashes: a model from `crashes` with at most n - 1 crashes; default one crash, with probability 0.05 for each
             worker and step.
         substitute: whether a worker uses its own update instead of each one that it does not receive.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -207,7 +211,7 @@ def build(
         crashes = crash_models.random(min(1, num_workers - 1), rate=0.05)
     num_workers = crash_models.check_fits(crashes, num_workers=num_workers)
     arguments.flag("substitute", substitute)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -216,3 +220,4 @@ def build(
         substitute=substitute,
         step_size=size,
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers)

@@ -35,6 +35,7 @@ from jax import Array
 from elastic_jax import barriers as barrier_models
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
+from elastic_jax._methods import worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
@@ -174,6 +175,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     barrier: barrier_models.Barrier | None = None,
     substitute: bool = False,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Elastic scheduling SGD with n workers.
 
@@ -186,6 +188,8 @@ def build(
         barrier: what a worker waits for, from `barriers`; default half of the messages, in any order and with any
             norms. The rules of the paper and of its code are `own_norm_squared` and `own_norm_sum`.
         substitute: whether a worker uses its own updates instead of late ones.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -210,7 +214,7 @@ def build(
     barrier = barrier_models.number(0.5) if barrier is None else barrier
     barrier = barrier_models.check_fits(barrier, num_workers=num_workers)
     arguments.flag("substitute", substitute)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -220,6 +224,7 @@ def build(
         step_size=size,
         communication=base.Communication(waits=partial(_waits, barrier=barrier), max_wait=1),
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 
 
 def _late_workers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTree:

@@ -44,6 +44,7 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax import deadlines as deadline_models
 from elastic_jax._core import arguments
+from elastic_jax._methods import worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
@@ -150,6 +151,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     deadline: deadline_models.Deadline | None = None,
     is_corrected: bool = True,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Layer-wise straggler SGD with n workers.
 
@@ -163,6 +165,8 @@ def build(
         is_corrected: True for 1/(1 - p_l) times the mean over the workers that reached layer l, as in the paper. False
             for the mean over all workers, where those that did not reach it contribute the old layer, as in the paper's
             code.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range; by `init` if there is a layer that no
@@ -188,7 +192,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     arguments.flag("is_corrected", is_corrected)
     deadline = deadline_models.check(deadline, num_workers=num_workers, is_corrected=is_corrected)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -197,6 +201,7 @@ def build(
         deadline=deadline,
         is_corrected=is_corrected,
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 
 
 def _bits_of_last(params: Params) -> Array:

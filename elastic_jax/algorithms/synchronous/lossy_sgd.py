@@ -45,6 +45,7 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax import drops as drop_models
 from elastic_jax._core import arguments
+from elastic_jax._methods import worker_optimizers
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -245,6 +246,7 @@ def build(
     piggyback: bool = True,
     substitute: bool = False,
     max_missing: int | None = None,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Synchronous SGD with n workers and channels that drop messages.
 
@@ -260,6 +262,8 @@ def build(
         max_missing: f >= 0, the maximum number of messages that can be missing from a view; further drops do not
             happen. Without piggyback, this is the number of messages that a receiver can lose in the whole run. Default
             no limit.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -286,7 +290,7 @@ def build(
     arguments.flag("substitute", substitute)
     if max_missing is not None:
         max_missing = arguments.integer("max_missing", max_missing, low=0)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -297,6 +301,7 @@ def build(
         max_missing=max_missing,
         step_size=size,
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 
 
 def _within_budget(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:

@@ -20,7 +20,7 @@ Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727.
 Departures: each worker stores the part of its own update that was not sent. The authors' code subtracts P Q_{t+1}ᵀ, the
 mean over workers, from each update. x̂ is the same, but those memories grow without limit if workers have different
 data. Momentum acts on each worker's gradients before compression; in the authors' code it acts on the mean of the
-compressed updates.
+compressed updates. For that order, which is PyTorch's too, use `data_parallel_sgd` with `compressors.power_sgd`.
 
 Use it for models with large matrices. Unlike the largest entries of each worker, factors can be summed by ordinary
 all-reduces. `compressors.power` compresses single messages of other variants in the same way.
@@ -38,7 +38,8 @@ import optax
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, products
+from elastic_jax._core import arguments
+from elastic_jax._methods import worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 from elastic_jax.compressors import low_rank
 
@@ -64,14 +65,10 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     """Initial state: every machine starts from `params` [...], with empty memories and Gaussian factors."""
     params = arguments.float_params("params", params)
     local_params = stacked.broadcast(params, num_workers)
-    matrices = [leaf for leaf in jax.tree.leaves(params) if low_rank.sides(leaf, rank)]
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
-        factors=tuple(
-            jax.random.normal(jax.random.fold_in(key, place), (leaf.shape[-1], rank), leaf.dtype)
-            for place, leaf in enumerate(matrices)
-        ),
+        factors=low_rank.first_factors(key, params, rank=rank),
         opt_states=stacked.init_optimizers(optimizer, local_params, key),
         memories=stacked.zeros(local_params),
     )
@@ -99,24 +96,16 @@ def step(
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
 
     # communicate: M^i = e^i + u^i; P = orth(M̄ Q), Q = M̄ᵀ P, e^i = M^i - P Pᵀ M^i
-    unsent, treedef = jax.tree.flatten(stacked.add(state.memories, updates))
-    old_factors, factors, applied, memories = iter(state.factors), [], [], []
-    for rows in unsent:
-        if low_rank.sides(rows[0], rank):
-            change, kept, factor = _in_factors(rows, next(old_factors))
-            factors.append(factor)
-        else:
-            change, kept = stacked.worker_mean(rows), jnp.zeros_like(rows)
-        applied.append(change)
-        memories.append(kept)
+    unsent = stacked.add(state.memories, updates)
+    mean, sent, factors = low_rank.shared_step(unsent, state.factors, rank=rank)
 
     # apply: x̂ = x̂ + P Qᵀ
     new_state = State(
         num_steps=state.num_steps + 1,
-        params=stacked.add(state.params, jax.tree.unflatten(treedef, applied)),
-        factors=tuple(factors),
+        params=stacked.add(state.params, mean),
+        factors=factors,
         opt_states=opt_states,
-        memories=jax.tree.unflatten(treedef, memories),
+        memories=stacked.subtract(unsent, sent),
     )
     return new_state, base.info(
         workers=workers,
@@ -147,6 +136,7 @@ def build(
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
     rank: int = 2,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """PowerSGD with n workers.
 
@@ -157,6 +147,8 @@ def build(
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         rank: r >= 1, columns of the factors; 1 to 4 are usual.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -176,7 +168,7 @@ def build(
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     rank = arguments.integer("rank", rank, low=1)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -186,15 +178,4 @@ def build(
         message_bits=partial(low_rank.num_bits, rank=rank),
         communication=base.Communication(num_rounds=2),
     )
-
-
-def _in_factors(rows: Array, factor: Array) -> tuple[Array, Array, Array]:
-    """Return P Qᵀ, the part that each worker keeps, and the new Q, for the unsent rows [n, ..., b]."""
-    matrices = rows.reshape(rows.shape[0], -1, rows.shape[-1])
-    mean = stacked.worker_mean(matrices)
-    left = low_rank.orthonormal(products.matmul(mean, factor.astype(mean.dtype)))
-    new_factor = products.matmul(mean.T, left)
-    own_factors = products.einsum("ar,nab->nrb", left, matrices)
-    unsent = matrices - products.einsum("ar,nrb->nab", left, own_factors)
-    product = products.matmul(left, new_factor.T)
-    return product.reshape(rows.shape[1:]), unsent.reshape(rows.shape), new_factor.astype(factor.dtype)
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers)

@@ -11,7 +11,8 @@
 View: the stored parameters, which differ from the global ones by what compression held back.
 Global parameters: with error feedback x_t = x̂_t + (1/n) Σ_i e_t^i, the virtual iterate of the analysis, which no
 machine stores; then x_{t+1} = x_t + (1/n) Σ_i u_t^i. Without compression or without error feedback, x_t = x̂_t.
-Optimiser: one per worker, acting on its own gradients, because workers send and store updates.
+Optimiser: one per worker, acting on its own gradients, because workers send and store updates. With Adam or
+clipping, this is not data-parallel training, which is `data_parallel_sgd`.
 Limit: with the identity compressor this is SGD with n times the batch.
 
 Source: Seide et al., Interspeech 2014; Stich, Cordonnier, Jaggi, Sparsified SGD with Memory, NeurIPS 2018, arXiv
@@ -31,7 +32,7 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import communications
+from elastic_jax._methods import communications, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 
 SGD_LIMIT: Mapping[str, Any] = {}
@@ -151,6 +152,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     compressor: compressors.Compressor | None = None,
     error_feedback: bool = False,
+    own_optimizers: bool = False,
 ) -> Algorithm:
     """Synchronous SGD with n workers.
 
@@ -162,6 +164,8 @@ def build(
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         compressor: C, from `compressors`; default none.
         error_feedback: whether workers store what the compressor drops and send it later; otherwise it is lost.
+        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
+            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -182,7 +186,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     compressor = compressors.check(compressor)
     arguments.flag("error_feedback", error_feedback)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -192,3 +196,4 @@ def build(
         step_size=size,
         communication=communications.of_compressor(compressor),
     )
+    return worker_optimizers.checked(algorithm, optimizer, own_optimizers)

@@ -1,0 +1,85 @@
+"""Whether an optimiser is linear in the gradients, read from its traced program without running it.
+
+If it is, the mean of the updates of n copies, each with its own gradients, is the update of one copy that gets the mean
+gradient. Terms without gradients, such as weight decay, are allowed. So are tests for NaN and infinity, which have the
+same result on all workers of a healthy run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from elastic_jax._core import opt_states
+from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
+
+CONSTANT, LINEAR, OTHER = range(3)
+"""How a value depends on the gradients and losses."""
+
+_IN_ALL = frozenset(
+    (
+        *("add", "add_any", "sub", "neg", "copy", "copy_p", "convert_element_type", "real", "reduce_sum", "cumsum"),
+        *("broadcast_in_dim", "reshape", "squeeze", "transpose", "rev", "slice", "split", "concatenate", "pad"),
+        *("stop_gradient", "optimization_barrier", "reduce_precision", "sharding_constraint", "stack", "unstack"),
+    )
+)
+"""Operations that are linear in all their operands together."""
+_IN_ONE = frozenset(("mul", "dot_general", "conv_general_dilated"))
+_CONSTANT_OPERANDS = {
+    "div": slice(1, None),
+    "select_n": slice(1),
+    "dynamic_slice": slice(1, None),
+    "gather": slice(1, None),
+    "dynamic_update_slice": slice(2, None),
+}
+"""Operations that are linear if these operands are constant."""
+
+
+def is_linear(optimizer: optax.GradientTransformation, params: Any) -> bool:
+    """Return whether all updates are linear in the gradients; only the shapes of `params` [...] matter.
+
+    False also if the program has an operation that is not known to be linear.
+    """
+    state, loss = jax.eval_shape(optimizer.init, params), jax.ShapeDtypeStruct((), jnp.float32)
+    program = jax.make_jaxpr(partial(opt_states.update_optimizer, optimizer))(params, state, params, loss).jaxpr
+    num_leaves = len(jax.tree.leaves(params))
+    of_state = [CONSTANT] * len(jax.tree.leaves(state))
+    while True:  # follow the gradients through the state, until nothing changes
+        results = _kinds(program, [*[LINEAR] * num_leaves, *of_state, *[CONSTANT] * num_leaves, LINEAR])
+        later = list(map(max, of_state, results[num_leaves:]))
+        if later == of_state:
+            return OTHER not in results[:num_leaves]
+        of_state = later
+
+
+def _kinds(program: Jaxpr, inputs: Sequence[int]) -> list[int]:
+    known = dict(zip(program.invars, inputs, strict=True))
+
+    def read(variables: Sequence[Any]) -> list[int]:
+        return [CONSTANT if isinstance(each, Literal) else known.get(each, CONSTANT) for each in variables]
+
+    for equation in program.eqns:
+        known.update(zip(equation.outvars, _of_equation(equation, read(equation.invars)), strict=True))
+    return read(program.outvars)
+
+
+def _of_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:
+    name, worst = equation.primitive.name, max(operands, default=CONSTANT)
+    inner = list(jaxprs_in_params(equation.params))
+    if worst == CONSTANT or name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
+        return [CONSTANT] * len(equation.outvars)
+    if name == "cond" and operands[0] == CONSTANT:
+        return [max(kinds) for kinds in zip(*(_kinds(branch, operands[1:]) for branch in inner), strict=True)]
+    if name in ("jit", "pjit", "closed_call", "custom_jvp_call", "custom_vjp_call"):
+        return _kinds(inner[0], operands)
+    stays = (
+        name in _IN_ALL
+        or (name in _IN_ONE and CONSTANT in operands)
+        or (name in _CONSTANT_OPERANDS and not any(operands[_CONSTANT_OPERANDS[name]]))
+    )
+    return [worst if stays and jnp.issubdtype(each.aval.dtype, jnp.inexact) else OTHER for each in equation.outvars]

@@ -1,0 +1,58 @@
+"""Communication hooks: the mean of the workers' compressed gradients.
+
+Most compressors act on each worker's message alone, and the messages are gathered. Those with an `all_reduce` of their
+own add up the messages on the way, and may keep factors that all workers share.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+from jax import Array, lax
+
+from elastic_jax import compressors, stacked
+from elastic_jax._methods import communications
+from elastic_jax.base import Communication, Params, PyTree
+from elastic_jax.compressors import Compressor
+
+
+class Averaged(NamedTuple):
+    """The result of a hook."""
+
+    mean: PyTree
+    """[...]. What every worker receives."""
+    sent: PyTree
+    """[n, ...]. The part of each worker's row that is in the mean."""
+    factors: tuple[Array, ...]
+    """For the next step."""
+    bits: Array
+    """float32[]. Sent by each worker."""
+
+
+def start(key: Array, params: Params, compressor: Compressor) -> tuple[Array, ...]:
+    """Return the factors before the first step."""
+    return () if compressor.all_reduce is None else compressor.all_reduce.init(key, params)
+
+
+def average(key: Array, rows: PyTree, state: Any, compressor: Compressor, warmup_steps: int) -> Averaged:
+    """Average `rows` [n, ...], uncompressed in the first steps; `state` has `num_steps`, `params` and `factors`."""
+
+    def by(own: Compressor) -> Averaged:
+        if own.all_reduce is None:
+            workers = jnp.arange(stacked.num_rows(rows), dtype=jnp.int32)
+            sent = compressors.compress_rows(own, stacked.worker_keys(key, workers), rows)
+            mean, factors = stacked.worker_mean(sent), state.factors
+        else:
+            mean, sent, factors = own.all_reduce.mean(rows, state.factors, state.num_steps)
+        return Averaged(stacked.like(mean, state.params), sent, factors, jnp.float32(own.bits(state.params)))
+
+    if not warmup_steps:
+        return by(compressor)
+    return lax.cond(state.num_steps < warmup_steps, lambda: by(compressors.identity()), lambda: by(compressor))
+
+
+def communication(compressor: Compressor) -> Communication:
+    """Return the collective operations of a step."""
+    own = compressor.all_reduce
+    return communications.of_compressor(compressor) if own is None else Communication(num_rounds=own.num_rounds)

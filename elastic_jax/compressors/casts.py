@@ -1,0 +1,110 @@
+"""Compressors that cast to half precision, and the ring all-reduce that adds up their messages in that precision."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax._core import descriptions
+from elastic_jax.base import PyTree
+from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, constant, decode_whole, sizes
+
+
+@descriptions.part(name="compressors.float16")
+def float16() -> Compressor:
+    """Rounds every entry to the nearest float16: PyTorch's `fp16_compress_hook`.
+
+    An entry changes by at most 2^-11 of its size if that is at least 2^-14. Entries below 3e-8 become 0 and those from
+    65,520 on infinite, so it is not a contraction. Biased.
+    Bits: 16 per entry.
+
+    In `data_parallel_sgd`, each worker divides its rounded gradient by n, and a ring all-reduce adds these up in
+    float16. The result depends on the order of the sums. It is that of gloo for a small model, whose gradients are one
+    bucket, if the leaves are in the order of `model.parameters()`. Otherwise the last bits of the mean can differ.
+    Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13.
+    """
+    return _cast("float16", UNKNOWN)
+
+
+@descriptions.part(name="compressors.bfloat16")
+def bfloat16() -> Compressor:
+    """Rounds every entry to the nearest bfloat16: PyTorch's `bf16_compress_hook`.
+
+    An entry changes by at most 2^-8 of its size, so δ = 1 - 2^-16 within the normal range of float32. Biased.
+    Bits: 16 per entry.
+
+    `data_parallel_sgd` adds up the messages in bfloat16, as described for `float16`.
+    Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13.
+    """
+    return _cast("bfloat16", partial(constant, value=1.0 - 2.0**-16))
+
+
+def _cast(dtype: str, contraction_factor: Any) -> Compressor:
+    return Compressor(
+        encode=partial(_encode_cast, dtype=dtype),
+        decode=decode_whole,
+        bits=_bits_half,
+        contraction_factor=contraction_factor,
+        variance_factor=UNKNOWN,
+        is_pathwise=True,
+        is_shrinking=False,
+        all_reduce=AllReduce(_no_factors, partial(_mean, dtype=dtype)),
+    )
+
+
+def _rounded(leaf: Array, dtype: str) -> Array:
+    """Cast by way of float32, as PyTorch does; without the barriers, XLA may skip a cast that is undone later."""
+    single = lax.optimization_barrier(leaf.astype(jnp.float32)) if leaf.dtype == jnp.float64 else leaf
+    rounded: Array = lax.optimization_barrier(single.astype(dtype))
+    return rounded
+
+
+def _encode_cast(key: Array | None, message: PyTree, *, dtype: str) -> PyTree:
+    del key
+    return jax.tree.map(lambda leaf: _rounded(leaf, dtype).astype(leaf.dtype), message)
+
+
+def _bits_half(message: PyTree) -> int:
+    return 16 * sum(size for size, _ in sizes(message, whole=False))
+
+
+def _no_factors(key: Array, params: PyTree) -> tuple[Array, ...]:
+    del key, params
+    return ()
+
+
+def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: str) -> tuple[PyTree, PyTree, Any]:
+    leaves, treedef = jax.tree.flatten(rows)
+    n = len(leaves[0])
+    shares = [_rounded(_rounded(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
+    # after its first step, DDP arranges the bucket in the order in which the gradients were ready
+    sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
+    mean = [total.astype(leaf.dtype) for total, leaf in zip(sums, leaves, strict=True)]
+    return jax.tree.unflatten(treedef, mean), _encode_cast(None, rows, dtype=dtype), factors
+
+
+def _in_bucket(leaves: list[Array]) -> list[Array]:
+    """Return the sums over the workers of leaves [n, ...] that are sent as one vector."""
+    total = _ring_sum(jnp.concatenate([leaf.reshape(len(leaf), leaf[0].size) for leaf in leaves], axis=1))
+    parts = jnp.split(total, np.cumsum([leaf[0].size for leaf in leaves])[:-1])
+    return [part.reshape(leaf.shape[1:]) for part, leaf in zip(parts, leaves, strict=True)]
+
+
+def _ring_sum(rows: Array) -> Array:
+    """Return Σ_i rows[i], [n, d] -> [d]: chunk c goes down the ring from worker c - 1 to c; each adds its own."""
+    n, size = rows.shape
+    length = 2 * -(-size // (2 * n))  # gloo cuts a chunk into two equal segments
+    chunks = jnp.pad(rows, ((0, 0), (0, n * length - size))).reshape(n, n, length)
+
+    def own(hop: Array | int) -> Array:
+        return jax.vmap(lambda row, chunk: row[chunk])(chunks, (jnp.arange(n, dtype=jnp.int32) + hop) % n)
+
+    sums: Array = lax.fori_loop(
+        jnp.int32(2), jnp.int32(n + 1), lambda hop, sums: jnp.roll(sums, -1, axis=0) + own(hop), own(1)
+    )
+    return sums.reshape(-1)[:size]
