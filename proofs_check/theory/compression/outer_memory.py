@@ -3,7 +3,7 @@
 Setting
     Methods with an outer optimiser and error feedback: at the end of each round of H local steps, worker i has moved by
     -d^i from the outer parameters z, and sends C(β e^i + d^i). The outer optimiser is SGD with step size ε. A bar is
-    the mean over workers.
+    the mean over workers. The messages are averaged over all workers, `mean_over="workers"`.
 
 Statement (EC:I17, equality), for every round, in every run
     virtual:   z' - ε ē' = z - ε ē - ε d̄ + ε (1 - β) ē;
@@ -17,7 +17,9 @@ Why
     movements. For r = 64, they add up to 30 % of r for β = 0.95, and to 97 % for β = 0.999.
 
 Source
-    Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706, for the method; proved above.
+    Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706, for the memory; proved above. The authors' code
+    averages each entry over its senders. That is the same if all workers send the same entries; otherwise it makes
+    steps longer, and the first equality does not hold.
 """
 
 from __future__ import annotations
