@@ -2,6 +2,8 @@
 
     H = `length(t)`, asked at t = 0 and right after each averaging; the next one is after step t + H
 
+With `first_exchange=T` of a `build`, the first averaging is after step T, and `length(0)` is not asked.
+
 Where `build` takes these periods, it also takes a plain function of the step, such as `lambda t: 0.5 / step_size(t)`
 for rounds that get longer as the step size falls. `post_local` also declares its longest period, which bounds need.
 """
@@ -17,6 +19,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax._core import arguments, descriptions
+from elastic_jax._methods import timetables
 
 
 class Period(NamedTuple):
@@ -57,20 +60,23 @@ def _post_local(num_steps: Array, *, period: int, start: int) -> Array:
     return jnp.where(num_steps < start, 1, period)
 
 
-def averagings(period: int | Period, num_steps: int) -> list[int]:
+def averagings(period: int | Period, num_steps: int, *, first_exchange: int | None = None) -> list[int]:
     """Return the numbers of steps, up to `num_steps`, after which workers average.
 
     Args:
         period: H, steps, or one that changes.
-        num_steps: T >= 0.
+        num_steps: >= 0.
+        first_exchange: >= 1, the step after which they first average, as in `build`; default after one period.
 
     Example:
         >>> from elastic_jax import periods
         >>> periods.averagings(periods.post_local(4, start=3), 16)
         [1, 2, 3, 7, 11, 15]
+        >>> periods.averagings(4, 16, first_exchange=6)
+        [6, 10, 14]
     """
     own = Period(lambda _: period) if isinstance(period, int) else period
-    steps = [int(own.after(jnp.int32(0)))]
+    steps = [timetables.check(first_exchange) or int(own.after(jnp.int32(0)))]
     while steps[-1] <= num_steps:
         steps.append(int(own.after(jnp.int32(steps[-1]))))
     return steps[:-1]

@@ -31,14 +31,18 @@ def step_size_now(step_size: Any, num_steps: Array) -> Any:
     return step_size(num_steps) if callable(step_size) else step_size
 
 
-def step_size_of_round(step_size: Any, num_steps: Array, period: int) -> Any:
+def step_size_of_round(step_size: Any, num_steps: Array, period: int, first_exchange: int | None = None) -> Any:
     """Return α H; with a schedule, the sum of α_t over the last H steps.
 
     Args:
         step_size: as in `step_size_now`.
         num_steps: t, the last step of the round.
         period: H >= 1.
+        first_exchange: T >= 1, which takes the place of H in the first round.
     """
+    if first_exchange is not None:
+        first, later = (step_size_of_round(step_size, num_steps, length) for length in (first_exchange, period))
+        return jnp.where(num_steps < first_exchange, first, later)
     if period > 1 and callable(step_size):
         return jnp.sum(jax.vmap(step_size)(num_steps - jnp.arange(period, dtype=num_steps.dtype)))
     return period * step_size_now(step_size, num_steps)

@@ -28,17 +28,17 @@ def leaf_delays(delays: Any, num_stages: Any, leaf_stages: Any) -> LeafDelays:
     """Check the arguments of a variant with these names, of which `delays` excludes the other two."""
     if delays is None:
         num_stages = NUM_STAGES if num_stages is None else arguments.integer("num_stages", num_stages, low=1)
-        stage_of = None if leaf_stages is None else _function("leaf_stages", leaf_stages)
+        stage_of = None if leaf_stages is None else of_path("leaf_stages", leaf_stages)
         return partial(_of_stages, num_stages=num_stages, stage_of=stage_of)
     for name, value in (("num_stages", num_stages), ("leaf_stages", leaf_stages)):
         if value is not None:
             raise ValueError(f"{name} = {value!r} and leaf_delays= are both given; give one of them")
     if callable(delays) or isinstance(delays, Mapping):
-        return partial(_of_paths, delay_of=_function("leaf_delays", delays))
+        return partial(_of_paths, delay_of=of_path("leaf_delays", delays))
     return partial(_constant, delay=arguments.integer("leaf_delays", delays, low=0))
 
 
-def _function(name: str, value: Any) -> Callable[[str], int]:
+def of_path(name: str, value: Any) -> Callable[[str], int]:
     """Return a function of paths, which may be given as a mapping from parts of paths."""
     if isinstance(value, Mapping):
         return partial(_number_of_part, name=name, parts=dict(value))
@@ -54,8 +54,8 @@ def _number_of_part(path: str, *, name: str, parts: Mapping[str, int]) -> int:
     raise ValueError(f"{name} = {parts!r} does not match the path {path!r}; add '' for all other leaves")
 
 
-def _numbers(name: str, function: Callable[[str], int], paths: list[str], *, high: int | None = None) -> list[int]:
-    """Return the number of each path in [0, high]; an error if a part of a mapping is in none of them.
+def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[Any]:
+    """Return the value of each path; an error if a part of a mapping is in none of them.
 
     A bare array has the path "", in which there is nothing to find.
     """
@@ -65,7 +65,13 @@ def _numbers(name: str, function: Callable[[str], int], paths: list[str], *, hig
                 raise ValueError(
                     f"{name} = {parts!r}: {part!r} is not in any path; paths are {paths[0]!r} to {paths[-1]!r}"
                 )
-    return [arguments.integer(f"{name}({path!r})", function(path), low=0, high=high) for path in paths]
+    return [function(path) for path in paths]
+
+
+def _numbers(name: str, function: Callable[[str], int], paths: list[str], *, high: int | None = None) -> list[int]:
+    """Return the number of each path in [0, high]."""
+    pairs = zip(paths, values(name, function, paths), strict=True)
+    return [arguments.integer(f"{name}({path!r})", number, low=0, high=high) for path, number in pairs]
 
 
 def constant_delay(delays: LeafDelays) -> int:
@@ -84,12 +90,12 @@ def _constant(params: Params, *, delay: int) -> PyTree:
 
 
 def _of_paths(params: Params, *, delay_of: Callable[[str], int]) -> PyTree:
-    paths, treedef = _paths(params)
+    paths, treedef = leaf_paths(params)
     return treedef.unflatten(_numbers("leaf_delays", delay_of, paths))
 
 
 def _of_stages(params: Params, *, num_stages: int, stage_of: Callable[[str], int] | None) -> PyTree:
-    paths, treedef = _paths(params)
+    paths, treedef = leaf_paths(params)
     if stage_of is None:
         stages = _equal_stages(paths, [np.shape(leaf) for leaf in jax.tree.leaves(params)], num_stages)
     else:
@@ -117,6 +123,7 @@ def _equal_stages(paths: list[str], shapes: list[tuple[int, ...]], num_stages: i
     return stages.tolist()
 
 
-def _paths(params: Params) -> tuple[list[str], Any]:
+def leaf_paths(params: Params) -> tuple[list[str], Any]:
+    """Return the path of each leaf, and the structure of the tree."""
     leaves, treedef = jax.tree_util.tree_flatten_with_path(params)
     return [jax.tree_util.keystr(path, simple=True, separator="/") for path, _ in leaves], treedef

@@ -26,6 +26,8 @@ Yin, EXTRA, SIAM Journal on Optimization 2015, arXiv 1404.6264.
 Departures: this form uses duals, see `duals`; the sources' equations with two past iterates give the same x. NIDS
 differs only in its first step, which is not mixed: x_1 = x_0 + u_0. H > 1 is an extension of this library.
 
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ..., and the first divides by α T, not α H.
+
 Use it if workers have different data: `gossip_sgd` then stops at a distance from the optimum that is proportional to α.
 """
 
@@ -42,7 +44,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, communications, duals
+from elastic_jax._methods import bounds, communications, duals, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "is_lazy": False, "period": 1}
@@ -86,6 +88,7 @@ def step(
     topology: topologies.Topology,
     combine_first: bool,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the mixing when it is due: the equations of the module."""
@@ -101,9 +104,10 @@ def step(
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
 
     # communicate: y = W y and π = π + (y - W y)/(α H) if t + 1 is a multiple of H, with messages y
-    is_due = (state.num_steps + 1) % period == 0
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     sent = views if combine_first else duals.corrected(views, updates, state.duals, size)
-    mix = partial(_mix, topology=topology, step_size=step_size, num_steps=state.num_steps, period=period)
+    of_round = partial(duals.step_size_of_round, step_size, state.num_steps, period, first_exchange)
+    mix = partial(_mix, topology=topology, step_size=of_round)
     local_params, new_duals = lax.cond(is_due, mix, _keep, sent, state.duals)
 
     # apply
@@ -135,14 +139,15 @@ def consistency_bound(
     topology: topologies.Topology,
     combine_first: bool,
     period: int,
+    first_exchange: int | None = None,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.corrected_spread`, for H = 1.
 
     The bound is larger than that of `gossip_sgd`, because the duals add past differences. Constant gradients, however,
-    cancel. None if H > 1, if the optimiser is not SGD with a constant step size, or if M is unknown.
+    cancel. None if H > 1 or T > 1, if the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
-    if period > 1:
+    if timetables.longest(period, first_exchange) > 1:
         return None
     matrix = topology.mixing_matrix
     first = np.eye(len(matrix)) if combine_first else matrix
@@ -159,6 +164,7 @@ def build(
     is_lazy: bool = True,
     combine_first: bool = False,
     period: int = 1,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """Exact diffusion with n workers.
 
@@ -172,8 +178,8 @@ def build(
         is_lazy: True for W = (I + A)/2, which is stable on every graph; False for W = A.
         combine_first: whether x^i is mixed before the update is added, as in EXTRA, or after it. Mixing first needs
             smaller steps.
-        period: H >= 1, steps between mixings; the first is in step H. For larger H, the correction also takes smaller
-            steps.
+        period: H >= 1, steps between mixings. For larger H, the correction also takes smaller steps.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -204,17 +210,16 @@ def build(
         communication=communications.of_topology(mixed, is_sent_first=combine_first),
         combine_first=arguments.flag("combine_first", combine_first),
         period=arguments.integer("period", period, low=1),
+        first_exchange=timetables.check(first_exchange),
         step_size=size,
         asked={"topology": topology, "is_lazy": is_lazy},
     )
 
 
-def _mix(
-    rows: PyTree, old_duals: PyTree, *, topology: Any, step_size: Any, num_steps: Array, period: int
-) -> tuple[PyTree, PyTree]:
-    """Return W y, and the duals updated by what the mixing removes."""
+def _mix(rows: PyTree, old_duals: PyTree, *, topology: Any, step_size: Callable[[], Any]) -> tuple[PyTree, PyTree]:
+    """Return W y, and the duals updated by what the mixing removes; `step_size()` is α H."""
     removed = topologies.differences(topology, rows)
-    return duals.exchanged(rows, removed, old_duals, duals.step_size_of_round(step_size, num_steps, period))
+    return duals.exchanged(rows, removed, old_duals, step_size())
 
 
 def _keep(rows: PyTree, old_duals: PyTree) -> tuple[PyTree, PyTree]:

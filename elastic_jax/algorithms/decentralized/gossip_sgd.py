@@ -20,6 +20,8 @@ Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422, for matrices that chan
 2021, arXiv 1808.07576, A(τ, W, 0) with τ = H, for the period.
 Departures: adapts first by default, like Cooperative SGD. If it combines first, gradients are still computed at x^i
 before the mixing.
+
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average, "period": 1}
@@ -78,6 +80,7 @@ def step(
     mixing: mixings.Mixing,
     combine_first: bool,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the mixing when it is due: the equations of the module."""
@@ -92,8 +95,8 @@ def step(
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
 
     # communicate: Σ_j W_{k,ij} (x^j + u^j), or Σ_j W_{k,ij} x^j + u^i, if t + 1 is a multiple of H
-    is_due = (state.num_steps + 1) % period == 0
-    num_mixings = state.num_steps // period
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
+    num_mixings = timetables.num_exchanges(state.num_steps, period, first_exchange)
     exchanged = state.local_params if combine_first else stacked.add(state.local_params, updates)
     exchanged = lax.cond(is_due, partial(mixing.mix, key_schedule, num_mixings), _keep, exchanged)
 
@@ -125,6 +128,7 @@ def consistency_bound(
     mixing: mixings.Mixing,
     combine_first: bool,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time to mix in the gradients of others.
@@ -133,7 +137,8 @@ def consistency_bound(
     workers converge to their mean.
     """
     del params
-    missing = mixings.spread(mixing, period=period, num_workers=num_workers, is_late=combine_first)
+    longest = timetables.longest(period, first_exchange)
+    missing = mixings.spread(mixing, period=longest, num_workers=num_workers, is_late=combine_first)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -146,6 +151,7 @@ def build(
     mixing: mixings.Mixing | Callable[[int], mixings.Mixing] = mixings.around_ring,
     combine_first: bool = False,
     period: int = 1,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """Gossip SGD with n workers.
 
@@ -158,7 +164,8 @@ def build(
         mixing: W_k on n rows, from `mixings`, or a function that builds it from n; default a ring, where the two
             neighbours have weight 1/3 each.
         combine_first: whether x^i is mixed before the update is added, as in D-PSGD, or after it.
-        period: H >= 1, steps between mixings; the first is in step H.
+        period: H >= 1, steps between mixings.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -181,6 +188,8 @@ def build(
     mixing = mixings.check(mixing, num_rows=num_workers)
     arguments.flag("combine_first", combine_first)
     period = arguments.integer("period", period, low=1)
+    first_exchange = timetables.check(first_exchange)
+    communication = mixings.communication(mixing, period=period, is_sent_first=combine_first)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -189,8 +198,9 @@ def build(
         mixing=mixing,
         combine_first=combine_first,
         period=period,
+        first_exchange=first_exchange,
         step_size=size,
-        communication=mixings.communication(mixing, period=period, is_sent_first=combine_first),
+        communication=timetables.moved(communication, period, first_exchange),
     )
 
 

@@ -21,6 +21,8 @@ Source: Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, NoLoCo, 2025, arXiv 2506.109
 Departures: differences of the z^i have weight ε, as in that code, instead of a separate weight, so a worker only sends
 y^i. The momentum is heavy ball, as in the code; the paper calls it a variant of Nesterov's.
 
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+
 Use it instead of `outer_optimizer_sgd` if there are so many workers that waiting for all of them takes long.
 """
 
@@ -35,7 +37,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] | None = None  # pairs do not average all workers
@@ -86,13 +88,15 @@ def step(
     optimizer: optax.GradientTransformation,
     pairs: mixings.Mixing,
     period: int,
+    first_exchange: int | None = None,
     outer_step_size: float,
     momentum: float,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the outer step at the end of a round: the equations of the module."""
     keys, workers = base.split_key(key), jnp.arange(num_workers, dtype=jnp.int32)
-    num_rounds, is_due = state.num_steps // period, (state.num_steps + 1) % period == 0
+    num_rounds = timetables.num_exchanges(state.num_steps, period, first_exchange)
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
 
     # read: v^i = x^i
     views = state.local_params
@@ -137,6 +141,7 @@ def consistency_bound(
     step_size: StepSize | None,
     topology: topologies.Topology,
     period: int,
+    first_exchange: int | None = None,
     outer_step_size: float,
     momentum: float,
     num_workers: int,
@@ -146,6 +151,8 @@ def consistency_bound(
     The second term is the drift during a round, as in `local_sgd`. None if some pairs never meet, if momentum and ε are
     so large that workers do not converge to their mean, if the optimiser is not SGD with a constant step size, or if M
     is unknown.
+
+    H is that of the longest round, which may be the first.
     """
     del params
     if topologies.degrees(topology).min() != num_workers - 1:
@@ -153,6 +160,7 @@ def consistency_bound(
     spread = mixings.pairwise_momentum_spread(num_workers, outer_step_size, momentum)
     if spread is None:
         return None
+    period = timetables.longest(period, first_exchange)
     missing = outer_step_size * period * spread + 2 * (1 - 1 / num_workers) * (period - 1)
     return bounds.of_missing_updates(missing, step_size, constants)
 
@@ -165,6 +173,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     topology: topologies.Topology | Callable[[int], topologies.Topology] = topologies.complete,
     period: int = 4,
+    first_exchange: int | None = None,
     outer_step_size: float = 0.7,
     momentum: float = 0.5,
 ) -> Algorithm:
@@ -180,6 +189,7 @@ def build(
         topology: the graph of workers that can meet, from `topologies`, or a function that builds it from n; default
             the complete graph.
         period: H >= 1, local steps per round.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
         outer_step_size: ε > 0. Large numbers of workers converge to their mean if ε < 2 (1 - β²), which is 1.5 for β =
             0.5 and 0.38 for β = 0.9.
         momentum: β in [0, 1), the momentum of the outer steps.
@@ -204,6 +214,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
     pairs, period = mixings.matchings(topology), arguments.integer("period", period, low=1)
+    first_exchange = timetables.check(first_exchange)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -212,7 +223,8 @@ def build(
         topology=topology,
         pairs=pairs,
         period=period,
-        communication=mixings.communication(pairs, period=period),
+        first_exchange=first_exchange,
+        communication=timetables.moved(mixings.communication(pairs, period=period), period, first_exchange),
         outer_step_size=arguments.real("outer_step_size", outer_step_size, above=0.0),
         momentum=arguments.real("momentum", momentum, low=0.0, below=1.0),
         step_size=size,

@@ -18,6 +18,8 @@ Limit: none; see `SGD_LIMIT`.
 
 Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651, Algorithm 1.
 Departures: a worker first meets the anchor in its step H instead of its first step, in which both are equal.
+
+Options: with T = `first_exchange`, a worker meets the anchor in its steps T, T + H, ...; the source has T = 1.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
+from elastic_jax._methods import timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -62,6 +65,7 @@ def init(
     *,
     optimizer: optax.GradientTransformation,
     period: int,
+    first_exchange: int | None = None,
     clock: clocks.Clock,
     link: links.Link,
     num_workers: int,
@@ -69,7 +73,7 @@ def init(
     """Initial state: workers and anchor start from `params` [...]."""
     params = arguments.float_params("params", params)
     local_params = stacked.broadcast(params, num_workers)
-    meeting_seconds = links.round_trip_seconds(link, params) if period == 1 else 0.0
+    meeting_seconds = links.round_trip_seconds(link, params) if timetables.is_due(1, period, first_exchange) else 0.0
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         anchor_params=params,
@@ -90,6 +94,7 @@ def step(
     optimizer: optax.GradientTransformation,
     elasticity: float,
     period: int,
+    first_exchange: int | None = None,
     clock: clocks.Clock,
     link: links.Link,
     num_workers: int,
@@ -109,14 +114,14 @@ def step(
 
     # communicate: e = a (x^i - z) if it is due, else 0
     num_own_steps = stacked.take_rows(state.num_local_steps, workers) + 1
-    is_due = num_own_steps[0] % period == 0
+    is_due = timetables.is_due(num_own_steps[0], period, first_exchange)
     worker_params = stacked.first(views)
     force = stacked.scale(jnp.where(is_due, elasticity, 0.0), stacked.subtract(worker_params, state.anchor_params))
 
     # apply: x^i = x^i - e + u, z = z + e, r = r - r^i and a fresh time for i
     new_params = stacked.add(stacked.subtract(worker_params, force), stacked.first(updates))
     met = stacked.take_rows(state.meeting_steps, workers)
-    is_due_next = (num_own_steps[0] + 1) % period == 0
+    is_due_next = timetables.is_due(num_own_steps[0] + 1, period, first_exchange)
     meeting_seconds = jnp.where(is_due_next, links.round_trip_seconds(link, worker_params), 0.0)
     later = schedules.wait(state.jobs, elapsed)
     new_state = State(
@@ -162,6 +167,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     elasticity: float | None = None,
     period: int = 4,
+    first_exchange: int | None = None,
     clock: clocks.Clock | None = None,
     link: links.Link | None = None,
 ) -> Algorithm:
@@ -174,7 +180,8 @@ def build(
             units; default 0.1. A step moves x by α/(n + 1) times one gradient.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         elasticity: a in (0, 1); default 0.9/n, as in the source.
-        period: H >= 1, steps of a worker between its meetings with the anchor; the first meeting is in its step H.
+        period: H >= 1, steps of a worker between its meetings with the anchor.
+        first_exchange: T >= 1, the worker's own step with its first meeting; others follow every H steps. Default H.
         clock: compute times, from `clocks`; default exponential with mean 1 second.
         link: time per message, from `links`. Each meeting costs two messages with all parameters, one in each
             direction. By default, messages take no time.
@@ -212,6 +219,7 @@ def build(
         optimizer=optimizer,
         elasticity=elasticity,
         period=period,
+        first_exchange=timetables.check(first_exchange),
         clock=clock,
         link=link,
         step_size=size,

@@ -16,6 +16,8 @@ Source: Liu, Zhuang, Lei, Liao, A Communication-Efficient Distributed Gradient C
 Neural Networks, NeurIPS 2022, arXiv 2205.05040.
 Departures: any optimiser can be used, and its update is clipped; with plain SGD this gives u_t^i as above.
 
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+
 Use it if some gradients are much longer than usual, as in recurrent networks and language models.
 """
 
@@ -30,6 +32,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
+from elastic_jax._methods import timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
@@ -65,6 +68,7 @@ def step(
     optimizer: optax.GradientTransformation,
     max_length: float,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the averaging when it is due: the equations of the module."""
@@ -80,7 +84,7 @@ def step(
     stepped_params = stacked.add(state.local_params, updates)
 
     # communicate: x^i = (1/n) Σ_j y^j if it is due, else y^i
-    is_due = (state.num_steps + 1) % period == 0
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     local_params = lax.cond(is_due, _average, _keep, stepped_params)
 
     # apply
@@ -108,18 +112,21 @@ def consistency_bound(
     step_size: StepSize | None,
     max_length: float,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> float:
     """E‖x_t - v_t^i‖² <= (2 (1 - 1/n) (H - 1) l)², with l = min(γ, α M), or γ if α M is unknown.
 
     x_t - x_t^i = Σ_s Σ_j (1/n - [i = j]) u_s^j over at most H - 1 steps s since the last averaging, and
     Σ_j |1/n - [i = j]| = 2 (1 - 1/n).
+
+    H is that of the longest round, which may be the first.
     """
     del params
     longest_sq = max_length**2
     if isinstance(step_size, float) and constants.grad_second_moment is not None:
         longest_sq = min(longest_sq, step_size**2 * constants.grad_second_moment)
-    return (2 * (1 - 1 / num_workers) * (period - 1)) ** 2 * longest_sq
+    return (2 * (1 - 1 / num_workers) * (timetables.longest(period, first_exchange) - 1)) ** 2 * longest_sq
 
 
 def build(
@@ -130,6 +137,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     max_length: float = 1.0,
     period: int = 4,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """Clipped local SGD with n workers.
 
@@ -140,7 +148,8 @@ def build(
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         max_length: γ > 0, in parameter units, the maximum norm of an update over all its leaves.
-        period: H >= 1, steps between averagings; the first is after step H.
+        period: H >= 1, steps between averagings.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -168,6 +177,7 @@ def build(
         optimizer=optimizer,
         max_length=arguments.real("max_length", max_length, above=0.0),
         period=arguments.integer("period", period, low=1),
+        first_exchange=timetables.check(first_exchange),
         step_size=size,
     )
 

@@ -17,6 +17,8 @@ Limit: with one worker this is SGD.
 Source: Shen, Xu, Cheng, Liu, Luo, Faster Distributed Deep Net Training: Computation and Communication Decoupled
 Stochastic Gradient Descent, IJCAI 2019, arXiv 1906.12043.
 Departures: none.
+
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -70,6 +72,7 @@ def step(
     oracle: Oracle,
     optimizer: optax.GradientTransformation,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the correction at the end of a round: the equations of the module."""
@@ -85,7 +88,7 @@ def step(
     stepped_params = stacked.add(state.local_params, updates)
 
     # communicate: x^i = (1/n) Σ_j z^j + y^i - z^i, z^i = x^i if t + 1 is a multiple of H
-    is_due = (state.num_steps + 1) % period == 0
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     local_params, round_params = lax.cond(is_due, _correct, _keep, stepped_params, state.round_params)
 
     # apply
@@ -112,15 +115,24 @@ def global_params(state: State) -> Params:
 
 
 def consistency_bound(
-    constants: Constants, params: Params, *, step_size: StepSize | None, period: int, num_workers: int
+    constants: Constants,
+    params: Params,
+    *,
+    step_size: StepSize | None,
+    period: int,
+    first_exchange: int | None = None,
+    num_workers: int,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= α² (2 (1 - 1/n) (2 H - 1) M)²: the steps of two rounds, except for the current step.
 
     At the end of a round, x^i - x is the worker's own change in the round minus the mean change. See `local_sgd` for
     the rest. None if the optimiser is not SGD with a constant step size, or if M is unknown.
+
+    A longer first round adds T - H steps.
     """
     del params
-    return bounds.of_missing_updates(2 * (1 - 1 / num_workers) * (2 * period - 1), step_size, constants)
+    two_rounds = period + timetables.longest(period, first_exchange)
+    return bounds.of_missing_updates(2 * (1 - 1 / num_workers) * (two_rounds - 1), step_size, constants)
 
 
 def build(
@@ -130,6 +142,7 @@ def build(
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
     period: int = 4,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """CoCoD-SGD with n workers.
 
@@ -140,6 +153,7 @@ def build(
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         period: H >= 1, steps per round, during which the parameters at its start are averaged.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -166,6 +180,7 @@ def build(
         num_workers=num_workers,
         optimizer=optimizer,
         period=period,
+        first_exchange=timetables.check(first_exchange),
         step_size=size,
         communication=base.Communication(max_wait=period),
     )

@@ -16,6 +16,8 @@ Limit: without auxiliary rows, H = 1 and W = J, this is synchronous SGD.
 Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576: A(τ, W, v) with τ = H. Local SGD, elastic averaging
 and gossip are special cases. Each has its own module, which equals this one row by row.
 Departures: W_k may be drawn at random each time. It must be doubly stochastic, but need not be symmetric.
+
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -78,6 +80,7 @@ def step(
     mixing: mixings.Mixing,
     num_auxiliary: int,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the mixing when it is due: the equations of the module."""
@@ -95,8 +98,8 @@ def step(
         rows = stacked.concatenate(rows, state.auxiliary_params)
 
     # communicate: x^i = Σ_j W_{k,ij} y^j if t + 1 is a multiple of H, else y^i
-    is_due = (state.num_steps + 1) % period == 0
-    num_mixings = state.num_steps // period
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
+    num_mixings = timetables.num_exchanges(state.num_steps, period, first_exchange)
     rows = lax.cond(is_due, partial(mixing.mix, key_schedule, num_mixings), _keep, rows)
 
     # apply
@@ -139,6 +142,7 @@ def consistency_bound(
     step_size: StepSize | None,
     mixing: mixings.Mixing,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time to mix in the gradients of others.
@@ -147,7 +151,7 @@ def consistency_bound(
     workers converge to their mean.
     """
     del params
-    missing = mixings.spread(mixing, period=period, num_workers=num_workers)
+    missing = mixings.spread(mixing, period=timetables.longest(period, first_exchange), num_workers=num_workers)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -160,6 +164,7 @@ def build(
     mixing: mixings.Mixing | Callable[[int], mixings.Mixing] = mixings.average,
     num_auxiliary: int = 0,
     period: int = 4,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """Cooperative SGD with n workers and v auxiliary rows.
 
@@ -172,7 +177,8 @@ def build(
         mixing: W_k on n + v rows, from `mixings`, or a function that builds it from n + v; default the average of all
             rows.
         num_auxiliary: v >= 0, rows without gradients, which start from the same parameters as the workers.
-        period: H >= 1, steps between mixings; the first is after step H.
+        period: H >= 1, steps between mixings.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -196,6 +202,8 @@ def build(
     num_auxiliary = arguments.integer("num_auxiliary", num_auxiliary, low=0)
     mixing = mixings.check(mixing, num_rows=num_workers + num_auxiliary)
     period = arguments.integer("period", period, low=1)
+    first_exchange = timetables.check(first_exchange)
+    communication = timetables.moved(mixings.communication(mixing, period=period), period, first_exchange)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -204,8 +212,9 @@ def build(
         mixing=mixing,
         num_auxiliary=num_auxiliary,
         period=period,
+        first_exchange=first_exchange,
         step_size=size,
-        communication=None if num_auxiliary else mixings.communication(mixing, period=period),
+        communication=None if num_auxiliary else communication,
     )
 
 

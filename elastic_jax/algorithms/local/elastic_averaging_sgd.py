@@ -17,6 +17,8 @@ Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, Neu
 synchronous form with their elasticity a = α ρ; A(τ, W_a, 1) with τ = H in Wang, Joshi, Cooperative SGD, JMLR 2021,
 arXiv 1808.07576, whose best a = 2/(n + 2) is the default.
 Departures: adapts, then combines, like Cooperative SGD. The original computes the elastic force at x_t^i.
+
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -80,6 +82,7 @@ def step(
     optimizer: optax.GradientTransformation,
     elasticity: float,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the elastic forces when they are due: the equations of the module."""
@@ -95,7 +98,7 @@ def step(
     stepped_params = stacked.add(state.local_params, updates)
 
     # communicate: x^i = y^i - a (y^i - z), z = z + a Σ_i (y^i - z) if t + 1 is a multiple of H
-    is_due = (state.num_steps + 1) % period == 0
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     pull = partial(_pull, elasticity=elasticity)
     local_params, anchor_params = lax.cond(is_due, pull, _keep, stepped_params, state.anchor_params)
 
@@ -131,6 +134,7 @@ def consistency_bound(
     step_size: StepSize | None,
     elasticity: float,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time that gradients take through the anchor.
@@ -139,7 +143,7 @@ def consistency_bound(
     """
     del params
     mixing = mixings.elastic(num_workers, elasticity)
-    missing = mixings.spread(mixing, period=period, num_workers=num_workers)
+    missing = mixings.spread(mixing, period=timetables.longest(period, first_exchange), num_workers=num_workers)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -151,6 +155,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     elasticity: float | None = None,
     period: int = 4,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """Elastic averaging SGD with n workers and an anchor.
 
@@ -162,7 +167,8 @@ def build(
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         elasticity: a, 0 < a < 2/(n + 1); larger values make workers and anchor overshoot. Default 2/(n + 2), which
             averages fastest.
-        period: H >= 1, steps between pulls; the first is after step H.
+        period: H >= 1, steps between pulls.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -191,6 +197,7 @@ def build(
         optimizer=optimizer,
         elasticity=elasticity,
         period=period,
+        first_exchange=timetables.check(first_exchange),
         step_size=size,
     )
 

@@ -20,11 +20,15 @@ and plain SGD in the groups, or with one group, b = 0 and a plain outer SGD, it 
 Source: Kim et al., HALoS: Hierarchical Asynchronous Local SGD over Slow Networks, ICML 2025, arXiv 2506.04531, for
 optimisers in both levels and b = 3/4; Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576, for plain averages.
 Departures: in HALoS neither workers nor groups wait for each other, and each sends its own pseudo-gradient.
+
+Options: with T = `first_exchange`, all groups exchange after steps T, T + H₁ H₂, .... The groups average every H₁ steps
+before and after T, but not before step `first_group_exchange`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -34,7 +38,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
@@ -109,13 +113,16 @@ def step(
     num_groups: int,
     period: int,
     global_period: int,
+    first_exchange: int | None = None,
+    first_group_exchange: int | None = None,
     merge: float,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the steps of groups when they are due: the equations of the module."""
     key_samples, workers = base.split_key(key).samples, jnp.arange(num_workers, dtype=jnp.int32)
     num_steps, size = state.num_steps + 1, num_workers // num_groups
-    is_due, is_global = num_steps % period == 0, num_steps % (period * global_period) == 0
+    is_due = timetables.is_due(num_steps, period, first_group_exchange)
+    is_global = timetables.is_due(num_steps, period * global_period, first_exchange)
 
     # read: v^i = x^i
     views = state.local_params
@@ -171,6 +178,8 @@ def consistency_bound(
     num_groups: int,
     period: int,
     global_period: int,
+    first_exchange: int | None = None,
+    first_group_exchange: int | None = None,
     merge: float,
     num_workers: int,
 ) -> float | None:
@@ -180,7 +189,8 @@ def consistency_bound(
     for at most H₁ - 1 steps. One that has been averaged in its group has weight G/n in the rows of the group, which
     makes 2 (1 - 1/G), for at most H₁ H₂ - H₁ steps. Every exchange between groups multiplies their differences by
     b, and the outer optimiser moves all groups equally, so that older steps add H₁ H₂ b/(1 - b). Workers that push in
-    different directions attain the bound.
+    different directions attain the bound. A later first exchange replaces H₁ H₂ / (1 - b) by T if that is larger, and
+    H₁ by `first_group_exchange`.
 
     None if there are several groups whose optimiser is not SGD of step size 1, which can drive them apart; if the inner
     optimiser is not SGD with a constant step size, or if M is unknown.
@@ -188,8 +198,10 @@ def consistency_bound(
     del params
     if num_groups > 1 and not is_plain:
         return None
-    between_groups = 2 * (1 - 1 / num_groups) * (period * global_period / (1 - merge) - period)
-    return bounds.of_missing_updates(between_groups + 2 * (1 - 1 / num_workers) * (period - 1), step_size, constants)
+    in_groups = timetables.longest(period, first_group_exchange)
+    in_all = max(period * global_period / (1 - merge), first_exchange or 0)
+    missing = 2 * (1 - 1 / num_groups) * (in_all - in_groups) + 2 * (1 - 1 / num_workers) * (in_groups - 1)
+    return bounds.of_missing_updates(missing, step_size, constants)
 
 
 def build(
@@ -203,6 +215,8 @@ def build(
     num_groups: int | None = None,
     period: int = 4,
     global_period: int = 4,
+    first_exchange: int | None = None,
+    first_group_exchange: int | None = None,
     merge: float = 0.0,
 ) -> Algorithm:
     """Hierarchical SGD with n workers in G groups.
@@ -222,6 +236,10 @@ def build(
             odd n.
         period: H₁ >= 1, steps between averagings in the groups.
         global_period: H₂ >= 1, averagings in the groups for each exchange between them.
+        first_exchange: T >= 1, the step after which the first exchange between groups is; the others follow every
+            H₁ H₂ steps. Default H₁ H₂.
+        first_group_exchange: the step after which the groups first average: T, or a multiple of H₁ steps before it.
+            Default the earliest such step.
         merge: b in [0, 1), the weight of a group's own parameters when it receives the outer ones; 0.75 in HALoS.
 
     Raises:
@@ -259,6 +277,12 @@ def build(
     global_period = arguments.integer("global_period", global_period, low=1)
     merge = arguments.real("merge", merge, low=0.0, below=1.0)
     mixing = mixings.hierarchical(num_groups, num_workers // num_groups, every=global_period)
+    first_exchange = timetables.check(first_exchange)
+    first_group_exchange = _first_in_groups(first_group_exchange, first_exchange, period, global_period)
+    communication = mixings.communication(mixing, period=period)
+    if first_exchange and num_groups > 1 and (global_period > 1 or first_group_exchange != first_exchange):
+        waits = partial(_waits, size=num_workers // num_groups, every=period * global_period, first=first_exchange)
+        communication = base.Communication(waits=waits)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -268,12 +292,34 @@ def build(
         outer_optimizer=outer_optimizer,
         num_groups=num_groups,
         period=period,
+        first_exchange=first_exchange,
+        first_group_exchange=first_group_exchange,
         global_period=global_period,
         merge=merge,
         step_size=size,
         is_plain=is_plain,
-        communication=mixings.communication(mixing, period=period),
+        communication=communication,
     )
+
+
+def _first_in_groups(given: int | None, first_exchange: int | None, period: int, global_period: int) -> int | None:
+    """Return `first_group_exchange` after checking it, or its default; None if that is H₁, as without T."""
+    first = timetables.check(given, "first_group_exchange")
+    if first is None:
+        return None if first_exchange is None else (first_exchange - 1) % period + 1
+    last = first_exchange or period * global_period
+    if first > last or (last - first) % period:
+        raise ValueError(
+            f"first_group_exchange = {first} does not fit first_exchange = {last}; it must be that step, or a multiple "
+            f"of period = {period} steps before it"
+        )
+    return first
+
+
+def _waits(moment: Any, *, size: int, every: int, first: int) -> Array:
+    """Return `Communication.waits`: workers wait for their group, and for all in an exchange between groups."""
+    groups = moment.info.workers // size
+    return jnp.where((groups[:, None] == groups[None]) | timetables.is_due(moment.num_steps + 1, every, first), 0, -1)
 
 
 def _group_means(rows: PyTree, num_groups: int) -> PyTree:

@@ -20,6 +20,8 @@ Limit: none; see `SGD_LIMIT`.
 Source: Wang, Liang, Joshi, Overlap Local-SGD, ICASSP 2020, arXiv 2002.09539.
 Departures: m is in parameter units, like all messages. The source divides it by the step size and multiplies by it
 again.
+
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -80,6 +82,7 @@ def step(
     pull: float,
     anchor_decay: float,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the pull at the end of a round: the equations of the module."""
@@ -95,7 +98,7 @@ def step(
     stepped_params = stacked.add(state.local_params, updates)
 
     # communicate: x^i = (1 - a) y^i + a z, m = β m + z - x̄, z = z - m if t + 1 is a multiple of H
-    is_due = (state.num_steps + 1) % period == 0
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     meet = partial(_meet, pull=pull, anchor_decay=anchor_decay)
     new_rows = lax.cond(is_due, meet, _keep, stepped_params, state.anchor_params, state.anchor_momentum)
 
@@ -134,6 +137,7 @@ def consistency_bound(
     pull: float,
     anchor_decay: float,
     period: int,
+    first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= (α c M)², c = (H - 1) (1 + (1 - a) (1 - 2/n)) + 2 H (1 - 1/n) (1 - a) / a.
@@ -142,11 +146,13 @@ def consistency_bound(
     they are its own, else 0. Gradients from m rounds ago are equally in x and in the mean of all workers, and x^i
     differs from this mean by (1 - a)^m of the original difference. None if the anchor has momentum, if the optimiser is
     not SGD with a constant step size, or if M is unknown.
+
+    H is that of the longest round, which may be the first.
     """
     del params
     if anchor_decay > 0:
         return None
-    n = num_workers
+    n, period = num_workers, timetables.longest(period, first_exchange)
     in_round = 1 - (1 - pull) / n + (n - 1) * (1 - pull) / n
     missing = (period - 1) * in_round + 2 * period * (1 - 1 / n) * (1 - pull) / pull
     return bounds.of_missing_updates(missing, step_size, constants)
@@ -161,6 +167,7 @@ def build(
     pull: float = 0.6,
     anchor_decay: float = 0.0,
     period: int = 4,
+    first_exchange: int | None = None,
 ) -> Algorithm:
     """Overlap local SGD with n workers.
 
@@ -173,6 +180,7 @@ def build(
         pull: a in (0, 1), the fraction of the distance by which each worker is pulled towards the anchor.
         anchor_decay: β in [0, 1), the momentum of the anchor.
         period: H >= 1, steps per round, during which the parameters of the previous round are averaged.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -203,6 +211,7 @@ def build(
         pull=pull,
         anchor_decay=anchor_decay,
         period=period,
+        first_exchange=timetables.check(first_exchange),
         step_size=size,
         communication=base.Communication(max_wait=period),
     )

@@ -24,6 +24,8 @@ from the change over a round (its option II).
 Departures: local steps are counted, not epochs. The server computes the new controls from the parameters that it
 receives, so workers send nothing else.
 
+Options: with T = `first_exchange`, exchanges are after steps T, T + H, ..., and the first divides by α T, not α H.
+
 Use it instead of `federated_averaging_sgd` if workers have different data.
 """
 
@@ -39,7 +41,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, duals
+from elastic_jax._methods import bounds, duals, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -93,12 +95,14 @@ def step(
     optimizer: optax.GradientTransformation,
     step_size: StepSize | None,
     period: int,
+    first_exchange: int | None = None,
     num_sampled: int,
     server_step_size: float,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    keys, workers, is_due = base.split_key(key), state.participants, (state.num_steps + 1) % period == 0
+    keys, workers = base.split_key(key), state.participants
+    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
 
     # read: v^i = x^i
     views, own_states = state.local_params, stacked.take_rows(state.opt_states, workers)
@@ -115,7 +119,7 @@ def step(
     def serve() -> tuple[PyTree, ...]:
         changes = _less(*stacked.wide((stepped_params, state.round_start)))
         z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
-        size = duals.step_size_of_round(step_size, state.num_steps, period)
+        size = duals.step_size_of_round(step_size, state.num_steps, period, first_exchange)
         new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
         moved = stacked.worker_mean(stacked.subtract(new, stacked.take_rows(state.controls, workers)))
         mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, moved))
@@ -152,6 +156,7 @@ def consistency_bound(
     *,
     step_size: StepSize | None,
     period: int,
+    first_exchange: int | None = None,
     num_sampled: int,
     server_step_size: float,
     num_workers: int,
@@ -161,11 +166,16 @@ def consistency_bound(
     This is twice the distance of `local_sgd`: a worker's step differs from the mean step by at most 2 (1 - 1/n) α M,
     and so does its correction, which is computed from past gradients. With fewer participants or ε != 1, None for H >
     1. None if the optimiser is not SGD with a constant step size, or if M is unknown.
+
+    The first round has no corrections, so that its T steps count as in `local_sgd`.
     """
     del params
-    if period > 1 and (num_sampled < num_workers or server_step_size != 1):
+    longest = timetables.longest(period, first_exchange)
+    if longest > 1 and (num_sampled < num_workers or server_step_size != 1):
         return None
-    return bounds.of_missing_updates(4 * (1 - 1 / num_workers) * (period - 1), step_size, constants)
+    return bounds.of_missing_updates(
+        2 * (1 - 1 / num_workers) * max(2 * (period - 1), longest - 1), step_size, constants
+    )
 
 
 def build(
@@ -175,6 +185,7 @@ def build(
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
     period: int = 8,
+    first_exchange: int | None = None,
     num_sampled: int | None = None,
     server_step_size: float = 1.0,
 ) -> Algorithm:
@@ -187,6 +198,7 @@ def build(
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         period: H >= 1, local steps per round.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
         num_sampled: c in [1, n], participants per round; default all workers.
         server_step_size: ε > 0, the server's step size.
 
@@ -218,6 +230,7 @@ def build(
         num_workers=num_workers,
         optimizer=optimizer,
         period=arguments.integer("period", period, low=1),
+        first_exchange=timetables.check(first_exchange),
         num_sampled=arguments.integer("num_sampled", num_sampled, low=1, high=num_workers),
         server_step_size=arguments.real("server_step_size", server_step_size, above=0.0),
         step_size=size,

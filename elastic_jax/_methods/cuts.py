@@ -1,0 +1,122 @@
+"""How parameters are cut into F fragments, numbered from 0: by size, or as the user chooses.
+
+A fragment is a list of pieces: whole leaves, or some rows along the first axis of a leaf, such as stacked layers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeAlias
+
+import jax
+import numpy as np
+
+from elastic_jax._core import arguments
+from elastic_jax._methods import stages
+from elastic_jax.base import Params
+
+Pieces: TypeAlias = dict[int, np.ndarray | None]
+"""{index of a leaf: indices along its first axis, or None for all of it}."""
+
+
+class Listed(NamedTuple):
+    """A tree or mapping of the user as plain data, which run folders record in full and in order."""
+
+    entries: tuple[tuple[str, int | tuple[int, ...]], ...]
+    """(path, its fragment or those of its rows)."""
+    is_mapping: bool
+    """True if the paths may also be read as parts of paths, of which the first that is found counts."""
+
+
+Choice: TypeAlias = Listed | Callable[[str], Any] | None
+
+
+def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
+    """Return these arguments of a `build` after checking them; numbers that the user has listed determine F."""
+    num_fragments = arguments.integer("num_fragments", num_fragments, low=1)
+    if fragments is None:
+        return None, num_fragments
+    numbers = jax.tree.leaves(fragments, is_leaf=lambda node: node is None)
+    if callable(fragments) and all(map(callable, numbers)):  # a module that is a tree of numbers is callable, too
+        if num_fragments == 1:
+            raise ValueError(f"fragments = {fragments!r} is a function; also give num_fragments, an integer >= 2")
+        return fragments, num_fragments
+    is_mapping = isinstance(fragments, Mapping) and all(
+        isinstance(part, str) and jax.tree_util.all_leaves([number]) for part, number in fragments.items()
+    )
+    pairs = (
+        fragments.items()
+        if is_mapping
+        else zip(stages.leaf_paths(fragments)[0], jax.tree.leaves(fragments), strict=True)
+    )
+    entries = tuple((path, _plain(path, number)) for path, number in pairs)
+    used = sorted({int(each) for _, number in entries for each in np.atleast_1d(number)})
+    if not used or used != list(range(len(used))) or num_fragments not in (1, len(used)):
+        last = "F - 1" if num_fragments == 1 else f"num_fragments - 1 = {num_fragments - 1}"
+        raise ValueError(f"fragments has the numbers {used}; it must have each of 0, ..., {last}")
+    return Listed(entries, is_mapping), len(used)
+
+
+def _plain(path: str, number: Any, high: int | None = None) -> int | tuple[int, ...]:
+    """Return the fragment of a leaf, or those of its rows, as integers in [0, high]."""
+    name = f"fragments({path!r})"
+    if np.ndim(number) == 1:
+        return tuple(arguments.integer(name, each, low=0, high=high) for each in np.asarray(number).tolist())
+    return arguments.integer(name, number, low=0, high=high)
+
+
+def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces]:
+    """Return the pieces of each fragment, at least one."""
+    paths, leaves = stages.leaf_paths(params)[0], jax.tree.leaves(params)
+    numbers = (
+        _by_size([leaf.size for leaf in leaves], num_fragments) if fragments is None else _chosen(fragments, paths)
+    )
+    found: list[Pieces] = [{} for _ in range(num_fragments)]
+    for index, (path, leaf, number) in enumerate(zip(paths, leaves, numbers, strict=True)):
+        own = np.asarray(_plain(path, number, num_fragments - 1))
+        if own.ndim and own.shape != leaf.shape[:1]:
+            raise ValueError(
+                f"fragments({path!r}) has {len(own)} numbers for a leaf of shape {leaf.shape}; it must be one number, "
+                "or one for each row along the first axis"
+            )
+        for fragment in np.unique(own).tolist():
+            found[fragment][index] = None if np.all(own == fragment) else np.flatnonzero(own == fragment)
+    if {} in found:
+        raise ValueError(
+            f"fragments does not give any leaf the number {found.index({})}; it must use each of 0, ..., "
+            f"num_fragments - 1 = {num_fragments - 1}"
+        )
+    return found
+
+
+def _chosen(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[Any]:
+    """Return the user's value for each path. A mapping that fits as a tree is one: "layer1" is then not "layer10"."""
+    if not isinstance(fragments, Listed):
+        return stages.values("fragments", fragments, paths)
+    numbers = dict(fragments.entries)
+    above = [[top for top in numbers if not top or f"{path}/".startswith(f"{top}/")] for path in paths]
+    if all(len(tops) == 1 for tops in above) and len({tops[0] for tops in above}) == len(numbers):
+        return [numbers[top] for (top,) in above]
+    if not fragments.is_mapping or paths == [""]:
+        raise ValueError(
+            f"fragments has the paths {list(numbers)}, and the parameters {paths}; it must be a tree like the "
+            "parameters, or a prefix of it, with arrays and not lists for the rows of a leaf"
+        )
+    return stages.values("fragments", stages.of_path("fragments", numbers), paths)
+
+
+def _by_size(sizes: list[int], num_fragments: int) -> list[int]:
+    """Return the fragment of each leaf: consecutive leaves, with about equal numbers of elements in each fragment."""
+    if num_fragments > len(sizes):
+        raise ValueError(
+            f"num_fragments = {num_fragments} is out of range; it must be an integer in [1, {len(sizes)}], the "
+            "number of leaves of the parameters"
+        )
+    middles = np.cumsum(sizes) - np.asarray(sizes) / 2
+    wanted = np.minimum((middles * num_fragments / max(1, sum(sizes))).astype(int), num_fragments - 1)
+    # give every fragment a leaf: its index is at most that of the leaf, and enough leaves are left for later fragments
+    numbers = np.arange(len(sizes))
+    owners = np.clip(np.maximum.accumulate(wanted), num_fragments - len(sizes) + numbers, numbers)
+    for place in range(1, len(owners)):
+        owners[place] = min(owners[place], owners[place - 1] + 1)
+    return owners.tolist()

@@ -1,0 +1,91 @@
+"""An option of local SGD: workers average their gradients before their optimisers, as in PyTorch's post-local SGD.
+
+    G(i)  = all workers in the first w steps, and then the group of consecutive workers to which i belongs
+    ḡ^i   = Σ_{j in G(i)} p_j g^j / Σ_{j in G(i)} p_j           what the optimiser of worker i gets instead of g^i
+
+All optimisers get the same gradients in the warm-up, so their states are equal when local steps begin.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array, lax
+
+from elastic_jax import base, stacked
+from elastic_jax._core import arguments
+from elastic_jax._methods.options import Step
+from elastic_jax.base import Communication, Info, Oracle, PyTree
+from elastic_jax.members import MemberModel
+
+
+def check(warmup_steps: int, group_size: int, members: MemberModel, *, num_workers: int) -> tuple[int, int]:
+    """Return the first two arguments of a `build` after checking them."""
+    warmup_steps = arguments.integer("warmup_steps", warmup_steps, low=0, high=2**31 - 1)
+    group_size = arguments.integer("group_size", group_size, low=1, high=num_workers)
+    if num_workers % group_size:
+        raise ValueError(f"group_size = {group_size} is not a divisor of num_workers = {num_workers}; it must be one")
+    if members.is_changing and (warmup_steps or group_size > 1):
+        given = f"warmup_steps = {warmup_steps}" if warmup_steps else f"group_size = {group_size}"
+        raise ValueError(f"{given} does not work with members; workers that average gradients must always be present")
+    return warmup_steps, group_size
+
+
+def around_local_step(
+    step: Step,
+    key: Array,
+    state: Any,
+    data: PyTree,
+    *,
+    oracle: Oracle,
+    optimizer: optax.GradientTransformation,
+    worker_weights: tuple[float, ...],
+    warmup_steps: int = 0,
+    group_size: int = 1,
+) -> tuple[Any, Info]:
+    """Take a step of local SGD with the gradients ḡ^i; the record has the g^i, and the updates from each alone."""
+    if not warmup_steps and group_size == 1:
+        return step(key, state, data)
+    views, workers = state.local_params, jnp.arange(len(worker_weights), dtype=jnp.int32)
+    losses, grads = oracle(stacked.worker_keys(base.split_key(key).samples, workers), views, data, workers)
+
+    # losses are averaged too: an optimiser that reads them must not tell the workers of a group apart
+    is_warmup = state.num_steps < warmup_steps
+    in_all, in_group = (partial(_means, worker_weights, size) for size in (len(workers), group_size))
+    means = lax.cond(is_warmup, in_all, in_group, (losses, grads))
+    new_state, info = step(key, state, data, oracle=lambda *_: means)
+
+    updates = stacked.like(stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)[0], views)
+    shift = stacked.weighted_sum(info.weights, stacked.subtract(info.updates, updates))
+    bits = jnp.where(is_warmup | (group_size > 1), jnp.float32(8.0 * stacked.num_bytes(grads) / len(workers)), 0)
+    return new_state, info._replace(
+        losses=losses, grads=grads, updates=updates, shift=shift, bits_sent=info.bits_sent + bits
+    )
+
+
+def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree:
+    """Replace each row by the weighted mean of its group of `size` consecutive rows: [n, ...] -> [n, ...]."""
+    if size == 1:
+        return rows
+    groups = np.arange(len(worker_weights), dtype=np.int32) // size
+    weights = np.where(groups == np.unique(groups)[:, None], worker_weights, 0.0)
+    means = stacked.weighted_sum(jnp.asarray(weights / weights.sum(axis=1, keepdims=True)), rows)
+    return stacked.take_rows(means, jnp.asarray(groups))
+
+
+def communication(warmup_steps: int, group_size: int, *, num_workers: int) -> Communication:
+    """Return who waits for whom; gradients and parameters that are sent in the same step count as one message."""
+    if group_size in (1, num_workers):
+        return Communication()
+    return Communication(waits=partial(_waits, warmup_steps=warmup_steps, group_size=group_size))
+
+
+def _waits(moment: Any, *, warmup_steps: int, group_size: int) -> Array:
+    groups = moment.info.workers // group_size
+    # every worker sends one gradient; those that send at least twice as much also average their parameters
+    is_in_all = (moment.num_steps < warmup_steps) | (moment.info.bits_sent > 1.5 * 8 * stacked.num_bytes(moment.params))
+    return jnp.where((groups[:, None] == groups[None]) | (is_in_all[:, None] & is_in_all[None]), 0, -1)

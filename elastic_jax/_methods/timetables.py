@@ -1,0 +1,50 @@
+"""The steps after which workers exchange: T, T + H, T + 2 H, ..., counted from 1.
+
+T is `first_exchange`. None stands for T = H, and adds nothing to the compiled program.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax._core import arguments
+from elastic_jax.base import Communication
+
+
+def check(first_exchange: int | None, name: str = "first_exchange") -> int | None:
+    """Return this argument of a `build` after checking it."""
+    return None if first_exchange is None else arguments.integer(name, first_exchange, low=1, high=2**31 - 1)
+
+
+def is_due(num_steps: Any, period: int | Array, first_exchange: int | None) -> Any:
+    """Return whether there is an exchange after `num_steps` >= 1 steps; bool[n] for periods int32[n]."""
+    if first_exchange is None:
+        return num_steps % period == 0
+    return (num_steps >= first_exchange) & ((num_steps - first_exchange) % period == 0)
+
+
+def num_exchanges(num_steps: Array, period: int, first_exchange: int | None) -> Array:
+    """Return the number of exchanges in the first `num_steps` >= 0 steps, int32[]."""
+    if first_exchange is None:
+        return num_steps // period
+    return jnp.maximum((num_steps - first_exchange) // period + 1, 0)
+
+
+def longest(period: int, first_exchange: int | None) -> int:
+    """Return the steps of the longest round, max(H, T). A bound for rounds of this length holds for shorter ones."""
+    return max(period, first_exchange or period)
+
+
+def moved(communication: Communication, period: int, first_exchange: int | None) -> Communication:
+    """Return the waits for exchanges after T, T + H, ..., given those for exchanges after H, 2 H, ...."""
+    if first_exchange is None or communication.waits is None:
+        return communication
+    return communication._replace(waits=partial(_later, waits=communication.waits, steps=first_exchange - period))
+
+
+def _later(moment: Any, *, waits: Any, steps: int) -> Any:
+    return waits(moment._replace(num_steps=jnp.maximum(moment.num_steps - steps, 0)))
