@@ -126,7 +126,8 @@ def step(
     mean_change = stacked.weighted_sum(weights, jobs.changes)
 
     # apply: x = x + outer(Δ)
-    update, outer_opt_state = outer_optimizer.update(stacked.scale(-1.0, mean_change), state.outer_opt_state, params)
+    delta = stacked.scale(-1.0, mean_change)
+    update, outer_opt_state = stacked.update_optimizer(outer_optimizer, delta, state.outer_opt_state, params)
     new_params = stacked.add(params, update)
     downloaded_params = schedules.keep(schedule, done, t, params, new_params, state.downloaded_params)
     new_state = State(t + 1, new_params, outer_opt_state, downloaded_params, schedule_state)
