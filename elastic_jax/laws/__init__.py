@@ -567,9 +567,14 @@ def law_period(case: Case) -> None:
     """A worker sees the updates of others after its own steps H, 2H, ... and never in between.
 
     If a variant marks a field of its `State` as `Learnt`, it keeps adding what it learnt then, by the same amount in
-    each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D.
+    each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D, and with `first_exchange` they begin at that
+    step. Gradients that are averaged, in a warm-up or in a group, are seen at once.
     """
-    period = case.arguments.get("period", case.arguments.get("local_steps"))
+    given = dict(case.arguments)
+    if given.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
+        given = base.hyper_parameters(case.build()) | {name: given[name] for name in given.keys() & {"period"}}
+    period = given.get("period", given.get("local_steps"))
+    first, size = given.get("first_group_exchange") or given.get("first_exchange"), given.get("group_size", 1)
     if period is None:
         raise DoesNotApply("the variant does not have a period here")
     info = runs.run(case).batch(runs.ROLL_CALL).info
@@ -577,25 +582,33 @@ def law_period(case: Case) -> None:
     for t in range(runs.NUM_STEPS):
         for view, worker in zip(info.views[t], info.workers[t].tolist(), strict=True):
             if worker >= 0:
-                views[worker].append(np.delete(view, worker))
+                views[worker].append(np.delete(view, worker // size * size + np.arange(size)))
     goes_on = case.has_mark(base.Learnt)
     changes = {
         (worker, int(own))
         for worker, rows in views.items()
         if len(rows) > 1
         for own in _changes(np.array(rows), goes_on=goes_on)
+        if own > given.get("warmup_steps", 0)
     }
+    if given.get("merge") == 1:
+        assert not changes, f"with merge = 1, others become visible to (worker, after its steps) {sorted(changes)}"
+        return
     if isinstance(period, periods.Period):
-        ends = periods.averagings(period, runs.NUM_STEPS)
+        ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first)
         early = sorted((worker, own) for worker, own in changes if own not in ends and own - goes_on not in ends)
         what = f"in {ends}"
     else:
         lengths, what = np.broadcast_to(period, case.num_workers), f"multiples of {period}"
-        parts, overlap = case.arguments.get("num_fragments", 1), case.arguments.get("overlap", 0)
+        parts, overlap = given.get("num_fragments", 1), given.get("overlap", 0)
         arrivals = np.arange(1, parts + 1)[:, None] * lengths // parts + overlap
-        early = sorted((i, own) for i, own in changes if np.all((own - arrivals[:, i]) % lengths[i] > goes_on))
-        if not changes and sum(len(views[worker]) > lengths[worker] for worker in views) < min(2, case.num_workers):
-            raise DoesNotApply(f"fewer than two workers take more than {period} of the {runs.NUM_STEPS} steps")
+        if first is not None:
+            arrivals, what = arrivals - lengths // parts + first, f"{first} plus {what}"
+        since = {(i, own): own - arrivals[:, i] for i, own in changes}
+        early = sorted(at for at, steps in since.items() if np.all((steps < 0) | (steps % lengths[at[0]] > goes_on)))
+        needed = lengths + (first or 0)
+        if not changes and sum(len(views[worker]) > needed[worker] for worker in views) < min(2, case.num_workers):
+            raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
     assert not early, f"others become visible to (worker, after its steps) {early}, which are not {what}"
     assert changes or case.num_workers == 1, "workers never learn of each other"
 
@@ -635,7 +648,7 @@ def law_bits(case: Case) -> None:
     bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
     if message_bits is not None:
         bits_per_message = message_bits(settings.params())
-    num_fragments = case.arguments.get("num_fragments", 1)
+    num_fragments = (base.hyper_parameters(case.build()) | dict(case.arguments)).get("num_fragments", 1)
     if num_fragments > 1:
         sendings = bits[np.any(bits, axis=(1, 2))][:, np.any(bits, axis=(0, 2))]
         num_complete = sendings.shape[1] // num_fragments * num_fragments

@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 import networkx
+import numpy as np
 import optax
 
 from elastic_jax import (
@@ -96,6 +97,7 @@ PARTS: Mapping[str, Mapping[str, Any]] = {
     "batch_size": {"5": 5},
     "staleness_compensation": {"0.01": 0.01},
     "period": {"1": 1, "3": 3, "each its own": (1, 2, 4, 2), "post_local": periods.post_local(3, start=4)},
+    "first_exchange": {"1": 1, "6": 6},
     "mixing": {
         "around_ring": mixings.around_ring,
         "one_peer_exponential": mixings.one_peer_exponential,
@@ -121,10 +123,12 @@ PARTS: Mapping[str, Mapping[str, Any]] = {
     "server_optimizer": {"momentum": optax.sgd(1.0, momentum=0.5)},
     "proximal": {"0.5": 0.5},
     "warmup_steps": {"3": 3},
+    "group_size": {"2": 2},
     "num_fragments": {"2": 2},
+    "fragments": {"by rows": {"bias": 1, "weight": np.array([1, 0])}},
     "fraction": {"0.5": 0.5},
     "overlap": {"2": 2},
-    "merge": {"0.5": 0.5},
+    "merge": {"0.5": 0.5, "1": 1.0},
     "anchor_decay": {"0.5": 0.5},
     "num_auxiliary": {"1": 1},
     "optimizer": {"momentum": optax.sgd(0.1, momentum=0.9), "adam": _lenient(optax.adam(0.1))},

@@ -143,7 +143,7 @@ def test_delays_are_those_of_the_model(case):
     laws.law_delays(case)
 
 
-@over([case for case in CASES if {"period", "local_steps"} & case.arguments.keys()])
+@over([case for case in CASES if {"period", "local_steps", "first_exchange"} & case.arguments.keys()])
 def test_workers_only_exchange_at_the_end_of_a_period(case):
     """Each worker has its own coordinate, and those of other workers only change after steps H, 2H, ..."""
     laws.law_period(case)
