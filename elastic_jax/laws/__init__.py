@@ -591,9 +591,6 @@ def law_period(case: Case) -> None:
         for own in _changes(np.array(rows), goes_on=goes_on)
         if own > given.get("warmup_steps", 0)
     }
-    if given.get("merge") == 1:
-        assert not changes, f"with merge = 1, others become visible to (worker, after its steps) {sorted(changes)}"
-        return
     if isinstance(period, periods.Period):
         ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first)
         early = sorted((worker, own) for worker, own in changes if own not in ends and own - goes_on not in ends)
@@ -610,7 +607,7 @@ def law_period(case: Case) -> None:
         if not changes and sum(len(views[worker]) > needed[worker] for worker in views) < min(2, case.num_workers):
             raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
     assert not early, f"others become visible to (worker, after its steps) {early}, which are not {what}"
-    assert changes or case.num_workers == 1, "workers never learn of each other"
+    assert changes or case.num_workers == 1 or given.get("merge") == 1, "workers never learn of each other"
 
 
 def _changes(rows: np.ndarray, *, goes_on: bool) -> np.ndarray:

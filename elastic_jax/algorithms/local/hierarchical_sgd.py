@@ -192,11 +192,12 @@ def consistency_bound(
     different directions attain the bound. A later first exchange replaces H₁ H₂ / (1 - b) by T if that is larger, and
     H₁ by `first_group_exchange`.
 
-    None if there are several groups whose optimiser is not SGD of step size 1, which can drive them apart; if the inner
-    optimiser is not SGD with a constant step size, or if M is unknown.
+    None for b = 1, with which groups never learn of each other; if there are several groups whose optimiser is not SGD
+    of step size 1, which can drive them apart; if the inner optimiser is not SGD with a constant step size, or if M is
+    unknown.
     """
     del params
-    if num_groups > 1 and not is_plain:
+    if merge == 1 or (num_groups > 1 and not is_plain):
         return None
     in_groups = timetables.longest(period, first_group_exchange)
     in_all = max(period * global_period / (1 - merge), first_exchange or 0)
@@ -240,7 +241,7 @@ def build(
             H₁ H₂ steps. Default H₁ H₂.
         first_group_exchange: the step after which the groups first average: T, or a multiple of H₁ steps before it.
             Default the earliest such step.
-        merge: b in [0, 1), the weight of a group's own parameters when it receives the outer ones; 0.75 in HALoS.
+        merge: b in [0, 1], the weight of a group's own parameters when it receives the outer ones; 0.75 in HALoS.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -275,7 +276,7 @@ def build(
         raise ValueError(f"num_groups = {num_groups} is not a divisor of num_workers = {num_workers}; it must be one")
     period = arguments.integer("period", period, low=1)
     global_period = arguments.integer("global_period", global_period, low=1)
-    merge = arguments.real("merge", merge, low=0.0, below=1.0)
+    merge = arguments.real("merge", merge, low=0.0, high=1.0)
     mixing = mixings.hierarchical(num_groups, num_workers // num_groups, every=global_period)
     first_exchange = timetables.check(first_exchange)
     first_group_exchange = _first_in_groups(first_group_exchange, first_exchange, period, global_period)
