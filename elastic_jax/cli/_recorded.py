@@ -31,13 +31,13 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
     outcomes = recorded.outcomes(steps, setting=name)
     outcomes += [own_statement.outcome(each.statement, steps, noise, setting=name) for each in own]
     seconds, checks = time.perf_counter() - started_at, [check for outcome in outcomes for check in outcome.checks]
-    console = page()
+    console, warnings = page(), shown.warnings(steps, checks)
     console.print(report.table(checks, is_recorded=True))
-    for line in [*shown.lines(run, measured), *shown.noise_lines(noise, bounds)]:
+    for line in [*shown.lines(run, measured), *shown.noise_lines(noise, bounds), *shown.warning_lines(warnings)]:
         console.print(texts.visible(line), markup=False)
     if flags.html is not None:
-        lead = shown.lead(run, measured, name, noise, bounds)
+        lead = shown.lead(run, measured, name, noise, bounds, warnings)
         pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(own))
-    data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds)
+    data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
     status = report.exit_status(checks, is_one_variant=True)
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status

@@ -115,6 +115,8 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
         raise claims.UnknownError("the run does not have the array 'grads'")
     if recorded.memories is not None:
         yield "with error feedback, x_t includes the memories, and f is not recorded there"
+    if steps.num_lost:
+        yield "entries of writes were lost, so x does not move by whole gradients"
     if not np.allclose(recorded.weights * steps.num_active, 1, rtol=1e-4):
         yield "some gradients do not enter x, or not with the weight 1/k"
     if 1 < steps.num_active < steps.num_workers:

@@ -64,6 +64,12 @@ def _statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measur
         if run.contraction_factor is not None:
             yield "EC:E7", "b(γ) M", "upper", no_updates, _is_within_memories
     no_ages = [name for name in ("views", "staleness") if getattr(run, name) is None]
+    if run.overlapped_writes is not None:
+        missing = no_updates + no_ages
+        yield "EC:I6", "views miss only parts of recent writes", "equality", missing, _view_has_writes
+        yield "EC:P5", "in every run", "upper", missing, _is_within_window
+        yield "EC:E3", "τ M", "upper", missing, _is_within_writes
+        return
     if run.views is not None or run.staleness is not None:
         yield "EC:I2", "views are x of `staleness` steps ago", "equality", no_ages, _view_has_age
     if run.staleness is not None:
@@ -108,6 +114,8 @@ def _moves_by_updates(steps: Steps, t: int) -> tuple[float, float]:
     """x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i), with e = 0 without memories."""
     old, new, weights, updates = steps.params(t), steps.params(t + 1), steps.weights(t)[:, None], steps.updates(t)
     error, sizes = new - old - (weights * updates).sum(axis=0), [old, new, np.abs(weights * updates).sum(axis=0)]
+    if steps.run.overlapped_writes is not None:  # x_t may be computed as x_0 plus a sum, whose terms are that large
+        sizes.append(steps.params(0))
     if steps.run.memories is not None:
         before, after = _memories(steps, t)
         error += (weights * (after - before)).sum(axis=0)
@@ -157,6 +165,23 @@ def _is_within_ages(steps: Steps, t: int) -> tuple[float, float]:
     distances, longest = constant.distances(steps, t), steps.longest_update
     ages = np.clip(run.staleness[t], 0, t)
     return _closest(distances, ages * longest + _slack(steps, t))
+
+
+def _view_has_writes(steps: Steps, t: int) -> tuple[float, float]:
+    """v_t = x_{t-s} + Σ_r D_{t,r} w_r, over the writes that the read overlapped; see `shared_memory`."""
+    return steps.shared_reads[t].error
+
+
+def _is_within_window(steps: Steps, t: int) -> tuple[float, float]:
+    """‖x_t - v_t‖ <= Σ_r ‖w_r‖, over the τ writes that may be unseen."""
+    read = steps.shared_reads[t]
+    return read.distance, read.window + read.slack
+
+
+def _is_within_writes(steps: Steps, t: int) -> tuple[float, float]:
+    """‖x_t - v_t‖ <= α τ M, with the τ of this read; it implies the paper's √d τ M with the largest τ."""
+    read = steps.shared_reads[t]
+    return read.distance, read.num_unseen * steps.longest_update + read.slack
 
 
 def _is_within_memories(steps: Steps, t: int) -> tuple[float, float]:

@@ -48,6 +48,8 @@ def measure(steps: Steps) -> Measured | None:
 
 def distances(steps: Steps, t: int) -> np.ndarray:
     """Return ‖x_t - v_t^i‖ for each active worker: [k]."""
+    if steps.shared_reads:
+        return np.array([steps.shared_reads[t].distance])
     views = steps.views(t)
     params = steps.params(t)
     differences = params - (params if views is None else views)

@@ -60,6 +60,11 @@ class Recording(NamedTuple):
     """Names of other arrays in the file, which are not used."""
     others: Mapping[str, np.ndarray] = MappingProxyType({})
     """These arrays, which statements of one's own can read."""
+    overlapped_writes: np.ndarray | None = None
+    """int[T], in [0, staleness]. Shared memory without locks: the read of step t has all writes before t - staleness,
+    any entries of this many further ones, and nothing else."""
+    write_collided: np.ndarray | None = None
+    """int[T], 0 or 1. Whether another write was in progress during that of step t, so that entries can be lost."""
 
     @property
     def num_steps(self) -> int:
@@ -86,9 +91,13 @@ AXES = {
     "grad_variance": (),
     "strong_convexity": (),
     "optimum": ("d",),
+    "overlapped_writes": ("T",),
+    "write_collided": ("T",),
 }
 """The axes of each array. Axes T, or T and k, can be omitted if all steps have the same values."""
-WHOLE = ("workers", "staleness")
+WITHOUT_LOCKS = ("overlapped_writes", "write_collided")
+"""Arrays of runs on a shared memory. Stored runs may have arrays of their own with similar names."""
+WHOLE = ("workers", "staleness", *WITHOUT_LOCKS)
 """Arrays that must have integer values."""
 
 
@@ -134,7 +143,7 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
     known = {key: np.asarray(value) for key, value in arrays.items() if key in AXES}
     others = tuple(sorted(arrays.keys() - AXES.keys()))
     for other in others:
-        if near := difflib.get_close_matches(other, AXES.keys() - known.keys(), n=1, cutoff=0.8):
+        if near := difflib.get_close_matches(other, AXES.keys() - {*known, *WITHOUT_LOCKS}, n=1, cutoff=0.8):
             raise ValueError(f"{name} has {other!r}; did you mean {near[0]!r}?")
     if "params" not in known:
         raise ValueError(f"{name} does not have `params`, [T + 1, d]; it has {', '.join(sorted(arrays)) or 'nothing'}")
@@ -146,7 +155,32 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
     defaults = {"weights": np.broadcast_to(1 / shape[1], shape), "workers": np.broadcast_to(np.arange(shape[1]), shape)}
     fitted = {key: _fit(key, value, sizes, name) for key, value in known.items()}
     kept = {other: np.asarray(arrays[other]) for other in others}
-    return Recording(**{**defaults, **fitted}, ignored=others, others=kept)
+    run = Recording(**{**defaults, **fitted}, ignored=others, others=kept)
+    _check_shared_memory(run, name)
+    return run
+
+
+def _check_shared_memory(run: Recording, name: str) -> None:
+    """Raise a ValueError if the arrays about reads and writes without locks do not fit the others."""
+    overlaps = run.overlapped_writes
+    if overlaps is None:
+        if run.write_collided is not None:
+            raise ValueError(f"{name} has write_collided; it must have overlapped_writes, too")
+        return
+    if run.staleness is None:
+        raise ValueError(f"{name} has overlapped_writes; it must have staleness, too, which says where they begin")
+    if run.weights.shape[1] != 1 or run.memories is not None or run.mixing is not None:
+        raise ValueError(
+            f"{name} has overlapped_writes, which are for a shared memory; it must have one update in each step, which "
+            "is what was written, and neither memories nor mixing"
+        )
+    ages, ones = run.staleness[:, 0], np.ones_like(overlaps)
+    ranges = [("staleness", ages, np.arange(run.num_steps), "t"), ("overlapped_writes", overlaps, ages, "staleness")]
+    if run.write_collided is not None:
+        ranges.append(("write_collided", run.write_collided, ones, "true"))
+    for key, values, most, what in ranges:
+        for t in np.flatnonzero((values < 0) | (values > most))[:1]:
+            raise ValueError(f"{key} in {name} is {values[t]} at t = {t}; it must be in [0, {what} = {most[t]}]")
 
 
 def _is_small_float(value: np.ndarray) -> bool:
@@ -185,6 +219,8 @@ def _fit(key: str, value: np.ndarray, sizes: dict[str, int], name: str) -> Any:
         if value.size != np.prod(shape) or value.shape[:1] != shape[:1]:
             raise wrong
         return value.reshape(shape)
+    if key in WITHOUT_LOCKS and value.shape == (*shape, 1):  # with the axis k, like `staleness`
+        value = value[:, 0]
     if value.ndim == 1 and axes == ("T", "k"):
         if shape[0] == shape[1] > 1:
             raise ValueError(f"{key} in {name} has one axis, which can be that of steps or of workers; save [T, k]")

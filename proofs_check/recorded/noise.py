@@ -19,6 +19,8 @@ from proofs_check.recorded.steps import Steps
 
 NUM_BLOCKS = 10
 """Number of equal parts of the run whose means give the bands."""
+EQUAL = "all workers have the same gradient in every step"
+"""Why σ² and ζ² are unknown if gradients were recorded after they were averaged."""
 
 
 class Noise(NamedTuple):
@@ -40,6 +42,8 @@ def measure_noise(steps: Steps) -> Noise | str:
     n = steps.num_active
     if n < 2 or n < steps.num_workers:
         return f"they need the gradients of all workers, at least two, in a step; this run has {n} in each"
+    if num_equal_steps(steps) == run.num_steps:
+        return EQUAL
     products, spreads, old = [], [], None
     for t in range(run.num_steps):
         if not _has_common_view(steps, t):
@@ -58,6 +62,17 @@ def measure_noise(steps: Steps) -> Noise | str:
     heterogeneity = np.asarray(products)
     variance = np.asarray(spreads) - heterogeneity * n / (n - 1)
     return Noise(_over_blocks(variance), _over_blocks(heterogeneity), len(products))
+
+
+def num_equal_steps(steps: Steps) -> int:
+    """Return the number of steps in which several workers all have exactly the same gradient, as after an all-reduce.
+
+    It is 0 if the file says that there is no noise, since the gradients are then equal if the data are.
+    """
+    grads = steps.run.grads
+    if grads is None or steps.num_active < 2 or steps.run.grad_variance == 0:
+        return 0
+    return sum(bool(np.all(rows == rows[0])) for rows in grads)
 
 
 def _has_common_view(steps: Steps, t: int) -> bool:

@@ -8,10 +8,12 @@ from typing import Any
 
 from elastic_jax import bands
 from proofs_check.page import plots
+from proofs_check.record import Check
 from proofs_check.recorded.bounds import Bound
 from proofs_check.recorded.constant import Measured
 from proofs_check.recorded.files import Recording
-from proofs_check.recorded.noise import Noise
+from proofs_check.recorded.noise import NUM_BLOCKS, Noise, num_equal_steps
+from proofs_check.recorded.steps import Steps
 
 STEADY = 1.3
 """B counts as steady up to this growth. If B grows like √t, its growth is 1.5; if it grows like t, 2.3."""
@@ -28,6 +30,48 @@ def lines(run: Recording, measured: Measured | None) -> list[str]:
     if run.ignored:
         sentences.append(f"Ignored arrays with unknown names: {', '.join(run.ignored)}.")
     return sentences
+
+
+def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
+    """Return likely causes of a misleading result that lie in how the run was recorded or run, each with its remedy."""
+    run, found = steps.run, []
+    violated = {check.id for check in checks if check.verdict == "violated"}
+    if (num_equal := num_equal_steps(steps)) >= min(NUM_BLOCKS, run.num_steps):
+        found.append(
+            f"all workers have the same gradient in {num_equal} of {run.num_steps} steps. If `grads` were recorded "
+            "after they were averaged, as p.grad is after backward() in DistributedDataParallel, they do not show σ² "
+            "and ζ². Record each worker's own gradient, e.g. with p.register_hook. If the run has no noise, save "
+            "grad_variance=0."
+        )
+    if run.overlapped_writes is None:
+        if steps.num_active == 1 and run.memories is None and violated & {"EC:I1", "EC:I2"}:
+            found.append(
+                "if workers share memory without locks (Hogwild), reads overlap writes, and a view need not be any "
+                "x_t. To check such a run against the bound for shared memory, save overlapped_writes, and as params "
+                "the running sum of x_0 and the updates; see docs/recorded_runs.md."
+            )
+        return found
+    if "EC:I1" in violated:
+        found.append(
+            "params must be the running sum of x_0 and the writes, in the order in which they began. Copies of the "
+            "shared memory have parts of other writes."
+        )
+    if "EC:I6" in violated and run.write_collided is None:
+        found.append(
+            "if additions to the shared memory are not atomic, as in PyTorch, two writes at the same time can lose "
+            "entries. Save write_collided to allow for that."
+        )
+    if steps.num_lost and "EC:I6" not in violated:
+        found.append(
+            f"{steps.num_lost} entries of writes that collided were lost. x is taken without them, so B and the bounds "
+            "do not include this loss. The convergence theorems assume atomic additions; a lock for writes gives them."
+        )
+    return found
+
+
+def warning_lines(found: Sequence[str]) -> list[str]:
+    """Return a sentence for each result of `warnings`."""
+    return [f"Warning: {warning}" for warning in found]
 
 
 def _growth(growth: float | None) -> str:
@@ -62,10 +106,15 @@ def noise_as_data(noise: Noise | str, bounds: Sequence[Bound]) -> dict[str, Any]
 
 
 def lead(
-    run: Recording, measured: Measured | None, setting: str, noise: Noise | str = "", bounds: Sequence[Bound] = ()
+    run: Recording,
+    measured: Measured | None,
+    setting: str,
+    noise: Noise | str = "",
+    bounds: Sequence[Bound] = (),
+    found: Sequence[str] = (),
 ) -> str:
-    """Return all sentences as HTML, with a plot of B against the step."""
-    sentences = [*lines(run, measured), *(noise_lines(noise, bounds) if noise else ())]
+    """Return all sentences as HTML, with a plot of B against the step; `found` is the result of `warnings`."""
+    sentences = [*lines(run, measured), *(noise_lines(noise, bounds) if noise else ()), *warning_lines(found)]
     paragraphs = "".join(f"<p>{escape(sentence)}</p>" for sentence in sentences)
     label = " ".join(["Distance of views against the step.", *sentences])
     plot = "" if measured is None else plots.steps(measured.by_step, label)

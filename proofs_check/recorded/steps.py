@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
 
+from proofs_check.recorded import shared_memory
 from proofs_check.recorded.files import Recording
 
 PRECISIONS = (jnp.bfloat16, np.float16, np.float32, np.float64)
@@ -22,12 +23,30 @@ def eps(run: Recording) -> float:
 
     Runs are often saved in a more precise dtype than they were computed in.
     """
-    arrays = [array for array in (run.params, run.views, run.updates, run.grads, run.memories) if array is not None]
+    arrays = (run.params, run.views, run.updates, run.grads, run.memories)
+    return _eps_of(*(array for array in arrays if array is not None))
+
+
+def _eps_of(*arrays: np.ndarray) -> float:
     for dtype in PRECISIONS:
         with np.errstate(over="ignore"):
             if all(np.array_equal(array.astype(dtype).astype(array.dtype), array, equal_nan=True) for array in arrays):
                 return float(jnp.finfo(dtype).eps)
     return float(jnp.finfo(np.float64).eps)
+
+
+class SharedRead(NamedTuple):
+    """A `shared_memory.Read` in single numbers."""
+
+    error: tuple[float, float]
+    """The largest error compared with what rounding explains, see `worst`."""
+    distance: float
+    """‖x_t - v_t‖."""
+    slack: float
+    """Its largest rounding error."""
+    num_unseen: int
+    window: float
+    num_lost: int
 
 
 class Steps:
@@ -94,6 +113,33 @@ class Steps:
         if sizes is None or not self.has_updates:
             return None
         return float(self.over(lambda t: np.linalg.norm(self.updates(t), axis=1).max() / float(sizes[t])).max())
+
+    @cached_property
+    def shared_reads(self) -> dict[int, SharedRead]:
+        """{t: the read of step t} of a run on a shared memory; empty without `overlapped_writes`, views or updates."""
+        run = self.run
+        if run.overlapped_writes is None or run.views is None or not self.has_updates:
+            return {}
+        precision = _eps_of(run.views)  # `params` is a sum that the recorder may have taken more precisely
+        reads = shared_memory.follow(
+            run, lambda t: self.weights(t) @ self.updates(t), eps=precision, allowance=ALLOWANCE
+        )
+        return {
+            read.step: SharedRead(
+                error=worst(read.error, read.rounding),
+                distance=float(np.linalg.norm(read.gap)),
+                slack=float(np.linalg.norm(read.rounding)),
+                num_unseen=read.num_unseen,
+                window=read.window,
+                num_lost=read.num_lost,
+            )
+            for read in reads
+        }
+
+    @property
+    def num_lost(self) -> int:
+        """Return how often reads of a shared memory show that an entry has lost a write."""
+        return sum(read.num_lost for read in self.shared_reads.values())
 
     def mixed(self, t: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return W_t (X_t + U_t), W_t X_t + U_t, and the sums of the absolute values of their terms, all [n, d]."""

@@ -12,6 +12,7 @@ import pytest
 
 from elastic_jax import cli
 from proofs_check import recorded
+from proofs_check.recorded import shown
 
 PAGE = Path(__file__).parents[2] / "docs/recorded_runs.md"
 N, DIM, L = 4, 6, 2.0
@@ -120,6 +121,40 @@ def test_the_noise_is_unknown_if_workers_take_turns() -> None:
     assert "need the gradients of all workers" in noise
 
 
+def averaged(run: dict[str, Any], num_steps: int) -> dict[str, Any]:
+    """Return the run with the mean gradient in place of each worker's own, in its first steps."""
+    grads = run["grads"].copy()
+    grads[:num_steps] = grads[:num_steps].mean(axis=1, keepdims=True)
+    return run | {"grads": grads}
+
+
+@pytest.mark.slow
+def test_averaged_gradients_get_a_warning_instead_of_no_noise(tmp_path, monkeypatch, capsys) -> None:
+    """Nor is a theorem quoted with σ² = 0."""
+    monkeypatch.chdir(tmp_path)
+    np.savez("run.npz", **averaged(sgd(num_steps=40), 40))
+    with pytest.raises(SystemExit) as stopped:
+        cli.main(["check", "run.npz", "--json", "run.json"])
+    assert stopped.value.code == 0
+    printed, written = capsys.readouterr().out, json.loads((tmp_path / "run.json").read_text(encoding="utf-8"))
+    assert "σ² = " not in printed
+    assert "Warning: all workers have the same gradient in 40 of 40 steps" in printed
+    assert all(words in written["warnings"][0] for words in ("p.grad", "p.register_hook", "grad_variance=0"))
+    assert written["noise"]["grad_variance"] is None
+    assert "the same gradient" in written["noise"]["reason"]
+    assert written["bounds"][0]["claimed"] is None
+
+
+@pytest.mark.parametrize(
+    ("num_averaged", "given", "is_warned"), [(0, {}, 0), (20, {}, 1), (40, {"grad_variance": 0}, 0)]
+)
+def test_the_noise_is_estimated_if_gradients_differ_or_there_is_none(num_averaged, given, is_warned) -> None:
+    """A warm-up in which gradients are averaged gets the warning, too."""
+    steps = recorded.Steps(recorded.of_arrays(averaged(sgd(num_steps=40), num_averaged) | given))
+    assert isinstance(recorded.measure_noise(steps), recorded.Noise)
+    assert len(shown.warnings(steps, [])) == is_warned
+
+
 STATEMENT = '''
 """Gradient descent is fast."""
 from elastic_jax.base import Constants
@@ -178,11 +213,11 @@ def test_the_documented_example_gives_the_documented_estimates(tmp_path, monkeyp
     """The page shows the first line in full."""
     monkeypatch.chdir(tmp_path)
     example = PAGE.read_text(encoding="utf-8").partition("<!-- example: begin -->")[2].partition("<!-- example: end")[0]
-    (code,), (shown,) = (re.findall(rf"```{kind}\n(.*?)```", example, re.DOTALL) for kind in ("python", "text"))
+    (code,), (lines,) = (re.findall(rf"```{kind}\n(.*?)```", example, re.DOTALL) for kind in ("python", "text"))
     exec(compile(code, str(PAGE), "exec"), {"__name__": "example"})
     with pytest.raises(SystemExit) as stopped:
         cli.main(["check", "run.npz"])
     assert stopped.value.code == 0
     printed = capsys.readouterr().out
-    for line in shown.splitlines():
+    for line in lines.splitlines():
         assert line.removesuffix("...") in printed

@@ -1,0 +1,119 @@
+"""Follow a shared memory through a recorded run without locks (Hogwild), and explain each read by the writes.
+
+Writes w_0, w_1, ... are numbered in the order in which they began. With s = `staleness` and o = `overlapped_writes` of
+step t, all writes before t - s had ended when the read began, and none from t - s + o on had begun when it ended:
+
+    v_t = x_{t-s} + Σ_{r=t-s}^{t-s+o-1} D_{t,r} w_r             D is diagonal, of 0 and 1
+
+This is EC:I6 with τ = s, and it implies ‖x_t - v_t‖ <= Σ_{r=t-s}^{t-1} ‖w_r‖ <= α s M: EC:P5 and EC:E3.
+
+Departure from arXiv 2001.05918, which assumes that adding to a number is atomic: if two processes add to it at once,
+one of the terms can be lost. So each entry of a write with `write_collided` is either in the memory for good, or never.
+The next read with o = 0 shows which, and from then on x is without the lost entries, as in `shared_memory_sgd` with a
+compressor and no error feedback. Until that read the write may be partly unseen, and counts in τ.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from proofs_check.recorded.files import Recording
+
+MOST_TRIED = 6
+"""Number of doubtful writes up to which all their subsets are tried. With more, D may have any entries in [0, 1]."""
+
+
+class Read(NamedTuple):
+    """The read of one step. Vectors are [d], in parameter units."""
+
+    step: int
+    error: np.ndarray
+    """v_t minus the nearest view that the writes explain."""
+    rounding: np.ndarray
+    """The largest error that rounding explains."""
+    gap: np.ndarray
+    """x_t - v_t."""
+    num_unseen: int
+    """τ: the number of writes that may be partly unseen."""
+    window: float
+    """The sum of their norms."""
+    num_lost: int
+    """The number of entries in which this read is the first to show that a write was lost."""
+
+
+def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, allowance: int) -> Iterator[Read]:
+    """Yield the reads of all steps, in the order in which they began.
+
+    Args:
+        run: with `views`, `staleness` and `overlapped_writes`.
+        write: `write(r)` is w_r, float64[d].
+        eps: the precision of the shared memory.
+        allowance: roundings per number to allow for, in addition to one for each write.
+    """
+    assert run.views is not None
+    assert run.staleness is not None
+    assert run.overlapped_writes is not None
+    firsts, overlaps = np.arange(run.num_steps) - run.staleness[:, 0], run.overlapped_writes
+    memory, num_ended = run.params[0].astype(np.float64), 0
+    drift, collided = np.zeros_like(memory), _Doubtful.of(len(memory))
+    for t in np.lexsort((overlaps, firsts)).tolist():
+        for r in range(num_ended, firsts[t]):
+            memory = memory + write(r)
+            if run.write_collided is not None and run.write_collided[r]:
+                collided = collided.plus(-write(r))
+            drift = drift + eps * (np.abs(memory) + np.abs(write(r)) + collided.high - collided.low)
+        num_ended, view = firsts[t], run.views[t, 0].astype(np.float64)
+
+        doubtful, unseen = collided, [write(r) for r in range(num_ended, t)]
+        for overlapped in unseen[: overlaps[t]]:
+            doubtful = doubtful.plus(overlapped)
+        seen = doubtful.nearest(view - memory)
+        error = view - memory - seen
+        rounding = drift + (allowance + overlaps[t]) * eps * (np.abs(memory) + doubtful.high - doubtful.low)
+
+        num_lost = 0
+        if not overlaps[t]:
+            # the view is the memory, so take from it what loss and rounding explain, but no more
+            num_lost = int(np.sum(np.abs(seen) > 2 * rounding))
+            memory = memory + seen + np.clip(np.nan_to_num(error), -rounding, rounding)
+            drift, collided = np.zeros_like(memory), _Doubtful.of(len(memory))
+        window = collided.length + sum(float(np.linalg.norm(each)) for each in unseen)
+        yield Read(t, error, rounding, memory + sum(unseen) - view, collided.number + len(unseen), window, num_lost)
+
+
+class _Doubtful(NamedTuple):
+    """Terms of which a view may have any entries."""
+
+    terms: tuple[np.ndarray, ...]
+    """The last `MOST_TRIED` of them."""
+    number: int
+    length: float
+    """The sum of their norms."""
+    low: np.ndarray
+    """The smallest sum of some of them, in each entry."""
+    high: np.ndarray
+
+    @staticmethod
+    def of(size: int) -> _Doubtful:
+        """Return no terms, for vectors of this size."""
+        return _Doubtful((), 0, 0.0, np.zeros(size), np.zeros(size))
+
+    def plus(self, term: np.ndarray) -> _Doubtful:
+        """Return these terms and one more."""
+        low, high = self.low + np.minimum(term, 0), self.high + np.maximum(term, 0)
+        length = self.length + float(np.linalg.norm(term))
+        return _Doubtful((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
+
+    def nearest(self, wanted: np.ndarray) -> np.ndarray:
+        """Return the sum of some of the terms that is nearest to `wanted`, separately in each entry."""
+        if self.number > MOST_TRIED:
+            return np.clip(wanted, self.low, self.high)
+        best = np.zeros_like(wanted)
+        for is_chosen in itertools.product((False, True), repeat=self.number):
+            total = sum(itertools.compress(self.terms, is_chosen))
+            best = np.where(np.abs(total - wanted) < np.abs(best - wanted), total, best)
+        return best
