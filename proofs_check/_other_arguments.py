@@ -34,9 +34,12 @@ VALUES: Mapping[str, Any] = {
     "distribution": "geometric",
     "elasticity": 0.2,
     "epsilon": 0.1,
+    "first_exchange": 19,
     "fraction": 0.5,
+    "fragments": {"0": 1, "": 0},
     "global_period": 2,
     "group_optimizer": optax.sgd(0.5),
+    "group_size": 2,
     "leaf_delays": 3,
     "leaf_stages": {"0": 3, "": 0},
     "link": links.link(0.3),
@@ -88,6 +91,7 @@ _LEAVING = {"members": members.random(4, 2)}
 TOGETHER: Mapping[str, Mapping[str, Any]] = {
     "penalty": {"penalty": 1 / cases.STEP_SIZE, "step_size": None},
     "mean_over": {"compressor": compressors.top_k(0.25), "mean_over": "senders"},
+    "first_group_exchange": {"first_exchange": 19, "first_group_exchange": 11},
     "min_members": {**_LEAVING, "min_members": 3},
     "opt_states_at_return": {**_LEAVING, "opt_states_at_return": "reset"},
 }

@@ -53,6 +53,8 @@ def of(algorithm: Algorithm) -> Mixed | None:
     period, weights = bound.get("period"), bound.get("worker_weights")
     if not isinstance(period, int):
         return None
+    if bound.get("first_exchange") not in (None, period) or bound.get("warmup_steps") or bound.get("group_size", 1) > 1:
+        return None  # rows are also mixed in other steps than H, 2 H, ...
     if "mixing" in bound:
         mixing = bound["mixing"]
         return Mixed(mixing, period, mixing.num_rows - n, bool(bound.get("combine_first", False)))

@@ -26,7 +26,7 @@ from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
-from elastic_jax._methods import view_gaps
+from elastic_jax._methods import cuts, view_gaps
 from elastic_jax.laws import quick_keys, runs, settings
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module
 from elastic_jax.laws.cases import Case as Case
@@ -572,7 +572,7 @@ def law_period(case: Case) -> None:
     """
     given = dict(case.arguments)
     if given.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
-        given = base.hyper_parameters(case.build()) | {name: given[name] for name in given.keys() & {"period"}}
+        given = base.hyper_parameters(case.build()) | given  # with the defaults, and what follows from these
     period = given.get("period", given.get("local_steps"))
     first, size = given.get("first_group_exchange") or given.get("first_exchange"), given.get("group_size", 1)
     if period is None:
@@ -645,7 +645,14 @@ def law_bits(case: Case) -> None:
     bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
     if message_bits is not None:
         bits_per_message = message_bits(settings.params())
-    num_fragments = (base.hyper_parameters(case.build()) | dict(case.arguments)).get("num_fragments", 1)
+    num_fragments = case.arguments.get("num_fragments", 1)
+    if case.arguments.get("fragments") is not None:  # rows of a leaf are compressed as a leaf of their own
+        choice, num_fragments = cuts.check(case.arguments["fragments"], num_fragments)
+        leaves = jax.tree.leaves(settings.params())
+        bits_per_message = sum(
+            compressor.bits([leaves[index] if rows is None else leaves[index][rows] for index, rows in pieces.items()])
+            for pieces in cuts.pieces(settings.params(), choice, num_fragments)
+        )
     if num_fragments > 1:
         sendings = bits[np.any(bits, axis=(1, 2))][:, np.any(bits, axis=(0, 2))]
         num_complete = sendings.shape[1] // num_fragments * num_fragments
