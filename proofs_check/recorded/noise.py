@@ -67,7 +67,7 @@ def measure_noise(steps: Steps) -> Noise | str:
 def num_equal_steps(steps: Steps) -> int:
     """Return the number of steps in which several workers all have exactly the same gradient, as after an all-reduce.
 
-    It is 0 if the file says that there is no noise, since the gradients are then equal if the data are.
+    It is 0 if the file gives σ² = 0, since the gradients are then equal if the data are.
     """
     grads = steps.run.grads
     if grads is None or steps.num_active < 2 or steps.run.grad_variance == 0:

@@ -33,14 +33,14 @@ def lines(run: Recording, measured: Measured | None) -> list[str]:
 
 
 def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
-    """Return likely causes of a misleading result that lie in how the run was recorded or run, each with its remedy."""
+    """Return likely causes of a misleading result, in the recorded program or in its arrays, each with its remedy."""
     run, found = steps.run, []
     violated = {check.id for check in checks if check.verdict == "violated"}
     if (num_equal := num_equal_steps(steps)) >= min(NUM_BLOCKS, run.num_steps):
         found.append(
             f"all workers have the same gradient in {num_equal} of {run.num_steps} steps. If `grads` were recorded "
             "after they were averaged, as p.grad is after backward() in DistributedDataParallel, they do not show σ² "
-            "and ζ². Record each worker's own gradient, e.g. with p.register_hook. If the run has no noise, save "
+            "and ζ². Record each worker's own gradient, e.g. with p.register_hook. For a run without noise, save "
             "grad_variance=0."
         )
     if run.overlapped_writes is None:
@@ -63,8 +63,9 @@ def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
         )
     if steps.num_lost and "EC:I6" not in violated:
         found.append(
-            f"{steps.num_lost} entries of writes that collided were lost. x is taken without them, so B and the bounds "
-            "do not include this loss. The convergence theorems assume atomic additions; a lock for writes gives them."
+            f"at least {steps.num_lost} entries of writes that collided were lost. x is taken without them, so B and "
+            "the bounds do not include this loss. The convergence theorems assume atomic additions, which a lock for "
+            "writes provides."
         )
     return found
 

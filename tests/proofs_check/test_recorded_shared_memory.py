@@ -140,7 +140,7 @@ def test_only_writes_that_collided_may_lose_entries():
     run["write_collided"] = np.isin(steps, (10, 11, 30, 31))
     verdicts, (warning,) = checked(run)
     assert verdicts == HOLD
-    assert warning.startswith("2 entries of writes that collided were lost")
+    assert warning.startswith("at least 2 entries of writes that collided were lost")
     with_gradients = recorded.Steps(recorded.of_arrays(run | {"grads": run["updates"] / -ALPHA}))
     assert recorded.bounds(with_gradients, "")[0].reason.startswith("entries of writes were lost")
 
