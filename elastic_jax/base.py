@@ -285,10 +285,6 @@ class Algorithm(NamedTuple):
 jax.tree_util.register_static(Algorithm)  # a `metrics.Moment` has one, and can be an argument of a jitted function
 
 
-class OwnOptimizersWarning(UserWarning):
-    """Each worker has its own Adam, clipping or the like, where one optimiser for the mean gradient is usual."""
-
-
 class Constants(NamedTuple):
     """Constants of a problem, exact or certified bounds; None if unknown. f is the mean of the f_i."""
 

@@ -371,10 +371,10 @@ def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
     """Compute the size of the state in bytes from the sentence "Bytes: FORMULA." in the variant's `State` docstring.
 
     In the formula, n is the number of workers, P the bytes of one set of parameters, O those of one optimiser state,
-    group_O those of a group's optimiser state and outer_O those of an outer one. outer_C is the part of outer_O that
-    does not depend on the parameters: its counters. late_P is P with each leaf multiplied by its delay, for variants
-    with `leaf_delays`. Every other name is a hyper-parameter bound in `init` or `step`. The formula may add, subtract,
-    multiply and divide (//), call `min` and `max`, and compare numbers or strings.
+    group_O those of a group's optimiser state and outer_O those of an outer one, server_O of a server's. outer_C is
+    the part of outer_O that does not depend on the parameters: its counters. late_P is P with each leaf multiplied by
+    its delay, for variants with `leaf_delays`. Every other name is a hyper-parameter bound in `init` or `step`. The
+    formula may add, subtract, multiply and divide (//), call `min` and `max`, and compare numbers or strings.
 
     Raises:
         TypeError: an argument is not an algorithm, or not parameters.
@@ -400,6 +400,7 @@ def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
         "O": bytes_of("optimizer", params),
         "group_O": bytes_of("group_optimizer", params),
         "outer_O": bytes_of("outer_optimizer", params),
+        "server_O": bytes_of("server_optimizer", params),
         "outer_C": bytes_of("outer_optimizer", ()),
     }
     if "leaf_delays" in bound:

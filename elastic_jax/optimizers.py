@@ -1,4 +1,4 @@
-"""An outer optimiser for asynchronous servers, and the parameters to evaluate with schedule-free optimisers.
+"""Optimisers for asynchronous and federated servers, and the parameters to evaluate with schedule-free optimisers.
 
 from elastic_jax import optimizers
 
@@ -92,6 +92,68 @@ def delayed_nesterov(
 
 def _either(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
     return jax.tree.map(lambda one, other: jnp.where(is_first, one, other), first, second)
+
+
+class Federated(NamedTuple):
+    """State of `federated`."""
+
+    num_rounds: Array
+    """int32[]. Updates so far."""
+    first_moment: PyTree
+    """[...], gradient units. m."""
+    second_moment: PyTree
+    """[...], gradient units squared. v."""
+
+
+def federated(
+    kind: str, step_size: StepSize, *, b1: float = 0.9, b2: float = 0.99, tau: float = 1e-3
+) -> optax.GradientTransformation:
+    """The server optimisers of FedAdam, FedYogi and FedAdagrad as Flower computes them, which is not as optax does.
+
+        m = β₁ m + (1 - β₁) Δ
+        v = β₂ v + (1 - β₂) Δ²                      "adam"
+          = v - (1 - β₂) Δ² sign(v - Δ²)            "yogi"
+          = v + Δ²                                  "adagrad"
+        x = x - η c m / (√v + τ)
+
+    m and v start at 0. c = 1, except for "adam": in round r = 1, 2, ..., c = √(1 - β₂^(r+1)) / (1 - β₁^(r+1)), the bias
+    correction of one round later.
+
+    Args:
+        kind: "adam", "yogi" or "adagrad".
+        step_size: η > 0, a float or an optax schedule of the rounds.
+        b1: β₁ in [0, 1).
+        b2: β₂ in [0, 1).
+        tau: τ > 0, gradient units.
+
+    Raises:
+        TypeError, ValueError: naming the argument, its value and its range.
+
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295; Flower 1.42, `server.strategy`.
+    """
+    b1, b2 = (arguments.real(name, value, low=0.0, below=1.0) for name, value in (("b1", b1), ("b2", b2)))
+    tau = arguments.real("tau", tau, above=0.0)
+    rules: dict[str, Any] = {
+        "adam": lambda v, square: b2 * v + (1 - b2) * square,
+        "yogi": lambda v, square: v - (1 - b2) * square * jnp.sign(v - square),
+        "adagrad": jnp.add,
+    }
+    rule = rules[arguments.one_of("kind", kind, rules)]
+
+    def init(params: PyTree) -> Federated:
+        return Federated(jnp.zeros((), jnp.int32), stacked.zeros(params), stacked.zeros(params))
+
+    def update(grads: PyTree, state: Federated, params: PyTree | None = None) -> tuple[PyTree, Federated]:
+        del params
+        r, wide = state.num_rounds + 1, stacked.wide(grads)
+        m = stacked.add(stacked.scale(b1, state.first_moment), stacked.scale(1 - b1, wide))
+        v = stacked.like(jax.tree.map(lambda v, g: rule(v, g * g), state.second_moment, wide), m)
+        c = jnp.sqrt(1 - b2 ** (r + 1.0)) / (1 - b1 ** (r + 1.0)) if kind == "adam" else 1.0
+        direction = stacked.scale(c, jax.tree.map(lambda m, v: m / (jnp.sqrt(v) + tau), m, v))
+        return stacked.like(direction, grads), Federated(r, m, v)
+
+    size: Any = arguments.step_size("step_size", step_size)
+    return optax.chain(optax.GradientTransformation(init, update), optax.scale_by_learning_rate(size))
 
 
 def evaluation_params(params: PyTree, state: PyTree) -> PyTree:

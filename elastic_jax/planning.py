@@ -135,7 +135,7 @@ def plan(
     for name, build in builds.items():
         takes = inspect.signature(build).parameters
         given = {argument: value for argument, value in (bound or {}).items() if argument in takes}
-        extra = buffer_bits if name in algorithms.families()["synchronous"] else 0
+        extra = buffer_bits if algorithms.underlying(name) in algorithms.families()["synchronous"] else 0
         tried = periods.get(name, ()) if isinstance(periods, Mapping) else periods
         for period in tried if tried and "period" in takes else [None]:
             own = given if period is None else {**given, "period": period}
@@ -175,7 +175,7 @@ def plan_run(stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | 
 _WITHOUT_EFFECT = frozenset(
     (
         *("oracle", "num_workers", "step_size", "optimizer", "outer_optimizer", "clock", "link"),
-        *("staleness_compensation", "is_lazy"),
+        *("staleness_compensation", "is_lazy", "own_optimizers", "server_optimizer", "proximal", "mean_over"),
     )
 )
 """Arguments of a run that a plan replaces, or on which its times do not depend."""

@@ -89,7 +89,7 @@ def outcome(id: str, *, is_quick: bool = False, algorithm: str | None = None) ->
 def _of_variant(module: ModuleType, algorithm: str) -> list[Check]:
     """Return the records of a statement that are about a single variant."""
     with settings.only(algorithm) as name, suppress(settings.NoVariant):
-        is_known = algorithms.variants().get(name) is algorithms.variant(algorithm)
+        is_known = algorithms.variants().get(name) is algorithms.variant(algorithms.underlying(algorithm))
         others = tuple(f"{each.__name__}." for each in proofs_check.ABOUT_METHODS)
         if is_known or not f"{module.__name__}.".startswith(others):
             return [check for check in module.check() if re.match(rf"{name}\b", check.setting)]

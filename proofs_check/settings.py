@@ -119,12 +119,12 @@ def only(what: str | None) -> Iterator[str]:
     """Test statements on a single variant within this context, registered or not; on all registered ones for None.
 
     Args:
-        what: as `algorithms.variant` takes it, e.g. "./my_sgd.py".
+        what: as `algorithms.variant` takes it, e.g. "./my_sgd.py"; a preset stands for the variant that it calls.
 
     Yields:
         The name that settings begin with, or "" if all variants are tested.
     """
-    module = None if what is None else algorithms.variant(what)
+    module = None if what is None else algorithms.variant(algorithms.underlying(what))
     name = "" if module is None else module.__name__.rpartition(".")[2]
     if module is not None:
         Case(name, module, is_default=True).refusal()  # raises if the module does not have an algorithm to test

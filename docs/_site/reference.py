@@ -12,6 +12,7 @@ from typing import Any
 from elastic_jax import algorithms, base
 
 TOPICS: dict[str, tuple[str, ...]] = {
+    "Presets": ("presets",),
     "Contract": ("base", "stacked", "keys"),
     "Runs and sweeps": ("run", "metrics", "optimizers", "comparisons", "tables", "figures", "bands", "stability"),
     "Problems and models": (

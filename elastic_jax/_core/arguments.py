@@ -130,10 +130,13 @@ def _brief(value: Any) -> str:
     return line if len(line) <= 200 else f"{line[:197]}..."
 
 
-def one_of(name: str, value: Any, known: Iterable[str], *, listed_by: str = "", kind: str = "") -> str:
+def one_of(
+    name: str, value: Any, known: Iterable[str], *, listed_by: str = "", kind: str = "", compared: str = ""
+) -> str:
     """Return `value`, which must be one of the names `known`; otherwise the error suggests the closest one.
 
     If there are too many names for an error, `listed_by` is the command that shows them, or `kind` says what they are.
+    The closest name is that to `compared`, if it is given.
     """
     names = list(known)
     if not isinstance(value, str):
@@ -141,8 +144,8 @@ def one_of(name: str, value: Any, known: Iterable[str], *, listed_by: str = "", 
             f"{name} = {value!r} is a {type(value).__name__}; it must be a name, one of {', '.join(map(repr, names))}"
         )
     if value not in names:
-        close = difflib.get_close_matches(value, names, n=20 if listed_by or kind else 1, cutoff=0.5)
-        close.sort(key=lambda name: len(os.path.commonprefix([name, value])), reverse=True)  # noqa: RUF071  # no paths
+        close = difflib.get_close_matches(compared or value, names, n=20 if listed_by or kind else 1, cutoff=0.5)
+        close.sort(key=lambda name: len(os.path.commonprefix([name, compared or value])), reverse=True)  # noqa: RUF071  # no paths
         closest = f"; did you mean {' or '.join(map(repr, close[:3]))}?" if close else "."
         if listed_by:
             all_names = f"`{listed_by}` shows all {len(names)}"

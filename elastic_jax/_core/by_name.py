@@ -41,6 +41,7 @@ PARTS: Mapping[str, str] = {
     "quantizer": "elastic_jax.compressors",
     "reads": "elastic_jax.reads",
     "schedule": "elastic_jax.schedules",
+    "server_optimizer": "optax",
     "shares": "elastic_jax.shares",
     "topology": "elastic_jax.topologies",
 }
@@ -157,6 +158,7 @@ def _part(name: str, node: ast.expr, text: str) -> Any:
     known = vars(module)
     if is_optax:
         known = {**vars(module.contrib), **known, "delayed_nesterov": optimizers.delayed_nesterov}
+        known["federated"] = optimizers.federated
     function = _constructor_in(PARTS[name], node.func if isinstance(node, ast.Call) else node)
     constructors = [
         attribute

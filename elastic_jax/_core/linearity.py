@@ -79,7 +79,9 @@ def _of_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:
         return _kinds(inner[0], operands)
     stays = (
         name in _IN_ALL
+        or (name == "integer_pow" and equation.params["y"] == 1)
         or (name in _IN_ONE and CONSTANT in operands)
         or (name in _CONSTANT_OPERANDS and not any(operands[_CONSTANT_OPERANDS[name]]))
     )
-    return [worst if stays and jnp.issubdtype(each.aval.dtype, jnp.inexact) else OTHER for each in equation.outvars]
+    results: list[Any] = [each.aval for each in equation.outvars]
+    return [worst if stays and jnp.issubdtype(each.dtype, jnp.inexact) else OTHER for each in results]

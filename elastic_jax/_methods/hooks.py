@@ -55,4 +55,4 @@ def average(key: Array, rows: PyTree, state: Any, compressor: Compressor, warmup
 def communication(compressor: Compressor) -> Communication:
     """Return the collective operations of a step."""
     own = compressor.all_reduce
-    return communications.of_compressor(compressor) if own is None else Communication(num_rounds=own.num_rounds)
+    return communications.of_compressor(compressor) if own is None else Communication(num_rounds=1 + own.has_factors)

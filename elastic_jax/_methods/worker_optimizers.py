@@ -59,4 +59,4 @@ class _Init(partial[Any]):
             is_linear = not self.text or linearity.is_linear(self.optimizer, params)
         if not is_linear:
             text, self.text = self.text, ""
-            warnings.warn(text, base.OwnOptimizersWarning, stacklevel=stacklevel)
+            warnings.warn(text, UserWarning, stacklevel=stacklevel)

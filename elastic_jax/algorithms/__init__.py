@@ -10,7 +10,7 @@ import importlib
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from elastic_jax._core import registry
+from elastic_jax._core import registry, usual_names
 from elastic_jax.algorithms import asynchronous, decentralized, local, synchronous
 
 if TYPE_CHECKING:  # every variant can be imported from here, whatever its family
@@ -38,11 +38,12 @@ def variants() -> dict[str, ModuleType]:
 
 
 def variant(name: str) -> ModuleType:
-    """Return the module of a variant.
+    """Return the module of a variant, or, for a preset, a module whose `build` is the preset.
 
     Args:
-        name: the name of a variant in this library; of one that an installed package registers as an entry point in the
-            group "elastic_jax.algorithms"; or your own module, "./my_sgd.py" or "my_package.my_sgd".
+        name: the name of a variant or a preset of this library, in any letter case; of a variant that an installed
+            package registers as an entry point in the group "elastic_jax.algorithms"; or your own module, "./my_sgd.py"
+            or "my_package.my_sgd".
 
     Raises:
         ValueError: if the name is unknown (the message suggests the closest one), or the module does not have `build`.
@@ -50,16 +51,40 @@ def variant(name: str) -> ModuleType:
     """
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
 
-    homes = {each: family.__name__ for family in FAMILIES for each in registry.names(family.__name__)}
+    name, homes = spelled(name), _homes()
     if name in homes:
         return importlib.import_module(f"{homes[name]}.{name}")
     others = registry.installed(GROUP)
+    if name not in others and name in usual_names.presets():
+        module = ModuleType(f"{usual_names.PACKAGE}.{name}")
+        build = getattr(importlib.import_module(usual_names.PACKAGE), name)
+        vars(module).update(build=build, __doc__=build.__doc__)
+        return module
     if "." not in name:
-        arguments.one_of("algorithm", name, [*homes, *others])
+        known = [*homes, *usual_names.presets(), *others]
+        arguments.one_of("algorithm", name, known, listed_by="elastic-jax list", compared=name.casefold())
     module = others[name].load() if name in others else registry.from_user(name)
     if not callable(getattr(module, "build", None)):
         raise ValueError(f"algorithm = {name!r} has no function `build(oracle, *, num_workers, ...)`; it must have one")
     return module
+
+
+def spelled(name: str) -> str:
+    """Return a name as the library spells it: "diloco" for "DiLoCo", "fedbuff_sgd" for "FedBuff"; others unchanged."""
+    if name in _homes() or name in registry.installed(GROUP):
+        return name
+    return usual_names.resolved(name, _homes()) or name
+
+
+def underlying(name: str) -> str:
+    """Return the name of the variant that a preset calls; for any other name, `spelled(name)`."""
+    name = spelled(name)
+    preset = None if name in _homes() or name in registry.installed(GROUP) else usual_names.presets().get(name)
+    return name if preset is None else preset.variant
+
+
+def _homes() -> dict[str, str]:
+    return {each: family.__name__ for family in FAMILIES for each in registry.names(family.__name__)}
 
 
 def _bare_name(module: ModuleType) -> str:

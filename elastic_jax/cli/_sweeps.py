@@ -109,7 +109,11 @@ def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     owner, dot, argument = left.rpartition(".")
     if not (dot and equals):
         return "", left, text
-    return arguments.one_of(f"variant of --{flag} {left}", owner, names), argument, f"{argument}={value}"
+    return (
+        arguments.one_of(f"variant of --{flag} {left}", algorithms.spelled(owner), names),
+        argument,
+        f"{argument}={value}",
+    )
 
 
 def _check_taken(what: str, name: str, argument: str, takes: Mapping[str, Mapping[str, inspect.Parameter]]) -> None:

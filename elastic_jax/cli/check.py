@@ -61,7 +61,7 @@ class Check:
 
         console, findings = page(), []
         try:
-            module = algorithms.variant(self.what)
+            module = algorithms.variant(algorithms.underlying(self.what))  # laws are about variants
         except (ValueError, ImportError) as error:
             if (file := Path(f"{self.what}.py")).is_file() and "." not in self.what:
                 place = "" if file.is_absolute() else "./"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import tyro
 
-from elastic_jax import problems
+from elastic_jax import algorithms, problems
 
 if TYPE_CHECKING:
     from jax import Device
@@ -155,7 +156,8 @@ class Flags:
     """The flags that `train` and `sweep` share."""
 
     algorithm: str
-    """The variant; `elastic-jax list` shows them. Or one of your own: ./my_sgd.py or my_package.my_sgd."""
+    """A variant, or a method by its usual name, such as DDP or DiLoCo; `elastic-jax list` shows them.
+    Or one of your own: ./my_sgd.py or my_package.my_sgd."""
     problem: Annotated[str, tyro.conf.arg(help=f"The problem: {', '.join(problems.names())}.")]
     data: str | None = None
     """The data set, for problems that take one; `elastic-jax data list` shows them.
@@ -167,7 +169,7 @@ class Flags:
     num_steps: int = 1000
     """Number of steps; each is one update of the global parameters."""
     step_size: float | None = None
-    """Step size α > 0; default 0.1."""
+    """Step size α > 0; default 0.1, or that of a method with a usual name."""
     set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
     """Further arguments of the variant.
     Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)' error_feedback=True 'optimizer=adam(0.001)'."""
@@ -187,6 +189,12 @@ class Flags:
     """Measure every so many steps; the objective on all training data ten times less often."""
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
+
+    def __post_init__(self) -> None:
+        # a run is recorded, and its folder is named, in the same way for "DiLoCo" and "diloco"
+        object.__setattr__(
+            self, "algorithm", re.sub(r"[^,]+", lambda name: algorithms.spelled(name[0]), self.algorithm)
+        )
 
     def config(self) -> dict[str, Any]:
         """Return the flags that define the run: all but those that may change when it is resumed."""

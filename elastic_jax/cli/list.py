@@ -1,10 +1,11 @@
-"""`elastic-jax list`: the registered variants, and the table of variants in the documentation."""
+"""`elastic-jax list`: the registered variants and presets, and their tables in the documentation."""
 
 from __future__ import annotations
 
 import ast
 import inspect
 import pkgutil
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
@@ -13,9 +14,10 @@ from typing import Annotated, Any, NamedTuple
 import tyro
 
 from elastic_jax import algorithms
-from elastic_jax._core import registry
+from elastic_jax._core import registry, usual_names
 
 MARKS = ("<!-- variants: begin (made by `make docs`) -->", "<!-- variants: end -->")
+PRESET_MARKS = ("<!-- presets: begin (made by `make docs`) -->", "<!-- presets: end -->")
 INSTALLED = "installed"
 """Family shown for variants that other packages register."""
 COMMON = ("oracle", "num_workers", "step_size", "optimizer")
@@ -24,33 +26,43 @@ COMMON = ("oracle", "num_workers", "step_size", "optimizer")
 
 @dataclass(frozen=True)
 class List:
-    """Show the registered variants, including those of other installed packages."""
+    """Show the variants, including those of other installed packages, and the methods with usual names."""
 
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
-    """Write {"variants": [{name, family, module}]} to this file."""
+    """Write {"variants": [{name, family, module, usual_name, paper}], "presets": [{name, usual_name, variant, paper,
+    equals}]} to this file."""
     write_tables: bool = False
-    """Update the table of variants in docs/variants.md of this directory."""
+    """Update the tables in docs/variants.md and docs/presets.md of this directory."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
-        """Print the table; return {"variants": [...]} and status 0."""
+        """Print the tables; return {"variants": [...], "presets": [...]} and status 0."""
         from rich.table import Table
 
         from elastic_jax._reports.console import page
 
         listed = variants()
-        table = Table("variant", "family", "idea", "arguments of its own")
+        table = Table("variant", "usual name, paper", "family", "idea", "arguments of its own")
+        table.columns[0].no_wrap = True
         for variant in listed:
-            table.add_row(variant.name, variant.family, variant.idea, _quoted(variant.arguments))
+            known_as = f"{variant.usual_name}\n{variant.paper}"
+            table.add_row(variant.name, known_as, variant.family, variant.idea, _quoted(variant.arguments))
         others = registry.installed(algorithms.GROUP)
         for name, point in others.items():
-            table.add_row(name, INSTALLED, f"registered by {point.dist.name if point.dist else point.module}", "")
-        page().print(table)
+            table.add_row(name, "", INSTALLED, f"registered by {point.dist.name if point.dist else point.module}", "")
+        presets, of_presets = usual_names.presets().values(), Table("preset", "usual name", "variant", "paper")
+        for preset in presets:
+            of_presets.add_row(*preset[:4])
+        page().print(table, of_presets)
         if self.write_tables:
-            file = Path("docs/variants.md")
-            file.write_text(with_table(file.read_text(encoding="utf-8")), encoding="utf-8")
-        rows = [{name: getattr(variant, name) for name in ("name", "family", "module")} for variant in listed]
-        rows += [{"name": name, "family": INSTALLED, "module": point.module} for name, point in others.items()]
-        return {"variants": rows}, 0
+            for file, updated in ((Path("docs/variants.md"), with_table), (Path("docs/presets.md"), with_presets)):
+                if updated is with_table or file.exists():
+                    file.write_text(updated(file.read_text(encoding="utf-8")), encoding="utf-8")
+        keys = ("name", "family", "module", "usual_name", "paper")
+        rows = [{name: getattr(variant, name) for name in keys} for variant in listed]
+        rows += [
+            dict(zip(keys, (name, INSTALLED, point.module, "", ""), strict=True)) for name, point in others.items()
+        ]
+        return {"variants": rows, "presets": [preset._asdict() for preset in presets]}, 0
 
 
 class Variant(NamedTuple):
@@ -65,6 +77,11 @@ class Variant(NamedTuple):
     """Arguments of its `build` other than the `COMMON` ones."""
     limit: list[str] | None
     """The names in its `SGD_LIMIT`; None if it has none."""
+    usual_name: str
+    paper: str
+    """First author, year and arXiv number of its first source."""
+    presets: list[str]
+    """The usual names of the presets that call it."""
 
 
 def variants() -> list[Variant]:
@@ -81,13 +98,18 @@ def _variant(package: str, name: str) -> Variant:
         for node in tree.body
         if isinstance(node, ast.Assign | ast.AnnAssign) and ast.unparse(node).startswith("SGD_LIMIT")
     ]
+    about = ast.get_docstring(tree) or ""
+    named = [preset.usual_name for preset in usual_names.presets().values() if preset.variant == name]
     return Variant(
         name=name,
         family=package.rpartition(".")[2],
         module=f"{package}.{name}",
-        idea=_idea(ast.get_docstring(tree)),
+        idea=_idea(about),
         arguments=[argument.arg for argument in (*build.args, *build.kwonlyargs) if argument.arg not in COMMON],
         limit=[ast.literal_eval(key) for key in limit.keys if key] if isinstance(limit, ast.Dict) else None,
+        usual_name=about.partition(":")[0],
+        paper=usual_names.paper(about),
+        presets=named,
     )
 
 
@@ -111,24 +133,49 @@ def variants_table() -> str:
     from elastic_jax.cli._properties import properties  # builds all variants
 
     rows = [
-        "| variant | idea, and arguments of its own | family | needs | copes with | is synchronous SGD at |",
-        "|---|---|---|---|---|---|",
+        "| variant | usual name, paper | idea, and arguments of its own | family | needs | copes with "
+        "| is synchronous SGD at |",
+        "|---|---|---|---|---|---|---|",
     ]
     for variant in variants():
         path = "../" + variant.module.replace(".", "/") + ".py"
         idea = "<br>".join(filter(None, (variant.idea, _quoted(variant.arguments))))
         needs, copes_with = (", ".join(labels) or "–" for labels in properties(variant.name))
         limit = "–" if variant.limit is None else _quoted(variant.limit) or "its defaults"
-        rows.append(f"| [`{variant.name}`]({path}) | {idea} | {variant.family} | {needs} | {copes_with} | {limit} |")
+        known_as = f"{variant.usual_name}<br>{_linked(variant.paper)}"
+        known_as += f"<br>[presets](presets.md): {', '.join(variant.presets)}" if variant.presets else ""
+        cells = f"[`{variant.name}`]({path})", known_as, idea, variant.family, needs, copes_with, limit
+        rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows)
+
+
+def presets_table() -> str:
+    """Return the table of presets in Markdown."""
+    rows = [
+        f"| `{each.name}` | {each.usual_name} | {_linked(each.paper)} | `{each.variant}` | {each.equals or '–'} |"
+        for each in usual_names.presets().values()
+    ]
+    return "\n".join(["| preset | usual name | paper | calls | equals |", "|---|---|---|---|---|", *rows])
+
+
+def _linked(paper: str) -> str:
+    return re.sub(r"arXiv (\S+)", r"[arXiv \1](https://arxiv.org/abs/\1)", paper)
 
 
 def with_table(text: str) -> str:
     """Return `text` with an updated table between the two marks; raise a `ValueError` if the marks are missing."""
-    begin, end = MARKS
+    return _between(text, *MARKS, variants_table())
+
+
+def with_presets(text: str) -> str:
+    """Do the same for the table of presets."""
+    return _between(text, *PRESET_MARKS, presets_table())
+
+
+def _between(text: str, begin: str, end: str, table: str) -> str:
     if begin not in text or end not in text:
-        raise ValueError(f"the page has no place for the table of variants; it must have the lines {begin} and {end}")
-    return text.partition(begin)[0] + f"{begin}\n{variants_table()}\n{end}" + text.partition(end)[2]
+        raise ValueError(f"the page has no place for its table; it must have the lines {begin} and {end}")
+    return text.partition(begin)[0] + f"{begin}\n{table}\n{end}" + text.partition(end)[2]
 
 
 def _quoted(names: list[str]) -> str:

@@ -40,7 +40,8 @@ class Prove:
     """Write {"statements": [{id, name, kind, setting, hypotheses, measured, claimed, ratio, verdict, seeds, steps,
     control_tripped, ratios}], "controls": [{id, bug, is_noticed}], ...} to this file."""
     algorithm: str | None = None
-    """Check only this variant: a registered one, a file, ./my_sgd.py, or a module, my_package.my_sgd."""
+    """Check only this variant: a registered one, a file, ./my_sgd.py, or a module, my_package.my_sgd.
+    A usual name, such as DiLoCo, stands for its variant; in your own statements, for the preset."""
     list: bool = False
     """Show what the statements say instead of checking them; if only one is found, with its proof and its source."""
 

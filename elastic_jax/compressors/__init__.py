@@ -31,6 +31,7 @@ from elastic_jax.compressors.compressor import Nearness as Nearness
 from elastic_jax.compressors.compressor import check_decodes_alone, constant, decode_whole, sizes
 from elastic_jax.compressors.compressor import contracted as contracted
 from elastic_jax.compressors.entrywise import LARGE
+from elastic_jax.compressors.entrywise import chunk_top_k as chunk_top_k
 from elastic_jax.compressors.entrywise import four_means as four_means
 from elastic_jax.compressors.entrywise import powers_of_two as powers_of_two
 from elastic_jax.compressors.entrywise import qsgd as qsgd

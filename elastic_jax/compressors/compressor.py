@@ -45,8 +45,8 @@ class AllReduce(NamedTuple):
     """`init(key, params [...]) -> factors`: arrays that all workers share from one step to the next."""
     mean: Callable[[PyTree, tuple[Array, ...], Array], tuple[PyTree, PyTree, tuple[Array, ...]]]
     """`mean(rows [n, ...], factors, num_steps) -> (mean [...], what is sent of the rows [n, ...], new factors)`."""
-    num_rounds: int = 1
-    """Number of all-reduces, one after the other."""
+    has_factors: bool = False
+    """True for PowerSGD, which needs two all-reduces, one after the other."""
 
 
 class Compressor(NamedTuple):

@@ -5,17 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax._core import arguments, descriptions
+from elastic_jax.base import PyTree
+from elastic_jax.compressors import chunks
 from elastic_jax.compressors.compressor import (
     UNKNOWN,
     Compressor,
     check_decodes_alone,
     contraction_of_unbiased,
+    decode_whole,
     scoped,
     total_of,
     wide,
@@ -363,12 +367,80 @@ def top_k(fraction: float, *, scope: str = "leaf", values: Compressor | None = N
         bits=partial(_bits_indexed, fraction=fraction),
         contraction=partial(_kept_fraction, fraction=fraction),
     )._replace(is_sparse=True)
+    return _with(values, selection, total_of(scope, partial(_num_indexed, fraction=fraction)), whole=scope == "model")
+
+
+@descriptions.part(name="compressors.chunk_top_k")
+def chunk_top_k(k: int, *, chunk_size: int = 64, values: Compressor | None = None) -> Compressor:
+    """Keeps the k largest entries of each chunk, with the chunks of the authors' code of DeMo and SparseLoCo.
+
+    Each side of a leaf is cut by its largest divisor that is at most `chunk_size`. k is a count, not a fraction: it is
+    the same for the 64 entries of a chunk of a vector as for the 64 × 64 of a matrix, and smaller chunks are sent
+    whole. Leaves with more than two axes are matrices whose columns are the last axis.
+
+    Args:
+        k: >= 1.
+        chunk_size: >= 1.
+        values: compresses the numbers that are sent of each leaf, as in `top_k`; default none.
+
+    Bits: as for `top_k`.
+    Source: github.com/bloc97/DeMo; Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706.
+    """
+    cut: dict[str, Any] = {
+        "k": arguments.integer("k", k, low=1),
+        "divisor": arguments.integer("chunk_size", chunk_size, low=1),
+    }
+    selection = Compressor(
+        encode=partial(_chunk_top_k, **cut),
+        decode=decode_whole,
+        bits=partial(_bits_of_counts, **cut),
+        contraction_factor=partial(_kept_of_counts, **cut),
+        variance_factor=UNKNOWN,
+        is_pathwise=True,
+        is_shrinking=True,
+        is_sparse=True,
+    )
+    return _with(values, selection, partial(_num_of_counts, **cut), whole=False)
+
+
+def _with(values: Any, selection: Compressor, number: Callable[[PyTree], int], *, whole: bool) -> Compressor:
     if values is None:
         return selection
     arguments.instance("values", values, Compressor, "e.g. compressors.four_means()")
-    check_decodes_alone("values", values)
-    number = total_of(scope, partial(_num_indexed, fraction=fraction))
-    return with_values(selection, values, num_kept=number, whole=scope == "model")
+    return with_values(selection, check_decodes_alone("values", values), num_kept=number, whole=whole)
+
+
+def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree:
+    def of_chunks(place: int, blocks: Array) -> Array:
+        del place
+        vectors = blocks.reshape(len(blocks), -1)
+        is_kept = jax.vmap(partial(largest, k=min(k, vectors.shape[1])))(jnp.abs(vectors))
+        return jnp.where(is_kept, vectors, 0).reshape(blocks.shape)
+
+    del key
+    return jax.tree.map(lambda leaf: chunks.apply(of_chunks, leaf, divisor=divisor) if leaf.size else leaf, message)
+
+
+def _counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, int]]:
+    """Return (number of chunks, entries of each, those that are kept, bits of a number) of each leaf."""
+    return [
+        (number, size, min(k, size), 8 * leaf.dtype.itemsize)
+        for leaf in jax.tree.leaves(message)
+        for number, size in (chunks.sizes(leaf, divisor=divisor) if leaf.size else ())
+    ]
+
+
+def _num_of_counts(message: PyTree, *, k: int, divisor: int) -> int:
+    return sum(number * kept for number, _, kept, _ in _counts(message, k, divisor))
+
+
+def _bits_of_counts(message: PyTree, *, k: int, divisor: int) -> int:
+    counts = _counts(message, k, divisor)
+    return sum(number * kept * (width + (size - 1).bit_length()) for number, size, kept, width in counts)
+
+
+def _kept_of_counts(message: PyTree, *, k: int, divisor: int) -> float:
+    return min((kept / size for _, size, kept, _ in _counts(message, k, divisor)), default=1.0)
 
 
 @descriptions.part(name="compressors.random_k")

@@ -80,7 +80,7 @@ def power_sgd(rank: int = 1, *, min_compression_rate: float = 2.0) -> Compressor
         encode=partial(_encode, **which, num_iterations=1),
         bits=partial(num_bits, **which),
         contraction_factor=partial(_kept, **which),
-        all_reduce=AllReduce(partial(first_factors, **which), partial(_mean, **which), num_rounds=2),
+        all_reduce=AllReduce(partial(first_factors, **which), partial(_mean, **which), has_factors=True),
     )
 
 
@@ -106,7 +106,8 @@ def shared_step(
         ),
         strict=True,
     )
-    return treedef.unflatten(means), treedef.unflatten(sent), tuple(each for each in new if each is not None)
+    new_factors = tuple(each for each in new if each is not None)
+    return jax.tree.unflatten(treedef, means), jax.tree.unflatten(treedef, sent), new_factors
 
 
 def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, **which: Any) -> tuple[PyTree, PyTree, Any]:

@@ -19,6 +19,13 @@ Source: McMahan, Moore, Ramage, Hampson, Agüera y Arcas, Communication-Efficien
 Decentralized Data, AISTATS 2017, arXiv 1602.05629, Algorithm 1.
 Departures: local steps are counted, not epochs. Workers outside the sample are overwritten, so this is not a doubly
 stochastic mixing; for one, use `local_sgd` with `num_sampled`.
+
+Options: with `first_exchange`, the first round has that many steps. With z_r, the server's parameters in round r,
+
+    u_t^i     = -α (g_t^i + μ (x_t^i - z_r))    μ = `proximal`: FedProx, Li et al., MLSys 2020, arXiv 1812.06127
+    z_{r+1}   = z_r + server(z_r - Σ_j q_j y^j) `server_optimizer`: FedOpt, Reddi et al., ICLR 2021, arXiv 2003.00295
+
+and the next participants start from z_{r+1}. `shift` is its difference from their average.
 """
 
 from __future__ import annotations
@@ -32,7 +39,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, options, servers, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -46,7 +53,7 @@ OPT_STATES = ("kept", "reset")
 
 
 class State(NamedTuple):
-    """State of federated averaging. Bytes: 4 + num_sampled * (4 + P) + n * O."""
+    """State of federated averaging. Bytes: 4 + num_sampled * (4 + P) + n * O + has_server * (P + server_O)."""
 
     num_steps: Array
     """int32[]. Steps taken, by each participant."""
@@ -56,10 +63,21 @@ class State(NamedTuple):
     """[c, ...], parameter units. x_t^i of the participants."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
+    server_params: PyTree = ()
+    """[...], parameter units. z_r; () without a server optimiser and a proximal term."""
+    server_opt_state: PyTree = ()
+    """The state of the server's optimiser; () without one."""
 
 
 def init(
-    key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_sampled: int, num_workers: int
+    key: Array,
+    params: Params,
+    *,
+    optimizer: optax.GradientTransformation,
+    server_optimizer: optax.GradientTransformation | None = None,
+    has_server: bool = False,
+    num_sampled: int,
+    num_workers: int,
 ) -> State:
     """Initial state: the first participants start from `params` [...]."""
     params = arguments.float_params("params", params)
@@ -68,9 +86,12 @@ def init(
         participants=mixings.draw_participants(key, num_sampled=num_sampled, num_workers=num_workers),
         local_params=stacked.broadcast(params, num_sampled),
         opt_states=stacked.init_optimizers(optimizer, stacked.broadcast(params, num_workers), key),
+        server_params=params if has_server else (),
+        server_opt_state=() if server_optimizer is None else stacked.init_optimizer(server_optimizer, params, key),
     )
 
 
+@options.around(servers.around_round)  # adds `server_optimizer`
 def step(
     key: Array,
     state: State,
@@ -79,13 +100,16 @@ def step(
     oracle: Oracle,
     optimizer: optax.GradientTransformation,
     period: int,
+    first_exchange: int | None = None,
     num_sampled: int,
     worker_weights: tuple[float, ...],
     opt_states_at_joining: str,
+    proximal: float | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    keys, workers, is_due = base.split_key(key), state.participants, (state.num_steps + 1) % period == 0
+    keys, workers, t = base.split_key(key), state.participants, state.num_steps
+    was_due, is_due = (timetables.is_due(steps, period, first_exchange) for steps in (t, t + 1))
     rows, weights = None if num_sampled == num_workers else workers, _shares(workers, worker_weights)
 
     # read: v^i = x^i
@@ -93,12 +117,13 @@ def step(
     own_states = stacked.take_rows(state.opt_states, rows)
     if opt_states_at_joining == "reset":
         new_states = stacked.init_optimizers(optimizer, views, keys.samples)
-        own_states = stacked.where(state.num_steps % period == 0, new_states, own_states)
-    own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))  # some have missed steps
+        own_states = stacked.where(was_due, new_states, own_states)
+    own_states = stacked.at_step(own_states, t, optimizer, stacked.first(views))  # some have missed steps
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
-    updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
+    pulled = servers.pulled(grads, state, proximal)
+    updates, own_states = stacked.update_optimizers(optimizer, pulled, own_states, views, losses)
     y = stacked.add(views, updates)
 
     # communicate, every H steps: x^i = Σ_S q_j y^j, for the participants of the next round
@@ -108,7 +133,7 @@ def step(
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
-    return State(state.num_steps + 1, jnp.where(is_due, drawn, workers), x, opt_states), base.info(
+    return State(t + 1, jnp.where(is_due, drawn, workers), x, opt_states), base.info(
         workers=workers, views=views, losses=losses, grads=grads, updates=updates, weights=weights, bits_sent=bits
     )
 
@@ -124,17 +149,22 @@ def consistency_bound(
     *,
     step_size: StepSize | None,
     period: int,
+    first_exchange: int | None = None,
     num_sampled: int,
     worker_weights: tuple[float, ...],
+    proximal: float | None = None,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= α² (2 (1 - q) (H - 1) M)², where q is the smallest possible q_i; see `local_sgd`.
 
-    None if the optimiser is not SGD with a constant step size, or if M is unknown.
+    H is the longest round. The proximal term multiplies the differences between workers by 1 - α μ in each step. None
+    if α μ > 2, if the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
+    if proximal is not None and isinstance(step_size, float) and step_size * proximal > 2:
+        return None
     ascending = sorted(worker_weights)
     smallest_share = ascending[0] / (ascending[0] + sum(ascending[len(ascending) - num_sampled + 1 :]))
-    missing = 2 * (1 - smallest_share) * (period - 1)
+    missing = 2 * (1 - smallest_share) * (timetables.longest(period, first_exchange) - 1)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -145,9 +175,12 @@ def build(
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
     period: int = 4,
+    first_exchange: int | None = None,
     num_sampled: int | None = None,
     worker_weights: Sequence[float] | None = None,
     opt_states_at_joining: str = "kept",
+    server_optimizer: optax.GradientTransformation | None = None,
+    proximal: float | None = None,
 ) -> Algorithm:
     """Federated averaging with n workers, of which c participate in each round.
 
@@ -158,10 +191,14 @@ def build(
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         period: H >= 1, local steps per round.
+        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
         num_sampled: c in [1, n], participants per round; default all workers.
         worker_weights: n numbers > 0, p_i up to a common factor, e.g. the number of examples of each worker; default
             equal.
-        opt_states_at_joining: "kept" or "reset".
+        opt_states_at_joining: "kept", or "reset" as in Flower and FedJAX.
+        server_optimizer: an optax optimiser for the pseudo-gradients, whose schedules count rounds; default none, so
+            that the server takes the average.
+        proximal: μ >= 0, gradient / parameter units; default none.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -188,16 +225,25 @@ def build(
     num_sampled = arguments.integer("num_sampled", given, low=1, high=num_workers)
     weights = arguments.weights("worker_weights", worker_weights, number=num_workers)
     arguments.one_of("opt_states_at_joining", opt_states_at_joining, OPT_STATES)
+    if server_optimizer is not None:
+        server_optimizer = arguments.optimizer("server_optimizer", server_optimizer)
+    if proximal is not None:
+        proximal = arguments.real("proximal", proximal, low=0.0)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
         period=period,
+        first_exchange=timetables.check(first_exchange),
         num_sampled=num_sampled,
         worker_weights=weights,
         opt_states_at_joining=opt_states_at_joining,
+        server_optimizer=server_optimizer,
+        proximal=proximal,
+        has_server=server_optimizer is not None or proximal is not None,
         step_size=size,
+        update_rule=None if proximal is None else "steps along the gradients and a proximal term",
         communication=base.Communication("server"),
     )
 

@@ -21,7 +21,8 @@ Source: Peng, Chen, Su, Quesnelle, Kingma, Liu, DeMo: Decoupled Momentum Optimiz
 the authors' code, github.com/bloc97/DeMo.
 Departures: the code adds α g to the momentum. This is the same if α is constant, since signs and the choice of the
 largest frequencies do not depend on the scale. C chooses from 4,096 numbers of a vector at a time, not from 64, and the
-code's chunks differ for sides that 64 does not divide, see `compressors.chunks`.
+code's chunks differ for sides that 64 does not divide, see `compressors.chunks`; `presets.demo` has neither
+of these two differences.
 
 Options: with `mean_over="workers"`, n_t = n.
 """
@@ -83,6 +84,7 @@ def step(
     compressor: compressors.Compressor,
     momentum: float,
     mean_over: str = "senders",
+    chunk_size: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
@@ -97,13 +99,13 @@ def step(
     momenta = stacked.add(stacked.scale(momentum, state.momenta), grads)
 
     # communicate: q^i = C(DCT(m^i)), m^i = m^i - DCT⁻¹(q^i), q̄ = Σ_i q^i / n_t
-    frequencies = _in_chunks(jax.scipy.fft.dctn, momenta)
+    frequencies = _in_chunks(jax.scipy.fft.dctn, momenta, chunk_size)
     messages = compressors.compress_rows(compressor, stacked.worker_keys(key_messages, workers), frequencies)
-    sent = _in_chunks(jax.scipy.fft.idctn, messages)
+    sent = _in_chunks(jax.scipy.fft.idctn, messages, chunk_size)
     mean = senders.mean(weights, messages, compressor=compressor, mean_over=mean_over)
 
     # apply: x = x - α sign(DCT⁻¹(q̄))
-    direction = stacked.first(_in_chunks(jax.scipy.fft.idctn, stacked.broadcast(mean, 1)))
+    direction = stacked.first(_in_chunks(jax.scipy.fft.idctn, stacked.broadcast(mean, 1), chunk_size))
     signs = stacked.like(jax.tree.map(jnp.sign, direction), state.params)
     loss = jnp.mean(losses)
     update, opt_state = stacked.update_optimizer(optimizer, signs, state.opt_state, state.params, loss)
@@ -144,6 +146,7 @@ def build(
     compressor: compressors.Compressor | None = None,
     momentum: float = 0.999,
     mean_over: str = "senders",
+    chunk_size: int | None = None,
 ) -> Algorithm:
     """DeMo with n workers.
 
@@ -157,6 +160,7 @@ def build(
             32 of 64 × 64 numbers.
         momentum: β in [0, 1), the decay of each worker's momentum.
         mean_over: "senders": a frequency is averaged over the workers that sent it; or "workers": over all n.
+        chunk_size: >= 1; the transform then has the chunks of `compressors.chunk_top_k`, as in the authors' code.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -185,17 +189,17 @@ def build(
         compressor=compressor,
         momentum=arguments.real("momentum", momentum, low=0.0, below=1.0),
         mean_over=arguments.one_of("mean_over", mean_over, senders.MEANS),
+        chunk_size=None if chunk_size is None else arguments.integer("chunk_size", chunk_size, low=1),
         step_size=size,
     )
 
 
-def _in_chunks(transform: Callable[..., Array], rows: PyTree) -> PyTree:
+def _in_chunks(transform: Callable[..., Array], rows: PyTree, divisor: int | None) -> PyTree:
     """Apply `jax.scipy.fft.dctn` or its inverse to each chunk: [n, ...] -> [n, ...]."""
 
     def of_chunks(place: int, blocks: Array) -> Array:
         del place
         return transform(blocks, axes=(1, 2), norm="ortho").astype(blocks.dtype)
 
-    return jax.tree.map(
-        lambda leaf: jax.vmap(partial(chunks.apply, of_chunks, longest=chunks.SIDE))(leaf) if leaf.size else leaf, rows
-    )
+    of_rows = jax.vmap(partial(chunks.apply, of_chunks, longest=chunks.SIDE, divisor=divisor))
+    return jax.tree.map(lambda leaf: of_rows(leaf) if leaf.size else leaf, rows)

@@ -1,0 +1,69 @@
+"""The names and papers of methods, read from the source files: commands can list and resolve them without JAX."""
+
+from __future__ import annotations
+
+import ast
+import pkgutil
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import NamedTuple
+
+PACKAGE = "elastic_jax.presets"
+
+
+class Preset(NamedTuple):
+    """A function of `elastic_jax.presets`."""
+
+    name: str
+    usual_name: str
+    """As the field writes it, e.g. "DiLoCo"."""
+    variant: str
+    """The variant that it calls."""
+    paper: str
+    equals: str
+    """The implementation that it was compared with; "" if none."""
+
+
+@cache
+def presets() -> dict[str, Preset]:
+    """Return {name: preset}, file by file."""
+    files = dict.fromkeys(node.module for node in _body("__init__") if isinstance(node, ast.ImportFrom))
+    nodes = [node for file in files for node in _body(str(file).rpartition(".")[2])]
+    found = {}
+    for node in nodes:
+        if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
+            text, variant = ast.get_docstring(node) or "", ast.unparse(node.decorator_list[0].args[0])
+            found[node.name] = Preset(node.name, text.partition(":")[0], variant, paper(text), _section(text, "Equals"))
+    return found
+
+
+def _body(file: str) -> list[ast.stmt]:
+    return ast.parse(pkgutil.get_data("elastic_jax", f"presets/{file}.py") or b"").body
+
+
+def _section(docstring: str, heading: str) -> str:
+    found = re.search(rf"^{heading}: (.*?)\.?(?=\n\n|\n\w+:|\s*\Z)", docstring, re.MULTILINE | re.DOTALL)
+    return " ".join(found[1].split()) if found else ""
+
+
+def paper(docstring: str) -> str:
+    """Return the first paper under "Source:", on arXiv if any is, as "Li 2020, arXiv 2006.15704"."""
+    cited = _section(docstring, "Source").split(";")
+    first = next((each for each in cited if "arXiv" in each), cited[0])
+    author = re.search(r"((?:[A-Z]\w+ )?[A-ZÀ-Þ][\w'-]+)(?: et al\.)?,", first)
+    year, number = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first), re.search(r"arXiv \d{4}\.\d{4,5}", first)
+    who = " ".join(filter(None, (author and author[1], year and year[0])))
+    return ", ".join(filter(None, (who, number and number[0])))
+
+
+def resolved(text: str, variants: Iterable[str]) -> str | None:
+    """Return the preset or variant that `text` names, in any letter case and with or without "-", "_" and "_sgd"."""
+    names = list(variants)
+    known = {_letters(name.removesuffix("_sgd")): name for name in names}
+    known |= {_letters(name): each.name for each in presets().values() for name in (each.name, each.usual_name)}
+    return (known | {_letters(name): name for name in names}).get(_letters(text))
+
+
+def _letters(text: str) -> str:
+    return re.sub(r"[-_ !]", "", text.casefold())

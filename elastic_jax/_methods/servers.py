@@ -1,0 +1,57 @@
+"""The server of federated methods: its parameters z, its optimiser, and the pull of the clients towards z.
+
+The functions read `server_params`, `server_opt_state` and `local_params` of a state.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import Array, lax
+
+from elastic_jax import stacked
+from elastic_jax._methods import timetables
+from elastic_jax._methods.options import Step
+from elastic_jax.base import Info, Params, PyTree
+
+
+def pulled(grads: PyTree, state: Any, proximal: float | None) -> PyTree:
+    """Return g^i + μ (x^i - z), [c, ...]: the gradients of FedProx's local objectives."""
+    if proximal is None:
+        return grads
+    z = stacked.broadcast(state.server_params, stacked.num_rows(grads))
+    return stacked.add(grads, stacked.scale(proximal, stacked.subtract(state.local_params, z)))
+
+
+def around_round(
+    step: Step,
+    key: Array,
+    state: Any,
+    data: PyTree,
+    *,
+    period: int,
+    first_exchange: int | None = None,
+    server_optimizer: optax.GradientTransformation | None = None,
+) -> tuple[Any, Info]:
+    """Take a step of federated averaging; after a round with the average ȳ, all start from z = z + server(z - ȳ)."""
+    new, info = step(key, state, data)
+    if not jax.tree.leaves(state.server_params):
+        return new, info
+    z, mean = state.server_params, stacked.first(new.local_params)
+
+    def serve() -> tuple[Params, PyTree, PyTree, Params]:
+        moved, opt_state = mean, state.server_opt_state
+        if server_optimizer is not None:
+            loss = jnp.mean(info.losses)
+            update, opt_state = stacked.update_optimizer(
+                server_optimizer, stacked.subtract(z, mean), opt_state, z, loss
+            )
+            moved = stacked.add(z, update)
+        return moved, opt_state, stacked.broadcast(moved, len(info.workers)), stacked.subtract(moved, mean)
+
+    is_due = timetables.is_due(new.num_steps, period, first_exchange)
+    z, opt_state, x, shift = lax.cond(is_due, serve, lambda: (z, state.server_opt_state, new.local_params, info.shift))
+    return new._replace(local_params=x, server_params=z, server_opt_state=opt_state), info._replace(shift=shift)

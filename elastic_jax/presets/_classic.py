@@ -1,0 +1,121 @@
+"""The methods that the papers on elastic consistency, Cooperative SGD, stale gradients and SwarmSGD analyse."""
+
+# ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
+
+from __future__ import annotations
+
+from typing import Any
+
+from elastic_jax import compressors
+from elastic_jax.algorithms.asynchronous import parameter_server_sgd, shared_memory_sgd
+from elastic_jax.algorithms.decentralized import asynchronous_gossip_sgd, gossip_sgd, push_sum_sgd
+from elastic_jax.algorithms.local import elastic_averaging_sgd, local_sgd
+from elastic_jax.algorithms.synchronous import data_parallel_sgd, synchronous_sgd
+from elastic_jax.base import Algorithm, Oracle
+from elastic_jax.presets._preset import calls
+
+
+@calls(shared_memory_sgd)
+def hogwild(oracle: Oracle, **more: Any) -> Algorithm:
+    """Hogwild: processes read and write shared parameters without locks; `reads` says what a read misses.
+
+    Source: Niu, Recht, Ré, Wright, Hogwild!, NeurIPS 2011, arXiv 1106.5730.
+    """
+    return shared_memory_sgd.build(oracle, **more)
+
+
+@calls(parameter_server_sgd)
+def asgd(oracle: Oracle, **more: Any) -> Algorithm:
+    """ASGD: asynchronous SGD, whose server applies each gradient as it arrives; not `torch.optim.ASGD`.
+
+    Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113.
+    """
+    return parameter_server_sgd.build(oracle, **more)
+
+
+@calls(local_sgd)
+def pasgd(oracle: Oracle, **more: Any) -> Algorithm:
+    """PASGD: periodic averaging SGD, or local SGD, with an average after steps H, 2 H, ....
+
+    Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576.
+    Equals: torchft 0.2.0, `LocalSGD` with `init_sync=False`.
+    """
+    return local_sgd.build(oracle, **more)
+
+
+@calls(elastic_averaging_sgd)
+def easgd(oracle: Oracle, **more: Any) -> Algorithm:
+    """EASGD: workers and an anchor pull each other closer.
+
+    This is the synchronous form as Cooperative SGD analyses it, which computes the pull after the local step, not
+    before it. The asynchronous one is `asynchronous_elastic_averaging_sgd`.
+
+    Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651.
+    """
+    return elastic_averaging_sgd.build(oracle, **more)
+
+
+@calls(gossip_sgd, sets=("combine_first",))
+def d_psgd(oracle: Oracle, **more: Any) -> Algorithm:
+    """D-PSGD: workers average with their neighbours, and add the gradient that they have computed meanwhile.
+
+    Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017, arXiv
+    1705.09056.
+    """
+    return gossip_sgd.build(oracle, combine_first=True, **more)
+
+
+@calls(asynchronous_gossip_sgd)
+def ad_psgd(oracle: Oracle, **more: Any) -> Algorithm:
+    """AD-PSGD: a worker that finishes a gradient averages with a random neighbour, then applies it.
+
+    Source: Lian, Zhang, Zhang, Liu, Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML 2018, arXiv
+    1710.06952.
+    """
+    return asynchronous_gossip_sgd.build(oracle, **more)
+
+
+@calls(push_sum_sgd)
+def sgp(oracle: Oracle, **more: Any) -> Algorithm:
+    """SGP: stochastic gradient push, by default on the directed exponential graph.
+
+    Source: Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push, ICML 2019, arXiv 1811.10792.
+    Equals: the authors' code at e682064, `PushSum` on that graph.
+    """
+    return push_sum_sgd.build(oracle, **more)
+
+
+@calls(data_parallel_sgd, sets=("compressor", "error_feedback"))
+def qsgd(oracle: Oracle, *, num_levels: int = 16, scope: str = "leaf", **more: Any) -> Algorithm:
+    """QSGD: data-parallel SGD whose gradients are rounded randomly, without bias, to a few levels.
+
+    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132.
+
+    Keyword Args:
+        num_levels: s >= 1, see `compressors.qsgd`.
+        scope: "leaf", "chunk" or "model": the entries that share a norm.
+    """
+    return data_parallel_sgd.build(oracle, compressor=compressors.qsgd(num_levels, scope=scope), **more)
+
+
+@calls(data_parallel_sgd, sets=("compressor", "error_feedback"))
+def one_bit_sgd(oracle: Oracle, **more: Any) -> Algorithm:
+    """1-bit SGD: workers send the signs of their gradients and two means for each leaf, with error feedback.
+
+    Source: Seide, Fu, Droppo, Li, Yu, 1-Bit Stochastic Gradient Descent, Interspeech 2014.
+    """
+    return data_parallel_sgd.build(oracle, compressor=compressors.two_means(), error_feedback=True, **more)
+
+
+@calls(synchronous_sgd, sets=("error_feedback",))
+def ef_sgd(oracle: Oracle, *, compressor: compressors.Compressor | None = None, **more: Any) -> Algorithm:
+    """EF-SGD: workers compress their updates, and add what was dropped to the next ones.
+
+    Source: Karimireddy, Rebjock, Stich, Jaggi, Error Feedback Fixes SignSGD, ICML 2019, arXiv 1901.09847.
+
+    Keyword Args:
+        compressor: default `compressors.scaled_sign()`, EF-signSGD; `compressors.top_k(0.01)` gives sparsified SGD
+            with memory.
+    """
+    own = compressors.scaled_sign() if compressor is None else compressor
+    return synchronous_sgd.build(oracle, compressor=own, error_feedback=True, **more)

@@ -1,0 +1,158 @@
+"""Federated methods, with the conventions of Flower and FedJAX.
+
+Clients begin each round with a new optimiser. `period` counts their local steps, not epochs. Pass their numbers of
+examples as `worker_weights`, and the number of clients of a round as `num_sampled`.
+"""
+
+# ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
+
+from __future__ import annotations
+
+from typing import Any
+
+import optax
+
+from elastic_jax import optimizers
+from elastic_jax._core import arguments
+from elastic_jax.algorithms.local import federated_averaging_sgd
+from elastic_jax.base import Algorithm, Oracle, StepSize
+from elastic_jax.presets._preset import calls
+
+CONVENTIONS = ("flower", "optax")
+_CLIENTS = ("opt_states_at_joining",)
+_SERVER = (*_CLIENTS, "server_optimizer")
+
+
+@calls(federated_averaging_sgd, sets=(*_SERVER, "proximal"))
+def fedavg(oracle: Oracle, **more: Any) -> Algorithm:
+    """FedAvg: sampled clients take `period` local steps, and the server takes their weighted mean.
+
+    Source: McMahan et al., Communication-Efficient Learning of Deep Networks from Decentralized Data, AISTATS 2017,
+    arXiv 1602.05629.
+    Equals: Flower 1.42, `FedAvg`; FedJAX 0.0.17, `federated_averaging`.
+    """
+    return _rounds(oracle, **more)
+
+
+@calls(federated_averaging_sgd, sets=(*_SERVER, "proximal"))
+def fedprox(oracle: Oracle, *, mu: float = 0.01, **more: Any) -> Algorithm:
+    """FedProx: FedAvg whose clients add (μ/2) ‖x - z‖² to their loss, where z are the server's parameters.
+
+    Source: Li et al., Federated Optimization in Heterogeneous Networks, MLSys 2020, arXiv 1812.06127.
+    Equals: Flower 1.42, `FedProx(proximal_mu=mu)`, with clients that add this term.
+
+    Keyword Args:
+        mu: μ >= 0, gradient / parameter units.
+    """
+    return _rounds(oracle, proximal=arguments.real("mu", mu, low=0.0), **more)
+
+
+@calls(federated_averaging_sgd, sets=_CLIENTS)
+def fedopt(oracle: Oracle, *, server_optimizer: optax.GradientTransformation | None = None, **more: Any) -> Algorithm:
+    """FedOpt: the server's optimiser takes its parameters minus the clients' weighted mean as the gradient.
+
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295.
+    Equals: FedJAX 0.0.17, `federated_averaging` with a `server_optimizer`.
+
+    Keyword Args:
+        server_optimizer: an optax optimiser, whose schedules count rounds; default none, which is FedAvg.
+    """
+    return _rounds(oracle, server_optimizer=server_optimizer, **more)
+
+
+@calls(federated_averaging_sgd, sets=_SERVER)
+def fedavgm(
+    oracle: Oracle, *, server_step_size: StepSize = 1.0, server_momentum: float = 0.9, **more: Any
+) -> Algorithm:
+    """FedAvgM: FedOpt with momentum SGD at the server.
+
+    Source: Hsu, Qi, Brown, Measuring the Effects of Non-Identical Data Distribution, 2019, arXiv 1909.06335.
+    Equals: Flower 1.42, `FedAvgM`.
+
+    Keyword Args:
+        server_step_size: > 0, a float or an optax schedule over the rounds.
+        server_momentum: in [0, 1). Flower's default is 0, which is FedAvg.
+    """
+    momentum = arguments.real("server_momentum", server_momentum, low=0.0, below=1.0)
+    return _rounds(oracle, server_optimizer=optax.sgd(_size(server_step_size), momentum), **more)
+
+
+@calls(federated_averaging_sgd, sets=_SERVER)
+def fedadam(
+    oracle: Oracle,
+    *,
+    server_step_size: StepSize = 0.1,
+    b1: float = 0.9,
+    b2: float = 0.99,
+    tau: float = 1e-9,
+    convention: str = "flower",
+    **more: Any,
+) -> Algorithm:
+    """FedAdam: FedOpt with Adam at the server.
+
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295.
+    Equals: Flower 1.42, `FedAdam`; with `convention="optax"`, FedJAX 0.0.17.
+
+    Keyword Args:
+        server_step_size: η > 0, a float or an optax schedule over the rounds.
+        b1: β₁ in [0, 1).
+        b2: β₂ in [0, 1).
+        tau: τ > 0, added to the root of the second moment.
+        convention: "flower", see `optimizers.federated`; or "optax", for `optax.adam`.
+    """
+    server = optimizers.federated("adam", _size(server_step_size), b1=b1, b2=b2, tau=tau)
+    if arguments.one_of("convention", convention, CONVENTIONS) == "optax":
+        server = optax.adam(server_step_size, b1, b2, tau)
+    return _rounds(oracle, server_optimizer=server, **more)
+
+
+@calls(federated_averaging_sgd, sets=_SERVER)
+def fedyogi(
+    oracle: Oracle,
+    *,
+    server_step_size: StepSize = 0.01,
+    b1: float = 0.9,
+    b2: float = 0.99,
+    tau: float = 1e-3,
+    convention: str = "flower",
+    **more: Any,
+) -> Algorithm:
+    """FedYogi: FedOpt with Yogi at the server.
+
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295.
+    Equals: Flower 1.42, `FedYogi`.
+
+    Keyword Args:
+        server_step_size: η > 0, a float or an optax schedule over the rounds.
+        b1: β₁ in [0, 1).
+        b2: β₂ in [0, 1).
+        tau: τ > 0, added to the root of the second moment.
+        convention: "flower", see `optimizers.federated`; or "optax", for `optax.yogi`.
+    """
+    server = optimizers.federated("yogi", _size(server_step_size), b1=b1, b2=b2, tau=tau)
+    if arguments.one_of("convention", convention, CONVENTIONS) == "optax":
+        server = optax.yogi(server_step_size, b1, b2, tau)
+    return _rounds(oracle, server_optimizer=server, **more)
+
+
+@calls(federated_averaging_sgd, sets=_SERVER)
+def fedadagrad(oracle: Oracle, *, server_step_size: StepSize = 0.1, tau: float = 1e-9, **more: Any) -> Algorithm:
+    """FedAdagrad: FedOpt with Adagrad at the server, see `optimizers.federated`.
+
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295.
+    Equals: Flower 1.42, `FedAdagrad`.
+
+    Keyword Args:
+        server_step_size: η > 0, a float or an optax schedule over the rounds.
+        tau: τ > 0, added to the root of the second moment.
+    """
+    server = optimizers.federated("adagrad", _size(server_step_size), b1=0.0, tau=tau)
+    return _rounds(oracle, server_optimizer=server, **more)
+
+
+def _rounds(oracle: Oracle, **more: Any) -> Algorithm:
+    return federated_averaging_sgd.build(oracle, opt_states_at_joining="reset", **more)
+
+
+def _size(server_step_size: StepSize) -> StepSize:
+    return arguments.step_size("server_step_size", server_step_size)

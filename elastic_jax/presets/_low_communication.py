@@ -1,0 +1,175 @@
+"""Methods that train large models over slow links."""
+
+# ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
+
+from __future__ import annotations
+
+from typing import Any
+
+import optax
+
+from elastic_jax import compressors
+from elastic_jax._core import arguments
+from elastic_jax._methods import cuts
+from elastic_jax.algorithms.local import outer_optimizer_sgd
+from elastic_jax.algorithms.synchronous import demo_sgd
+from elastic_jax.base import Algorithm, Oracle, StepSize
+from elastic_jax.presets._preset import calls
+
+_STREAMING = ("num_fragments", "fragments", "overlap")
+
+
+@calls(outer_optimizer_sgd, sets=_STREAMING)
+def diloco(oracle: Oracle, *, period: int = 500, **more: Any) -> Algorithm:
+    """DiLoCo: H local steps of AdamW, then an outer step of size 0.7 with Nesterov momentum 0.9.
+
+    Without `optimizer`, the inner one is AdamW with weight decay 0.1, and `step_size` is its learning rate, by default
+    4e-4. For exo gym, whose first round is one step longer, pass `first_exchange=period + 1`.
+
+    Source: Douillard et al., DiLoCo, 2023, arXiv 2311.08105.
+    Equals: MaxText e591f30cb; torchft 0.2.0, `DiLoCo` with `init_sync=False`, where `merge` is `fragment_update_alpha`.
+
+    Keyword Args:
+        period: H >= 1, steps.
+    """
+    return outer_optimizer_sgd.build(oracle, period=period, **_with_adamw(**more))
+
+
+@calls(outer_optimizer_sgd, sets=("first_exchange", "members", "min_members", "opt_states_at_return"))
+def streaming_diloco(
+    oracle: Oracle,
+    *,
+    period: int = 100,
+    num_fragments: int | None = None,
+    fragments: Any = None,
+    overlap: int = 1,
+    merge: float = 0.5,
+    convention: str = "maxtext",
+    **more: Any,
+) -> Algorithm:
+    """Streaming DiLoCo: DiLoCo in F fragments, sent in turn, each of which arrives D steps later.
+
+    The optimisers are those of `diloco`.
+
+    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025, arXiv 2501.18512.
+    Equals: MaxText e591f30cb; with `convention="torchft"`, torchft 0.2.0 with `init_sync=False`.
+
+    Keyword Args:
+        period: H >= 1, steps between two messages of one fragment; torchft's `sync_every`.
+        num_fragments: F in [1, H]; default the number in `fragments`, or 2.
+        fragments: the fragment of each leaf, as in `outer_optimizer_sgd`; default consecutive leaves.
+        overlap: D in [0, H - 1], steps; torchft's `fragment_sync_delay`, which must be below H / F.
+        merge: in [0, 1], the weight of a worker's own parameters; torchft's `fragment_update_alpha`.
+        convention: "maxtext" sends a fragment after every H / F steps, and merges it D steps later; "torchft" merges
+            it after every H / F steps, and has sent it D steps before.
+    """
+    if num_fragments is None:
+        num_fragments = 2 if fragments is None else cuts.check(fragments, 1)[1]
+    first = None
+    if arguments.one_of("convention", convention, ("maxtext", "torchft")) == "torchft":
+        H = arguments.integer("period", period, low=1)
+        between = H // arguments.integer("num_fragments", num_fragments, low=1, high=H)
+        first = between - arguments.integer("overlap", overlap, low=0, high=between - 1)
+    streaming: dict[str, Any] = {"num_fragments": num_fragments, "fragments": fragments, "overlap": overlap}
+    return outer_optimizer_sgd.build(
+        oracle, period=period, first_exchange=first, merge=merge, **streaming, **_with_adamw(**more)
+    )
+
+
+@calls(outer_optimizer_sgd, sets=(*_STREAMING, "merge", "outer_optimizer", "compressor", "error_feedback", "mean_over"))
+def sparse_loco(
+    oracle: Oracle,
+    *,
+    period: int = 30,
+    outer_step_size: StepSize = 1.0,
+    top_k: int = 64,
+    chunk_size: int = 64,
+    error_decay: float = 0.95,
+    quantize: bool = True,
+    **more: Any,
+) -> Algorithm:
+    """SparseLoCo: DiLoCo that sends the k largest entries of each chunk, with a decaying memory instead of momentum.
+
+    An entry is averaged over the workers that sent it. The inner optimiser is that of `diloco`.
+
+    Source: Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706.
+    Equals: the authors' code at 276fa59, with `quantize=False`; see `compressors.four_means` for its σ.
+
+    Keyword Args:
+        period: H >= 1, steps.
+        outer_step_size: > 0 of plain SGD, a float or an optax schedule over the rounds.
+        top_k: k >= 1, entries of each chunk, see `compressors.chunk_top_k`.
+        chunk_size: >= 1, the largest side of a chunk.
+        error_decay: β in (0, 1], by which the memories are multiplied before each round.
+        quantize: whether the entries are sent in two bits each, by `compressors.four_means`.
+    """
+    values = compressors.four_means() if arguments.flag("quantize", quantize) else None
+    return outer_optimizer_sgd.build(
+        oracle,
+        period=period,
+        outer_optimizer=optax.sgd(arguments.step_size("outer_step_size", outer_step_size)),
+        compressor=compressors.chunk_top_k(top_k, chunk_size=chunk_size, values=values),
+        error_feedback=arguments.fraction("error_decay", error_decay),
+        mean_over="senders",
+        **_with_adamw(**more),
+    )
+
+
+@calls(outer_optimizer_sgd, sets=(*_STREAMING, "merge", "outer_optimizer"))
+def slowmo(
+    oracle: Oracle, *, period: int = 12, outer_step_size: StepSize = 1.0, momentum: float = 0.7, **more: Any
+) -> Algorithm:
+    """SlowMo: H steps of local SGD, then an outer step with momentum.
+
+    Source: Wang, Tantia, Ballas, Rabbat, SlowMo, ICLR 2020, arXiv 1910.00643.
+    Equals: Overlap_Local_SGD at 93ff6b7, at a constant step size, if its first round has H steps, not H + 1.
+
+    Keyword Args:
+        period: H >= 1, steps.
+        outer_step_size: > 0, the slow learning rate; a float or an optax schedule over the rounds.
+        momentum: in [0, 1), the slow momentum.
+    """
+    size = arguments.step_size("outer_step_size", outer_step_size)
+    outer = optax.sgd(size, arguments.real("momentum", momentum, low=0.0, below=1.0))
+    return outer_optimizer_sgd.build(oracle, period=period, outer_optimizer=outer, **more)
+
+
+@calls(demo_sgd, sets=("optimizer", "compressor", "mean_over"))
+def demo(
+    oracle: Oracle,
+    *,
+    step_size: StepSize = 1e-3,
+    top_k: int = 32,
+    chunk_size: int = 64,
+    weight_decay: float = 0.0,
+    **more: Any,
+) -> Algorithm:
+    """DeMo: workers send the k strongest frequencies of each chunk of their momentum, and x moves by signs.
+
+    Source: Peng et al., DeMo: Decoupled Momentum Optimization, ICLR 2026, arXiv 2411.19870.
+    Equals: the authors' code at 0e48145, at a constant step size; `momentum` is its `compression_decay`.
+
+    Keyword Args:
+        step_size: α > 0, by which every parameter moves in a step; a float or an optax schedule.
+        top_k: k >= 1, frequencies of each chunk, see `compressors.chunk_top_k`.
+        chunk_size: >= 1, the largest side of a chunk.
+        weight_decay: λ >= 0; each step multiplies the parameters by 1 - α λ.
+    """
+    decay = optax.add_decayed_weights(arguments.real("weight_decay", weight_decay, low=0.0))
+    return demo_sgd.build(
+        oracle,
+        optimizer=optax.chain(decay, optax.sgd(arguments.step_size("step_size", step_size))),
+        compressor=compressors.chunk_top_k(top_k, chunk_size=chunk_size),
+        chunk_size=chunk_size,
+        **more,
+    )
+
+
+def _with_adamw(
+    *, step_size: StepSize | None = None, optimizer: optax.GradientTransformation | None = None, **more: Any
+) -> dict[str, Any]:
+    """Return the arguments with AdamW as the optimiser, unless they have one."""
+    if optimizer is not None:
+        return {"step_size": step_size, "optimizer": optimizer, **more}
+    size = arguments.step_size("step_size", 4e-4 if step_size is None else step_size)
+    return {"optimizer": optax.adamw(size, weight_decay=0.1), **more}

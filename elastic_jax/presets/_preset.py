@@ -1,0 +1,30 @@
+"""The decorator of presets."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, TypeVar
+
+Preset = TypeVar("Preset", bound=Callable[..., Any])
+
+
+def calls(variant: ModuleType, *, sets: tuple[str, ...] = ()) -> Callable[[Preset], Preset]:
+    """Decorate a preset that passes `**more` on: its signature lists these arguments, for people and for commands.
+
+    Args:
+        variant: the module whose `build` it calls.
+        sets: the arguments of `build` that the preset sets itself.
+    """
+
+    def decorate(preset: Preset) -> Preset:
+        signature, of_build = inspect.signature(preset), inspect.signature(variant.build).parameters
+        own = {name: each for name, each in signature.parameters.items() if each.kind is not each.VAR_KEYWORD}
+        passed = {name: each for name, each in of_build.items() if name not in sets}
+        first = {name: passed[name] for name in ("oracle", "num_workers")}
+        listed = first | own | {name: each for name, each in passed.items() if name not in own}
+        vars(preset)["__signature__"] = signature.replace(parameters=list(listed.values()))
+        return preset
+
+    return decorate

@@ -1,0 +1,142 @@
+"""The methods of `torch.distributed`. PyTorch counts steps from 0 and averages after its step 0."""
+
+# ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
+
+from __future__ import annotations
+
+from typing import Any
+
+import optax
+
+from elastic_jax import compressors
+from elastic_jax._core import arguments
+from elastic_jax.algorithms.local import hierarchical_sgd, local_sgd
+from elastic_jax.algorithms.synchronous import data_parallel_sgd
+from elastic_jax.base import Algorithm, Oracle
+from elastic_jax.presets._preset import calls
+
+
+@calls(data_parallel_sgd)
+def ddp(
+    oracle: Oracle,
+    *,
+    compressor: compressors.Compressor | None = None,
+    error_feedback: bool | None = None,
+    warmup_steps: int | None = None,
+    **more: Any,
+) -> Algorithm:
+    """DDP: workers average their gradients, and one optimiser takes the step.
+
+    Source: Li et al., PyTorch Distributed, VLDB 2020, arXiv 2006.15704.
+    Equals: PyTorch 2.13, `DistributedDataParallel`, also with `fp16_compress_hook` or `powerSGD_hook`.
+
+    Keyword Args:
+        compressor: the communication hook, e.g. `compressors.float16()` or `compressors.power_sgd(2)`; default none.
+        error_feedback: as `use_error_feedback`; default True for PowerSGD, and False for other compressors.
+        warmup_steps: >= 0, uncompressed first steps, as `start_powerSGD_iter`; default 1000 for PowerSGD, else 0.
+
+    Example:
+        >>> import jax, optax
+        >>> from elastic_jax import presets, problems, run
+        >>> problem = problems.problem("quadratic").build(num_workers=4)
+        >>> algorithm = presets.ddp(problem.oracle, num_workers=4, optimizer=optax.adamw(0.01))
+        >>> start = problem.init(jax.random.key(0))
+        >>> result = run.run(algorithm, start, problem.data, num_steps=100, key=jax.random.key(1))
+        >>> print(problem.objective(result.params, problem.data) < problem.objective(start, problem.data))
+        True
+    """
+    all_reduce = compressors.check(compressor).all_reduce
+    is_power_sgd = all_reduce is not None and all_reduce.has_factors
+    return data_parallel_sgd.build(
+        oracle,
+        compressor=compressor,
+        error_feedback=is_power_sgd if error_feedback is None else error_feedback,
+        warmup_steps=(1000 if is_power_sgd else 0) if warmup_steps is None else warmup_steps,
+        **more,
+    )
+
+
+@calls(local_sgd, sets=("first_exchange", "group_size"))
+def periodic_averaging(oracle: Oracle, *, period: int = 4, warmup_steps: int = 0, **more: Any) -> Algorithm:
+    """Periodic model averaging: local steps, and an average of the parameters after steps w + 1, w + 1 + H, ....
+
+    Source: Stich, Local SGD Converges Fast and Communicates Little, ICLR 2019, arXiv 1805.09767.
+    Equals: PyTorch 2.13, `PeriodicModelAverager`, called after every step of a model without DDP.
+
+    Keyword Args:
+        period: H >= 1, steps.
+        warmup_steps: w >= 0, first steps in which nothing is sent.
+    """
+    return local_sgd.build(oracle, period=period, first_exchange=_steps(warmup_steps) + 1, **more)
+
+
+@calls(local_sgd, sets=("first_exchange",))
+def post_local_sgd(
+    oracle: Oracle, *, period: int = 4, warmup_steps: int = 0, group_size: int = 1, **more: Any
+) -> Algorithm:
+    """Post-local SGD: w steps of DDP, then local steps, with an average after steps w + 1, w + 1 + H, ....
+
+    Source: Lin, Stich, Patel, Jaggi, Don't Use Large Mini-Batches, Use Local SGD, ICLR 2020, arXiv 1808.07217.
+    Equals: PyTorch 2.13, `PostLocalSGDOptimizer` with `post_localSGD_hook`.
+
+    Keyword Args:
+        period: H >= 1, steps.
+        warmup_steps: w >= 0, both the averager's `warmup_steps` and the hook's `start_localSGD_iter`.
+        group_size: a divisor of n, the size of the hook's `subgroup`, in which gradients are still averaged after the
+            warm-up; 1 is `post_local_gradient_allreduce=False`.
+    """
+    first = _steps(warmup_steps) + 1
+    return local_sgd.build(
+        oracle, period=period, warmup_steps=warmup_steps, first_exchange=first, group_size=group_size, **more
+    )
+
+
+@calls(
+    hierarchical_sgd,
+    sets=("num_groups", "first_exchange", "first_group_exchange", "group_optimizer", "outer_optimizer", "merge"),
+)
+def hierarchical_averaging(
+    oracle: Oracle,
+    *,
+    num_workers: int,
+    period: int = 2,
+    global_period: int = 8,
+    group_size: int = 2,
+    warmup_steps: int = 0,
+    **more: Any,
+) -> Algorithm:
+    """Hierarchical model averaging: groups average after steps 1, 1 + h, ..., and all workers after 1, 1 + H, ....
+
+    Source: Wang et al., hierarchical SGD, 2020, arXiv 2010.12998.
+    Equals: PyTorch 2.13, `HierarchicalModelAverager({h: group_size, H: n})`, for a model without DDP.
+
+    Keyword Args:
+        period: h >= 1, steps.
+        global_period: H, a multiple of h, steps.
+        group_size: a divisor of n; workers of a group have consecutive numbers.
+        warmup_steps: >= 0, first steps whose averagings are left out.
+    """
+    h, w = arguments.integer("period", period, low=1), _steps(warmup_steps)
+    H, n = (
+        arguments.integer("global_period", global_period, low=h),
+        arguments.integer("num_workers", num_workers, low=1),
+    )
+    if H % h:
+        raise ValueError(f"global_period = {H} must be a multiple of period = {h}")
+    if n % arguments.integer("group_size", group_size, low=1, high=n):
+        raise ValueError(f"group_size = {group_size} must be a divisor of num_workers = {n}")
+    return hierarchical_sgd.build(
+        oracle,
+        num_workers=n,
+        num_groups=n // group_size,
+        period=h,
+        global_period=H // h,
+        outer_optimizer=optax.sgd(1.0),
+        first_exchange=w + -w % H + 1,
+        first_group_exchange=w + -w % h + 1,
+        **more,
+    )
+
+
+def _steps(warmup_steps: int) -> int:
+    return arguments.integer("warmup_steps", warmup_steps, low=0, high=2**30)
