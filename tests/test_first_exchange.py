@@ -74,7 +74,7 @@ def test_exchanges_begin_at_the_first_and_follow_every_period(name):
 
 @pytest.mark.slow
 def test_other_periods_are_counted_from_the_first_exchange():
-    """Those of each worker, and those that change."""
+    """Each worker may have its own, or the period may change."""
     _, infos, _ = trajectories.states(build(local_sgd, period=(2, 2, 3, 3), first_exchange=5), TARGETS, 11)
     assert (sent_after(infos, 0), sent_after(infos, 3)) == ([5, 7, 9, 11], [5, 8, 11])
     period = periods.post_local(4, start=4)
@@ -97,8 +97,8 @@ def test_rounds_of_members_end_at_the_same_steps(module, more):
 @pytest.mark.parametrize("module", [gossip_sgd, cooperative_sgd])
 def test_the_first_exchange_has_the_first_matrix(module):
     """Simulated time follows the same matrices: worker 0 waits for worker 1, and only later for the slow ones."""
-    pairs, everyone = np.kron(np.eye(2), np.full((2, 2), 0.5)), np.full((4, 4), 0.25)
-    algorithm = build(module, PUSH, step_size=1.0, mixing=mixings.cycle([pairs, everyone]), period=1, first_exchange=2)
+    pairs, average = np.kron(np.eye(2), np.full((2, 2), 0.5)), np.full((4, 4), 0.25)
+    algorithm = build(module, PUSH, step_size=1.0, mixing=mixings.cycle([pairs, average]), period=1, first_exchange=2)
     found, infos, _ = trajectories.states(algorithm, [[0.0], [-2.0], [-4.0], [-6.0]], 3)
     assert found.local_params[1:, :, 0].tolist() == [[0, 2, 4, 6], [2, 2, 10, 10], [9, 9, 9, 9]]
     assert [waits_for(algorithm, infos, t) for t in (1, 2)] == [[0, 1], [0, 1, 2, 3]]

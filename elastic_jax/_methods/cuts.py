@@ -1,4 +1,4 @@
-"""How parameters are cut into F fragments, numbered from 0: by size, or as the user chooses.
+"""Cut the parameters into F fragments, numbered from 0: by size, or as the user chooses.
 
 A fragment is a list of pieces: whole leaves, or some rows along the first axis of a leaf, such as stacked layers.
 """

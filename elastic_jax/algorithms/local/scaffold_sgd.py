@@ -167,7 +167,7 @@ def consistency_bound(
     and so does its correction, which is computed from past gradients. With fewer participants or ε != 1, None for H >
     1. None if the optimiser is not SGD with a constant step size, or if M is unknown.
 
-    The first round has no corrections, so that its T steps count as in `local_sgd`.
+    Corrections are 0 in the first round, so that its T steps count as in `local_sgd`.
     """
     del params
     longest = timetables.longest(period, first_exchange)
