@@ -110,5 +110,5 @@ TRAINED = """
 from types import SimpleNamespace
 
 changed = jax.tree.map(lambda leaf: 1.1 * leaf, pretrained["ln_f"])
-results = {"DiLoCo": SimpleNamespace(params={"ln_f": changed})}
+results = {"DiLoCo": SimpleNamespace(stored_params={"ln_f": changed})}
 """
