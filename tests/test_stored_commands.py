@@ -20,6 +20,8 @@ from elastic_jax.run._checkpoints import Checkpoints
 END = 60
 WITHOUT_EFFECT = {"json", "root", "run-dir"}
 """Flags that do not change what a folder holds."""
+OLD_RULES = {"demo": ("--set", "mean_over=workers")}
+"""Flags with which a new run has the rule of a stored one."""
 
 pytestmark = [
     pytest.mark.usefixtures("as_users_run"),
@@ -54,13 +56,13 @@ def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
     assert flags_without_a_folder(names - {"diagnostics"}) == ["train --measure"]
 
 
-def results(name):
+def results(name, *flags):
     """Run a command in the current folder; return the numbers and verdicts that it writes."""
     stored_commands.write_own_data()
     words = stored_commands.words(name, END)
     if name == "devices":  # tests have started JAX with four
         words[words.index("--num-devices") + 1] = "4"
-    assert exit_status(*words, "--json", "result.json") == 0
+    assert exit_status(*words, *flags, "--json", "result.json") == 0
     record = json.loads(Path("result.json").read_text(encoding="utf-8"))
     proofs = [{key: check[key] for key in ("id", "verdict", "num_steps")} for check in record.get("proofs", [])]
     return {key: record.get(key) for key in ("metrics", "points", "claims")} | {"proofs": proofs}
@@ -69,7 +71,7 @@ def results(name):
 @functools.cache
 def uninterrupted(name):
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        return results(name)
+        return results(name, *OLD_RULES.get(name, ()))
 
 
 @pytest.mark.slow
@@ -90,7 +92,8 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(Checkpoints, "restore", watched)
-    found = results(name)
+    with pytest.warns(UserWarning, match="old rule") if name in OLD_RULES else contextlib.nullcontext():
+        found = results(name)
     assert checkpoints or pieces
     assert restored == checkpoints
     assert {path: path.read_bytes() for path in pieces} == pieces

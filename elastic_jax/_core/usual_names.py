@@ -10,6 +10,8 @@ from functools import cache
 from typing import NamedTuple
 
 PACKAGE = "elastic_jax.presets"
+FILES = ("_pytorch", "_low_communication", "_federated", "_classic")
+"""The files of the presets, in the order of their table."""
 
 
 class Preset(NamedTuple):
@@ -28,10 +30,8 @@ class Preset(NamedTuple):
 @cache
 def presets() -> dict[str, Preset]:
     """Return {name: preset}, file by file."""
-    files = dict.fromkeys(node.module for node in _body("__init__") if isinstance(node, ast.ImportFrom))
-    nodes = [node for file in files for node in _body(str(file).rpartition(".")[2])]
     found = {}
-    for node in nodes:
+    for node in (node for file in FILES for node in _body(file)):
         if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
             text, variant = ast.get_docstring(node) or "", ast.unparse(node.decorator_list[0].args[0])
             found[node.name] = Preset(node.name, text.partition(":")[0], variant, paper(text), _section(text, "Equals"))

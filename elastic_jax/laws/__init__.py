@@ -624,7 +624,7 @@ def law_bits(case: Case) -> None:
     If messages are sent in fragments, one after the other, `num_fragments` of them form a message. Variants declare the
     bits that they send in addition to the parameters as `BITS_BESIDE`. If gradients enter by layers, a message consists
     of exactly these layers. If the module declares that `bits_sent` depends on the gradients, and does not declare
-    `message_bits`, messages may have any size.
+    `message_bits`, messages may have any size. A compressor acts after `warmup_steps`.
     """
     message_bits = case.build().message_bits
     if "bits_sent" in case.adaptive_fields and message_bits is None:
@@ -642,6 +642,9 @@ def law_bits(case: Case) -> None:
         return
     compressor = case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity()))
     bits = runs.run(case).info.bits_sent.astype(float)
+    if "compressor" in case.arguments and (warmup_steps := case.arguments.get("warmup_steps", 0)):
+        first, bits = np.split(bits, [warmup_steps], axis=1)
+        assert np.all(first == compressors.identity().bits(settings.params())), "the warm-up is not uncompressed"
     bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
     if message_bits is not None:
         bits_per_message = message_bits(settings.params())

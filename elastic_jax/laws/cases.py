@@ -201,6 +201,8 @@ class Case:
         given = {"num_workers": NUM_WORKERS, **self.arguments, **more}
         if self.is_plain:
             given.setdefault("step_size", settings.STEP_SIZE)
+        elif "own_optimizers" in inspect.signature(self.module.build).parameters:
+            given.setdefault("own_optimizers", True)
         return self.module.build(oracle, **given)
 
     def refusal(self) -> str | None:
@@ -247,7 +249,7 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
             if memory:
                 yield Case(f"{name}({parameter}={label}, {memory}=True)", module, {parameter: value, memory: True})
     for parameter, default in accepted.items():
-        if isinstance(default.default, bool) and parameter != "error_feedback":
+        if isinstance(default.default, bool) and parameter not in ("error_feedback", "own_optimizers"):
             yield Case(f"{name}({parameter}={not default.default})", module, {parameter: not default.default})
 
 

@@ -1,7 +1,8 @@
 """Federated methods, with the conventions of Flower and FedJAX.
 
 Clients begin each round with a new optimiser. `period` counts their local steps, not epochs. Pass their numbers of
-examples as `worker_weights`, and the number of clients of a round as `num_sampled`.
+examples as `worker_weights`, and the number of clients of a round as `num_sampled`. The servers' defaults are those
+of `flwr.server.strategy`.
 """
 
 # ruff: noqa: D417  (the arguments that are passed on are documented by the variants)

@@ -19,7 +19,7 @@ Options: a compressor C is a communication hook, which acts from step `warmup_st
 
     w_t^i     = e_t^i + g_t^i                   what is left to send
     m_t^i     = C(w_t^i)                        `sent`
-    e_{t+1}^i = w_t^i - m_t^i                   `memories` with error feedback; otherwise lost
+    e_{t+1}^i = w_t^i - m_t^i                   `grad_memories` with error feedback; otherwise lost
     ḡ_t       = (1/n) Σ_i m_t^i                 by an all-gather, or by the compressor's own all-reduce
 
 The memories are in gradient units, so they do not affect views: x_t is what the workers store. `shift` has what they
@@ -54,7 +54,7 @@ class State(NamedTuple):
     """The state of the optimiser, the same on every machine."""
     factors: tuple[Array, ...]
     """[b, r] for each matrix that `compressors.power_sgd` compresses, gradient units. Q_t; () for other compressors."""
-    memories: NotInViews[Stacked[PyTree]]
+    grad_memories: NotInViews[Stacked[PyTree]]
     """[n, ...], gradient units. e_t^i: what the compressor has dropped so far; () without error feedback."""
 
 
@@ -74,7 +74,7 @@ def init(
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
         factors=hooks.start(key, params, compressor),
-        memories=stacked.zeros(stacked.broadcast(params, num_workers)) if error_feedback else (),
+        grad_memories=stacked.zeros(stacked.broadcast(params, num_workers)) if error_feedback else (),
     )
 
 
@@ -101,7 +101,7 @@ def step(
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
 
     # communicate: w^i = e^i + g^i, m^i = C(w^i), e^i = w^i - m^i, ḡ = (1/n) Σ m^i
-    unsent = stacked.add(state.memories, grads) if error_feedback else grads
+    unsent = stacked.add(state.grad_memories, grads) if error_feedback else grads
     mean, sent, factors, bits = hooks.average(key_messages, unsent, state, compressor, warmup_steps)
     memories = stacked.subtract(unsent, sent) if error_feedback else ()
 
