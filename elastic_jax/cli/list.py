@@ -77,10 +77,10 @@ class Variant(NamedTuple):
     """Arguments of its `build` other than the `COMMON` ones."""
     limit: list[str] | None
     """The names in its `SGD_LIMIT`; None if it has none."""
-    usual_name: str
-    paper: str
+    usual_name: str = ""
+    paper: str = ""
     """First author, year and arXiv number of its first source."""
-    presets: list[str]
+    presets: tuple[str, ...] = ()
     """The usual names of the presets that call it."""
 
 
@@ -109,7 +109,7 @@ def _variant(package: str, name: str) -> Variant:
         limit=[ast.literal_eval(key) for key in limit.keys if key] if isinstance(limit, ast.Dict) else None,
         usual_name=about.partition(":")[0],
         paper=usual_names.paper(about),
-        presets=named,
+        presets=tuple(named),
     )
 
 
