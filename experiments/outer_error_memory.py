@@ -1,20 +1,21 @@
 """What does an error memory on outer gradients save, and when does it hurt?
 
 Workers train a decoder-only transformer by DiLoCo: after H steps of AdamW, they send how far their parameters have
-moved. Here they send the largest 1/64 of these numbers, in two bits each, as in SparseLoCo (arXiv 2508.15706). The rest
-is lost, or kept in a memory, which is multiplied by β and added to the next message. Training without a memory is
-compared with β = 0.95, β = 1 and uncompressed messages, each with plain outer steps and with Nesterov momentum 0.9. The
-outer learning rate of each method is tuned by doubling and halving, on a separate seed and other held-out windows.
+moved. Here they send the largest 1/64 of these numbers, in two bits each, and each number is averaged over the workers
+that sent it, as in SparseLoCo (arXiv 2508.15706). The rest is lost, or kept in a memory, which is multiplied by β and
+added to the next message. Training without a memory is compared with β = 0.95, β = 1 and uncompressed messages, each
+with plain outer steps and with Nesterov momentum 0.9. The outer learning rate of each method is tuned by doubling and
+halving, on a separate seed and other held-out windows.
 
 The text is LibreOffice's help in English and German. Workers have windows from the whole text, or different languages.
 
 Answer (small: 4 workers, 20,384 parameters, 1,000 steps, H = 5, 5 seeds; 95 % bands, simultaneous). With plain outer
-steps, a memory multiplies the last perplexity by 0.87 [0.85, 0.89] (β = 0.95) and 0.86 [0.84, 0.89] (β = 1) if data
-are alike, and by 0.82 [0.78, 0.85] and 0.87 [0.84, 0.90] if languages differ. For the same perplexity, uncompressed
-training needs 111 and 114 times as many bits, or 65 and 55 times if languages differ. For that of compressed training
-without a memory, it needs 77 and 37 times as many. If data are alike, a memory hurts in the first 80 of 200 rounds:
-sending every number once takes 64. It also hurts with outer momentum, by factors of 1.07 [1.01, 1.13] and 1.21 [1.13,
-1.30]. If languages differ, it helps there, too. But every compressed method is worse with outer momentum than without.
+steps, a memory multiplies the last perplexity by 0.90 [0.87, 0.94] (β = 0.95) and 0.89 [0.86, 0.92] (β = 1) if data
+are alike, and by 0.84 [0.80, 0.88] and 0.89 [0.84, 0.94] if languages differ. For the same perplexity, uncompressed
+training needs 108 and 113 times as many bits, or 64 and 54 times if languages differ. For that of compressed training
+without a memory, it needs 82 and 38 times as many. If data are alike, a memory hurts in the first 80 of 200 rounds:
+sending every number once takes 64. It also hurts with outer momentum, by factors of 1.20 [1.16, 1.23] and 1.33 [1.28,
+1.38]. If languages differ, it helps there, too. But every compressed method is worse with outer momentum than without.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from experiments.parts.language_training import ALIKE, DIFFERENT, LANGUAGES, LAR
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "At equal bits, it lowers the perplexity by 13 to 18 % if it replaces outer momentum. With momentum, and in the "
+    "At equal bits, it lowers the perplexity by 10 to 16 % if it replaces outer momentum. With momentum, and in the "
     "first rounds, it can hurt."
 )
 

@@ -1,6 +1,7 @@
 """Saved bits are read off between measurements, and all results are written."""
 
 import dataclasses
+import functools
 import json
 
 import numpy as np
@@ -25,17 +26,23 @@ def test_all_is_written_and_finished_pieces_are_kept(tmp_path, as_users_run):
     assert len(list((tmp_path / "pieces").glob("*.npz"))) == 2 * 8 * (1 + 2)
 
 
-def test_a_folder_from_before_the_mean_over_senders_continues_with_the_mean_over_workers(tmp_path):
-    config = experiment.SIZES["smoke"]
-    assert record.open_folder(tmp_path, config, size="smoke").mean_over == "senders"
+def test_a_folder_from_before_the_mean_over_senders_continues_with_the_mean_over_workers(tmp_path, monkeypatch):
+    def trainer(config, *, seed, ways):
+        raise InterruptedError(ways["plain, β = 0.95"].build.keywords["mean_over"])
+
+    monkeypatch.setattr(experiment, "Trainer", trainer)
+    start = functools.partial(experiment.main, experiment.SIZES["smoke"], size="smoke", run_dir=tmp_path)
+    with pytest.raises(InterruptedError, match="senders"):
+        start()
     stored = json.loads((tmp_path / "config.json").read_text(encoding="utf-8"))
     del stored["mean_over"]
     (tmp_path / "config.json").write_text(json.dumps(stored), encoding="utf-8")
     for _ in range(2):  # the first start rewrites the record
-        with pytest.warns(UserWarning, match="started with mean_over = 'workers' and continues with it"):
-            assert record.open_folder(tmp_path, config, size="smoke") == dataclasses.replace(
-                config, mean_over="workers"
-            )
+        with (
+            pytest.warns(UserWarning, match="started with mean_over = 'workers' and continues with it"),
+            pytest.raises(InterruptedError, match="workers"),
+        ):
+            start()
 
 
 def test_a_folder_with_the_mean_over_senders_is_not_mixed_with_the_other_mean(tmp_path):
