@@ -26,6 +26,7 @@ KIND = kinds.KINDS["gradients"]
 VALUES: Mapping[str, Any] = {
     "anchor_decay": 0.5,
     "batch_size": 3,
+    "chunk_size": 2,
     "compensation": compensations.fixed(0.04),
     "compressor": compressors.top_k(0.25),
     "consensus_step_size": 0.3,

@@ -199,7 +199,8 @@ def test_modules_are_found_by_pythons_import_rules(tmp_path, monkeypatch):
         algorithms.variant("votin_sgd")
     assert exit_status("list", "--json", "list.json") == 0
     shown = json.loads(Path("list.json").read_text())["variants"]
-    assert {"name": "voting_sgd", "family": "installed", "module": "their_package.votes"} in shown
+    (own,) = (row for row in shown if row["name"] == "voting_sgd")
+    assert (own["family"], own["module"]) == ("installed", "their_package.votes")
 
 
 @pytest.mark.parametrize(
