@@ -187,9 +187,11 @@ def _recorded_arguments(stored: StoredRun, bound: Mapping[str, Any]) -> dict[str
     schedule = recorded.get("schedule")
     if isinstance(schedule, dict) and "num_awaited" in schedule:  # which `build` has made from its own arguments
         recorded = {"num_awaited": schedule["num_awaited"], **recorded}
-    own, unknown = {}, []
-    for name in inspect.signature(algorithms.variant(recorded["variant"]).build).parameters:
-        if name in _WITHOUT_EFFECT or name in bound:
+    own, unknown, build = {}, [], algorithms.variant(recorded["variant"]).build
+    # an argument that today's records have is missing only if it was added later, and then had its default
+    added = base.hyper_parameters(build(_oracle, num_workers=4)).keys() - recorded.keys()
+    for name in inspect.signature(build).parameters:
+        if name in _WITHOUT_EFFECT or name in bound or name in added:
             continue
         try:
             own[name] = _from_record(name, recorded[name])
@@ -465,7 +467,8 @@ def _simulate(
     period: int,
 ) -> _Means:
     """Take steps without gradients; `clock` is None if the algorithm has its own times."""
-    skipped = 2 * period
+    bound = base.hyper_parameters(algorithm)
+    skipped = 2 * period + max(bound.get("first_exchange") or 0, bound.get("warmup_steps", 0))  # until rounds are alike
     num_steps = skipped + period * max(MIN_ROUNDS, math.ceil(NUM_STEPS / period))
     steady = clocks.constant(mean)
     is_steady = descriptions.as_record(clock) == descriptions.as_record(steady)

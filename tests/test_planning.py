@@ -223,6 +223,14 @@ def test_runs_tell_the_steps_to_a_loss(in_folder):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("late", [{"first_exchange": 5000}, {"warmup_steps": 5000}])
+def test_a_plan_is_about_the_rounds_after_a_long_start(late):
+    settings = {"num_workers": 3, "clock": CLOCK, "link": links.link(0.0, 1e6), "num_parameters": 1000}
+    usual, after = (one("local_sgd", bound=bound, **settings) for bound in ({}, late))
+    assert after.bits_per_step == usual.bits_per_step
+
+
+@pytest.mark.slow
 def test_a_run_from_python_is_planned_as_its_variant(tmp_path):
     """Its arguments are read from the run folder; a function of the user must be given again."""
     oracle = oracles.from_loss(lambda params, batch: ((params - batch) ** 2).sum())
@@ -232,6 +240,8 @@ def test_a_run_from_python_is_planned_as_its_variant(tmp_path):
     centres = jax.numpy.zeros((3, 5), np.float32)
     run.run(algorithm, np.zeros(5, np.float32), centres, num_steps=1, key=jax.random.key(0), run_dir=tmp_path / "run")
     stored = run.read(tmp_path / "run")
+    assert planning.plan_run(stored, **settings) == one("outer_optimizer_sgd", bound=own, **settings)
+    del stored.config["arguments"]["first_exchange"]  # as in the record of an earlier version
     assert planning.plan_run(stored, **settings) == one("outer_optimizer_sgd", bound=own, **settings)
     with pytest.raises(ValueError, match=r"has 3 workers; it must have 4"):
         planning.plan_run(stored, **{**settings, "num_workers": 4})

@@ -191,7 +191,9 @@ def test_module_docstrings_have_their_paragraphs(module):
 
 def documented(docstring):
     """Return the names under "Args:", in order."""
-    section = re.search(r"^( *)Args:\n((?:\1    .*\n|\n)+)", inspect.cleandoc(docstring) + "\n", re.MULTILINE)
+    section = re.search(
+        r"^( *)(?:Keyword )?Args:\n((?:\1    .*\n|\n)+)", inspect.cleandoc(docstring) + "\n", re.MULTILINE
+    )
     return re.findall(r"^    (\w+)(?: \([^)]*\))?:", section[2], re.MULTILINE) if section else []
 
 

@@ -30,7 +30,8 @@ def checked(
     is_plain_sgd = base.hyper_parameters(algorithm).get("step_size") is not None
     if arguments.flag("own_optimizers", is_meant) or is_plain_sgd or algorithm.num_workers == 1:
         return algorithm
-    init = _Init(algorithm.init)
+    bound: Any = algorithm.init
+    init = _Init(bound.func, **bound.keywords)
     init.optimizer = optimizer
     init.text = (
         f"{base.module_of(algorithm).__name__.rpartition('.')[2]} gives each worker its own optimiser and averages "

@@ -449,7 +449,8 @@ def _of_format_1(algorithm: Algorithm) -> dict[str, Any]:
 def _stripped(data: Any, names: Collection[str]) -> Any:
     """Return plain data without the entries of these names, at any depth."""
     if isinstance(data, dict):
-        return {name: _stripped(value, names) for name, value in data.items() if name not in names}
+        own = {"group_size"} if "function" in data else set()  # an argument of a step, not the field of a link
+        return {name: _stripped(value, names) for name, value in data.items() if name not in names or name in own}
     return [_stripped(value, names) for value in data] if isinstance(data, list) else data
 
 

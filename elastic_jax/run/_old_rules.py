@@ -33,7 +33,8 @@ def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     """Return the algorithm with these arguments of its step."""
     if not rules:
         return algorithm
-    step, call = partial(algorithm.step, **rules), getattr(algorithm.step, "made_by", None)
+    bound: Any = algorithm.step
+    step, call = partial(bound.func, **{**bound.keywords, **rules}), getattr(bound, "made_by", None)
     return algorithm._replace(step=step if call is None else descriptions.remember(step, *call))
 
 
