@@ -30,7 +30,7 @@ WRITE_BYTECODE = PYTHONDONTWRITEBYTECODE= $(BIN)/python -c \
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
 
 .PHONY: help install install-docs demo test test-ci test-slow test-other test-optimized test-proofs test-wheel test-site test-pytorch check-all
-.PHONY: lint types prove bench bench-peers data test-data docs site accelerator clean
+.PHONY: install-peers test-peers peers-table lint types prove bench bench-peers data test-data docs site accelerator clean
 
 help:  ## what can be made
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -71,18 +71,36 @@ test-wheel: install  ## the wheel alone, on the newest Python with the newest pa
 test-site: install-docs  ## every page, notebook and docstring of the site, without a warning
 	$(QUICK) $(KEPT) PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m sphinx -q -W --keep-going docs site/html
 
-# PyTorch is not in the environment, whose other tests must pass without it. It comes without its dependencies, which are
-# gigabytes for GPUs in some builds.
-test-pytorch: install-docs  ## the examples for users of PyTorch
-	$(PYTHON) -m pip install --quiet --no-deps --upgrade --target $(VENV)/pytorch \
-		torch==2.13.0 sympy mpmath transformers==5.27.1 kernels==0.19.3 regex tomlkit
-	PYTHONPATH=$(VENV)/pytorch $(BIN)/python -c 'import torch, transformers'
-	PYTHONPATH="$(CURDIR)/$(VENV)/pytorch" $(KEPT) $(BIN)/python -m pytest -q tests/test_from_pytorch.py
+# PyTorch and Flower are not in the environment, whose other tests must pass without them. They come with only those
+# dependencies that the tests import and the environment lacks: PyTorch's are gigabytes for GPUs in some builds, and
+# Flower's would hide the environment's own protobuf and rich.
+PEERS := $(abspath $(VENV))/pytorch
+WITH_PEERS = FLWR_TELEMETRY_ENABLED=0 PYTHONPATH="$(PEERS)"
+
+$(VENV)/pytorch/.installed: Makefile | install-docs
+	$(PYTHON) -m pip install --quiet --no-deps --upgrade --target "$(PEERS)" \
+		torch==2.13.0 sympy mpmath transformers==5.27.1 kernels==0.19.3 regex tomlkit \
+		flwr==1.42.0 grpcio==1.86.1 grpcio-health-checking==1.81.1 cryptography==50.0.2 pycryptodome==3.24.1 \
+		httpx==0.29.0 iterators==0.0.2 typer==0.20.1 shellingham==1.5.4
+	@touch $@
+
+# Tests skip if a peer is missing, so this fails in their place.
+install-peers: $(VENV)/pytorch/.installed
+	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, flwr.server'
+
+test-pytorch: install-peers  ## the examples for users of PyTorch
+	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/test_from_pytorch.py
+
+test-peers: install-peers  ## real PyTorch, in several processes, and Flower give the same parameters as the presets
+	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)
+
+peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/from_pytorch.md
+	$(WITH_PEERS) $(BIN)/python tests/peers/side_by_side.py
 
 test-other: install
 	$(MAKE) test-slow ARGS="-m 'slow and not (ci or optimized or realdata)' $(ARGS)"
 
-check-all: install-docs lint types test-ci test-other test-optimized test-wheel test-proofs test-site test-pytorch data test-data  ## everything
+check-all: install-docs lint types test-ci test-other test-optimized test-wheel test-proofs test-site test-pytorch test-peers data test-data  ## everything
 
 lint: install  ## style and imports
 	$(BIN)/ruff check .

@@ -7,11 +7,7 @@ from pathlib import Path
 
 import jax
 import numpy as np
-import optax
 import pytest
-
-from elastic_jax import algorithms, members, periods
-from elastic_jax.problems import log_cosh
 
 DOCS = Path(__file__).parents[1] / "docs"
 PAGE = DOCS / "from_pytorch.md"
@@ -23,18 +19,6 @@ def cells():
     module = importlib.util.module_from_spec(found)
     found.loader.exec_module(module)
     return module
-
-
-@pytest.mark.slow
-def test_the_methods_of_the_table_can_be_built():
-    problem = log_cosh.build(num_workers=8)
-    rows = re.findall(r"^\|[^|]*\| ([^|]*_sgd[^|]*) \|", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
-    assert len(rows) == 11
-    for row in rows:
-        name, *others = re.findall(r"`([^`]+)`", row)
-        given = [each for each in others if "=" in each]
-        arguments = eval(f"dict({', '.join(given)})", {"optax": optax, "periods": periods, "members": members})
-        algorithms.variant(name).build(problem.oracle, num_workers=8, **arguments)
 
 
 def test_code_of_a_page_runs_with_other_sizes(tmp_path):
@@ -73,7 +57,7 @@ def test_the_page_trains_as_pytorch_does(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with jax.numpy_dtype_promotion("standard"):  # as users have it
         page = cells().run(PAGE, {"clock": 'clocks.from_csv("times_0.csv")'})
-        accuracy = page["problem"].evaluate(page["result"].params)["test_accuracy"]
+        accuracy = page["problem"].evaluate(page["result"].stored_params)["test_accuracy"]
     images, labels = page["test_set"][:]
     correct = page["model"](images).argmax(dim=1) == labels
     said = [float(number) for number in re.findall(r"# about (0\.\d+)", PAGE.read_text(encoding="utf-8"))]
