@@ -643,7 +643,7 @@ def law_bits(case: Case) -> None:
     compressor = case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity()))
     bits = runs.run(case).info.bits_sent.astype(float)
     if "compressor" in case.arguments and (warmup_steps := case.arguments.get("warmup_steps", 0)):
-        first, bits = np.split(bits, [warmup_steps], axis=1)
+        first, bits = bits[:, :warmup_steps], bits[:, warmup_steps:]
         assert np.all(first == compressors.identity().bits(settings.params())), "the warm-up is not uncompressed"
     bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
     if message_bits is not None:
