@@ -40,6 +40,9 @@ from experiments.parts.judging import Claim
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with memory a fifteenth."
 
+STEP_LENGTHS: Mapping[str, float] = {"demo_sgd": 1e-3}
+"""{row: α} of methods that move every parameter by α, whatever the gradient; with SGD's α they learn nothing."""
+
 
 @dataclass(frozen=True)
 class Config:
@@ -156,10 +159,11 @@ def train(
     """Train all seeds of one setting."""
     params = problem.init(jax.random.key(config.seed))
     build = partial(module.build, problem.oracle, num_workers=config.num_workers, **bound)
-    step_size, algorithm = config.step_size, build(step_size=config.step_size)
+    step_size = STEP_LENGTHS.get(label, config.step_size)
+    algorithm = build(step_size=step_size)
     num_active = base.num_active(algorithm, params, problem.data)
     if num_active != config.num_workers:
-        step_size = config.step_size * num_active / config.num_workers
+        step_size = step_size * num_active / config.num_workers
         algorithm = build(step_size=step_size)
     num_steps = config.num_gradients // num_active
     every = max(1, num_steps // config.num_evaluations)
