@@ -1,4 +1,4 @@
-"""Whether an optimiser is linear in the gradients, read from its traced program without running it.
+"""A test of whether an optimiser is linear in the gradients, which reads its traced program and runs nothing.
 
 If it is, the mean of the updates of n copies, each with its own gradients, is the update of one copy that gets the mean
 gradient. Terms without gradients, such as weight decay, are allowed. So are tests for NaN and infinity, which have the
@@ -19,7 +19,7 @@ from elastic_jax._core import opt_states
 from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
 
 CONSTANT, LINEAR, OTHER = range(3)
-"""How a value depends on the gradients and losses."""
+"""The ways in which a value can depend on the gradients and losses."""
 
 _IN_ALL = frozenset(
     (

@@ -174,7 +174,7 @@ def with_presets(text: str) -> str:
 
 def _between(text: str, begin: str, end: str, table: str) -> str:
     if begin not in text or end not in text:
-        raise ValueError(f"the page has no place for its table; it must have the lines {begin} and {end}")
+        raise ValueError(f"the page does not have a place for its table; it must have the lines {begin} and {end}")
     return text.partition(begin)[0] + f"{begin}\n{table}\n{end}" + text.partition(end)[2]
 
 

@@ -71,7 +71,7 @@ class Compressor(NamedTuple):
     is_sparse: bool = False
     """True if only some entries are sent, and the others are decoded as 0."""
     all_reduce: AllReduce | None = None
-    """How `data_parallel_sgd` averages the messages; None if each is compressed alone, and all are gathered."""
+    """The mean that `data_parallel_sgd` takes; None if each is compressed alone, and all are gathered."""
 
 
 def check_decodes_alone(name: str, compressor: Compressor) -> Compressor:

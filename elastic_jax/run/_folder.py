@@ -60,7 +60,7 @@ MAY_CHANGE = (EXTENDABLE, "num_devices")
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
 OLD_RULES = "old_rules"
-"""Entry with the arguments by which a run of an earlier version goes on, see `_old_rules`."""
+"""Entry with the arguments by which a run of an earlier version continues, see `_old_rules`."""
 SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", OLD_RULES)
 """Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
 _ONLY_WARN = frozenset({"own_optimizers"})

@@ -1,6 +1,6 @@
-"""Stored runs of a variant whose rule has been corrected since: they go on by the rule that they began with.
+"""Stored runs of a variant whose rule has been corrected since: they continue by the rule that they began with.
 
-The variant declares `CORRECTED = {argument: value that gives the old rule}`. A record that lacks the argument was
+The variant declares `CORRECTED = {argument: value that gives the old rule}`. A record without the argument was
 computed by that rule. When it is written again, it lists the argument under "old_rules".
 """
 
@@ -19,7 +19,7 @@ from elastic_jax.run import _folder
 
 
 def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
-    """Return the arguments with which the run in `folder` must go on; {} if it is new, or has today's rules."""
+    """Return the arguments with which the run in `folder` must continue; {} if it is new, or has today's rules."""
     module = base.module_of(algorithm)
     corrected = getattr(module, "CORRECTED", {})
     stored = _folder.read_config(folder / _folder.CONFIG) if corrected and folder else None
@@ -44,8 +44,8 @@ def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any]
     for name, value in rules.items():
         if bound[name] != value:
             warnings.warn(
-                f"{folder} was begun by an earlier version, and goes on by its old rule, {name}={value!r}; for the "
-                f"corrected one, {name}={bound[name]!r}, start a run in another folder",
+                f"{folder} was begun by an earlier version, and continues by its old rule, {name}={value!r}; for "
+                f"the corrected one, {name}={bound[name]!r}, start a run in another folder",
                 UserWarning,
                 stacklevel=4,
             )
