@@ -59,7 +59,7 @@ def of(algorithm: Algorithm) -> Mixed | None:
         mixing = bound["mixing"]
         return Mixed(mixing, period, mixing.num_rows - n, bool(bound.get("combine_first", False)))
     if "elasticity" in bound and "clock" not in bound:
-        return Mixed(mixings.elastic(n, bound["elasticity"]), period, 1, False)
+        return Mixed(mixings.elastic(n, bound["elasticity"]), period, 1, bool(bound.get("combine_first", False)))
     if weights is None or max(weights) > min(weights):
         return None
     if bound.get("num_sampled") in (None, n):

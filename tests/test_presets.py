@@ -85,6 +85,14 @@ def test_ddp_has_the_defaults_of_each_hook():
         assert (bound["error_feedback"], bound["warmup_steps"]) == expected
 
 
+@pytest.mark.slow
+def test_easgd_computes_the_force_before_the_step():
+    """The first step has no force; in the second, it is a (x - z) = 1/4 · 4."""
+    algorithm = presets.easgd(PUSH, num_workers=1, step_size=1.0, elasticity=0.25)
+    states = trajectories.states(algorithm, [[-4]], 2)[0]
+    np.testing.assert_allclose(np.ravel([states.local_params[:, 0], states.anchor_params]), [0, 4, 7, 0, 0, 1])
+
+
 # Federated methods.
 
 

@@ -44,15 +44,18 @@ def pasgd(oracle: Oracle, **more: Any) -> Algorithm:
 
 
 @calls(elastic_averaging_sgd)
-def easgd(oracle: Oracle, **more: Any) -> Algorithm:
+def easgd(oracle: Oracle, *, period: int = 1, combine_first: bool = True, **more: Any) -> Algorithm:
     """EASGD: workers and an anchor pull each other closer.
 
-    This is the synchronous form as Cooperative SGD analyses it, which computes the pull after the local step, not
-    before it. The asynchronous one is `asynchronous_elastic_averaging_sgd`.
+    This is the synchronous form. The asynchronous one is `asynchronous_elastic_averaging_sgd`.
 
     Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651.
+
+    Keyword Args:
+        period: H >= 1, steps between pulls.
+        combine_first: True computes the pull before the local step; False after it, as Cooperative SGD does.
     """
-    return elastic_averaging_sgd.build(oracle, **more)
+    return elastic_averaging_sgd.build(oracle, period=period, combine_first=combine_first, **more)
 
 
 @calls(gossip_sgd, sets=("combine_first",))

@@ -16,7 +16,8 @@ Limit: none; see `SGD_LIMIT`.
 Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651, the
 synchronous form with their elasticity a = α ρ; A(τ, W_a, 1) with τ = H in Wang, Joshi, Cooperative SGD, JMLR 2021,
 arXiv 1808.07576, whose best a = 2/(n + 2) is the default.
-Departures: adapts, then combines, like Cooperative SGD. The original computes the elastic force at x_t^i.
+Departures: adapts, then combines, like Cooperative SGD. The original computes the elastic force at x_t^i, which is
+`combine_first=True`.
 
 Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 """
@@ -83,6 +84,7 @@ def step(
     elasticity: float,
     period: int,
     first_exchange: int | None = None,
+    combine_first: bool = False,
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the elastic forces when they are due: the equations of the module."""
@@ -95,18 +97,18 @@ def step(
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
-    stepped_params = stacked.add(state.local_params, updates)
+    pulled = views if combine_first else stacked.add(views, updates)
 
     # communicate: x^i = y^i - a (y^i - z), z = z + a Σ_i (y^i - z) if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     pull = partial(_pull, elasticity=elasticity)
-    local_params, anchor_params = lax.cond(is_due, pull, _keep, stepped_params, state.anchor_params)
+    local_params, anchor_params = lax.cond(is_due, pull, _keep, pulled, state.anchor_params)
 
     # apply
     new_state = State(
         num_steps=state.num_steps + 1,
         anchor_params=anchor_params,
-        local_params=local_params,
+        local_params=stacked.add(local_params, updates) if combine_first else local_params,
         opt_states=opt_states,
     )
     return new_state, base.info(
@@ -135,6 +137,7 @@ def consistency_bound(
     elasticity: float,
     period: int,
     first_exchange: int | None = None,
+    combine_first: bool = False,
     num_workers: int,
 ) -> float | None:
     """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time that gradients take through the anchor.
@@ -143,7 +146,8 @@ def consistency_bound(
     """
     del params
     mixing = mixings.elastic(num_workers, elasticity)
-    missing = mixings.spread(mixing, period=timetables.longest(period, first_exchange), num_workers=num_workers)
+    longest = timetables.longest(period, first_exchange)
+    missing = mixings.spread(mixing, period=longest, num_workers=num_workers, is_late=combine_first)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -156,6 +160,7 @@ def build(
     elasticity: float | None = None,
     period: int = 4,
     first_exchange: int | None = None,
+    combine_first: bool = False,
 ) -> Algorithm:
     """Elastic averaging SGD with n workers and an anchor.
 
@@ -169,6 +174,7 @@ def build(
             averages fastest.
         period: H >= 1, steps between pulls.
         first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        combine_first: whether the force is computed at x^i and the update is added afterwards, as in the source.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -198,7 +204,9 @@ def build(
         elasticity=elasticity,
         period=period,
         first_exchange=timetables.check(first_exchange),
+        combine_first=arguments.flag("combine_first", combine_first),
         step_size=size,
+        communication=base.Communication(is_sent_first=combine_first),
     )
 
 
