@@ -99,6 +99,9 @@ BAD = {
     "deadline": NOT_A_PART,
     "penalty": ABOVE_ZERO,
     **dict.fromkeys(("num_awaited", "num_functions", "threshold", "batch_size"), not_an_integer(1)),
+    **dict.fromkeys(("first_exchange", "first_group_exchange", "chunk_size"), not_an_integer(1)),
+    "proximal": st.floats(max_value=0, exclude_max=True) | st.sampled_from([math.nan, math.inf, True, "0.5"]),
+    "fragments": st.integers(1, 9) | st.sampled_from([[0, 2], {"": 1}, (), print]),
     "staleness_compensation": ABOVE_ZERO,
     "topology": NOT_A_PART | st.none(),
     "local_steps": not_an_integer(1) | st.none(),
@@ -248,6 +251,11 @@ PART_PARAMETERS = [
     (compressors.terngrad, {}, "scope", NOT_A_PART),
     (compressors.power, {}, "rank", not_an_integer(1)),
     (compressors.power, {"rank": 1}, "num_iterations", not_an_integer(1)),
+    (compressors.power_sgd, {}, "rank", not_an_integer(1)),
+    (compressors.power_sgd, {}, "min_compression_rate", ABOVE_ZERO | st.floats(max_value=1, exclude_max=True)),
+    (compressors.chunk_top_k, {}, "k", not_an_integer(1)),
+    (compressors.chunk_top_k, {"k": 1}, "chunk_size", not_an_integer(1)),
+    (compressors.chunk_top_k, {"k": 1}, "values", NOT_A_PART),
     (compressors.powers_of_two, {}, "num_bits", not_an_integer(2) | st.integers(min_value=9) | st.none()),
     (compressors.powers_of_two, {}, "scope", NOT_A_PART),
     (compressors.lattice, {}, "num_levels", not_an_integer(3) | st.integers(min_value=2**16 + 1) | st.none()),
@@ -455,8 +463,8 @@ def test_a_model_that_may_exceed_max_delay_is_rejected():
 
 
 def test_an_unknown_name_proposes_the_closest():
-    """The error also lists all known names."""
-    with pytest.raises(ValueError, match=r"did you mean 'delayed_sgd'\? Known: .*'local_sgd'"):
+    """The error also lists all known names, or says where they are."""
+    with pytest.raises(ValueError, match=r"did you mean 'delayed_sgd'.*\? `elastic-jax list` shows all"):
         algorithms.variant("delaid_sgd")
     with pytest.raises(ValueError, match=r"^scope = 'zzz' is unknown\. Known: 'leaf', 'chunk', 'model'$"):
         compressors.top_k(0.5, scope="zzz")

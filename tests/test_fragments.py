@@ -99,7 +99,7 @@ def test_the_memory_of_an_absent_worker_waits_for_it():
     ("given", "message"),
     [
         ({"fragments": len}, "is a function; also give num_fragments"),
-        ({"fragments": {"layer1": 0, "layer10": 2}}, r"fragments has the numbers \[0, 2\]"),
+        ({"fragments": {"layer1": 0, "layer10": 2}}, r"fragments = .* has the numbers \[0, 2\]"),
         ({"fragments": {"layer1": 0, "layer10": 1}, "num_fragments": 3}, "num_fragments - 1 = 2"),
         ({"fragments": {"layer1": 0.5}}, r"fragments\('layer1'\) = 0.5"),
         ({"fragments": {"layer1": 0, "layer10": 1}, "period": 1}, r"number of fragments = 2 .* \[1, 1\]"),

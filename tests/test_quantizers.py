@@ -412,13 +412,36 @@ def compressed_tree(compressor, message):
     return flat(compressors.compress(compressor, KEY, message))
 
 
+WORST = {
+    "bfloat16": (compressors.bfloat16(), jnp.full(3, 1 + 2.0**-8), 16 * 3),  # a tie
+    "chunk_top_k": (compressors.chunk_top_k(2, chunk_size=4), jnp.ones((6, 8)), 4 * 2 * (64 + 4)),
+    "power_sgd": (compressors.power_sgd(1), jnp.eye(5), 64 * (5 + 5)),
+}
+"""{name: (compressor, a message of which it loses the most, its bits)}."""
+
+
+@pytest.mark.parametrize("name", WORST)
+def test_hooks_and_counts_attain_their_factors(name):
+    compressor, message, bits = WORST[name]
+    lost = norm_sq(message - compressed(compressor, message)) / norm_sq(message)
+    promised = compressors.residual_fraction(compressor, message)
+    assert 0.99 * promised <= lost <= promised + 1e-15
+    assert compressor.bits(message) == bits
+
+
+def test_float16_is_not_a_contraction():
+    sent = compressed(compressors.float16(), jnp.array([2e-8, 1 + 2.0**-11, 65519.0, 65520.0]))
+    np.testing.assert_array_equal(sent, [0, 1, 65504, np.inf])
+    assert compressors.float16().contraction_factor(sent) is None
+
+
 def test_every_constructor_is_tested_here():
     """A new compressor needs a line above if its error is relative to a norm. The lattice has its own tests."""
     made = {str(c).partition("compress=")[2].split(" at ")[0] for c in (*EVERY.values(), *UNBIASED.values())}
     known = {name for name, value in vars(compressors).items() if _makes_one(value)}
     missing = {
         name
-        for name in known - {"top_k", "identity", "contracted", "lattice"}
+        for name in known - {"top_k", "identity", "contracted", "lattice", "float16", *WORST}
         if not any(name in each for each in made)
     }
     assert len(known) >= 9

@@ -151,7 +151,8 @@ def test_every_argument_is_in_the_record():
 @pytest.mark.parametrize("case", DEFAULTS, ids=lambda case: case.name)
 def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     """If this fails, give `base.bind` the arguments that no function takes as `asked`."""
-    names = inspect.signature(case.module.build).parameters.keys() - {"optimizer"}  # which the step size stands for
+    # the step size stands for the optimiser, and a run resumes whether it is warned or not
+    names = inspect.signature(case.module.build).parameters.keys() - {"optimizer", "own_optimizers"}
     assert _folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
@@ -178,7 +179,7 @@ def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
 
     begin(4)
     record = json.loads((tmp_path / "config.json").read_text())
-    record["run"] |= {name: untidy(record["run"][name]) for name in _folder.SHOWN}
+    record["run"] |= {name: untidy(record["run"][name]) for name in _folder.SHOWN if name in record["run"]}
     (tmp_path / "config.json").write_text(json.dumps(record))
     for changed, difference in [
         ({"num_awaited": 3}, r"arguments.num_awaited: \d -> 3"),

@@ -5,6 +5,7 @@ A fragment is a list of pieces: whole leaves, or some rows along the first axis 
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
@@ -53,7 +54,8 @@ def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
     used = sorted({int(each) for _, number in entries for each in np.atleast_1d(number)})
     if not used or used != list(range(len(used))) or num_fragments not in (1, len(used)):
         last = "F - 1" if num_fragments == 1 else f"num_fragments - 1 = {num_fragments - 1}"
-        raise ValueError(f"fragments has the numbers {used}; it must have each of 0, ..., {last}")
+        shown = reprlib.repr(fragments)
+        raise ValueError(f"fragments = {shown} has the numbers {used}; it must have each of 0, ..., {last}")
     return Listed(entries, is_mapping), len(used)
 
 
