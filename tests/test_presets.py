@@ -44,6 +44,11 @@ def test_a_preset_is_an_algorithm_of_its_variant_and_takes_all_that_it_lists(nam
     assert about.paper
 
 
+def test_what_a_preset_decides_cannot_be_given():
+    with pytest.raises(TypeError, match=r"^proximal = 0.1 is given, but presets.fedavg decides it; .* federated_av"):
+        presets.fedavg(PUSH, num_workers=2, proximal=0.1)
+
+
 def sent_after(algorithm, num_steps, params=None):
     """Return the steps, counted from 1, in which the first worker sends something."""
     params = jnp.zeros(1) if params is None else params

@@ -8,7 +8,7 @@ from typing import Any
 
 import optax
 
-from elastic_jax import compressors
+from elastic_jax import base, compressors
 from elastic_jax._core import arguments
 from elastic_jax._methods import cuts
 from elastic_jax.algorithms.local import outer_optimizer_sgd
@@ -19,7 +19,7 @@ from elastic_jax.presets._preset import calls
 _STREAMING = ("num_fragments", "fragments", "overlap")
 
 
-@calls(outer_optimizer_sgd, sets=_STREAMING)
+@calls(outer_optimizer_sgd)
 def diloco(oracle: Oracle, *, period: int = 500, **more: Any) -> Algorithm:
     """DiLoCo: H local steps of AdamW, then an outer step of size 0.7 with Nesterov momentum 0.9.
 
@@ -134,11 +134,12 @@ def slowmo(
     return outer_optimizer_sgd.build(oracle, period=period, outer_optimizer=outer, **more)
 
 
-@calls(demo_sgd, sets=("optimizer", "compressor", "mean_over"))
+@calls(demo_sgd, sets=("compressor", "mean_over"))
 def demo(
     oracle: Oracle,
     *,
-    step_size: StepSize = 1e-3,
+    step_size: StepSize | None = None,
+    optimizer: optax.GradientTransformation | None = None,
     top_k: int = 32,
     chunk_size: int = 64,
     weight_decay: float = 0.0,
@@ -150,15 +151,17 @@ def demo(
     Equals: the authors' code at 0e48145, at a constant step size; `momentum` is its `compression_decay`.
 
     Keyword Args:
-        step_size: α > 0, by which every parameter moves in a step; a float or an optax schedule.
+        step_size: α > 0, by which every parameter moves in a step; a float or an optax schedule; default 1e-3.
+        optimizer: instead of plain SGD, applied to the signs and the decay.
         top_k: k >= 1, frequencies of each chunk, see `compressors.chunk_top_k`.
         chunk_size: >= 1, the largest side of a chunk.
         weight_decay: λ >= 0; each step multiplies the parameters by 1 - α λ.
     """
     decay = optax.add_decayed_weights(arguments.real("weight_decay", weight_decay, low=0.0))
+    size = 1e-3 if step_size is None and optimizer is None else step_size
     return demo_sgd.build(
         oracle,
-        optimizer=optax.chain(decay, optax.sgd(arguments.step_size("step_size", step_size))),
+        optimizer=optax.chain(decay, base.make_optimizer(size, optimizer)[1]),
         compressor=compressors.chunk_top_k(top_k, chunk_size=chunk_size),
         chunk_size=chunk_size,
         **more,
