@@ -133,9 +133,9 @@ def variants_table() -> str:
     from elastic_jax.cli._properties import properties  # builds all variants
 
     rows = [
-        "| variant | usual name, paper | idea, and arguments of its own | family | needs | copes with "
+        "| variant, usual name, paper | idea, and arguments of its own | family | needs | copes with "
         "| is synchronous SGD at |",
-        "|---|---|---|---|---|---|---|",
+        "|---|---|---|---|---|---|",
     ]
     for variant in variants():
         path = "../" + variant.module.replace(".", "/") + ".py"
@@ -144,7 +144,7 @@ def variants_table() -> str:
         limit = "–" if variant.limit is None else _quoted(variant.limit) or "its defaults"
         known_as = f"{variant.usual_name}<br>{_linked(variant.paper)}"
         known_as += f"<br>[presets](presets.md): {', '.join(variant.presets)}" if variant.presets else ""
-        cells = f"[`{variant.name}`]({path})", known_as, idea, variant.family, needs, copes_with, limit
+        cells = f"[`{variant.name}`]({path})<br>{known_as}", idea, variant.family, needs, copes_with, limit
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows)
 
@@ -152,10 +152,11 @@ def variants_table() -> str:
 def presets_table() -> str:
     """Return the table of presets in Markdown."""
     rows = [
-        f"| `{each.name}` | {each.usual_name} | {_linked(each.paper)} | `{each.variant}` | {each.equals or '–'} |"
+        f"| `{each.name}`<br>calls `{each.variant}` | {each.usual_name}<br>{_linked(each.paper)} "
+        f"| {each.equals or '–'} |"
         for each in usual_names.presets().values()
     ]
-    return "\n".join(["| preset | usual name | paper | calls | equals |", "|---|---|---|---|---|", *rows])
+    return "\n".join(["| preset | usual name, paper | equals |", "|---|---|---|", *rows])
 
 
 def _linked(paper: str) -> str:
