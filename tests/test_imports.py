@@ -62,7 +62,12 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     )
     moved = {"elastic_jax._core", "elastic_jax._core.moved"}
     assert package == {"elastic_jax", *moved}
-    assert variants == {"elastic_jax.algorithms", "elastic_jax._core.registry", *FAMILIES}
+    assert variants == {
+        "elastic_jax.algorithms",
+        "elastic_jax._core.registry",
+        "elastic_jax._core.usual_names",
+        *FAMILIES,
+    }
     read = {"elastic_jax._core.texts", "elastic_jax._core.files"}
     assert text == {*read, "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
     assert listed == {"elastic_jax._reports", "elastic_jax._reports.console", "elastic_jax._core.compiled_programs"}
