@@ -156,6 +156,20 @@ def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     assert _folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
+@pytest.mark.slow
+def test_a_run_without_a_folder_does_not_look_for_the_module_of_its_step():
+    """A step from a file that was executed, not imported, does not have one."""
+    problem = logistic.build(num_workers=4, dim=2, num_examples=8)
+    algorithm = k_async_sgd.build(problem.oracle, num_workers=4)
+
+    def step(key, state, data):
+        return algorithm.step(key, state, data)
+
+    step.__module__ = "never_imported"
+    result = run.run(algorithm._replace(step=step), np.zeros(2), problem.data, num_steps=2, key=jax.random.key(0))
+    assert result.num_steps == 2
+
+
 def untidy(record):
     """Rename all that is bound, as another version might."""
     if isinstance(record, dict):

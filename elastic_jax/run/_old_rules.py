@@ -20,9 +20,10 @@ from elastic_jax.run import _folder
 
 def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     """Return the arguments with which the run in `folder` must continue; {} if it is new, or has today's rules."""
-    module = base.module_of(algorithm)
-    corrected = getattr(module, "CORRECTED", {})
-    stored = _folder.read_config(folder / _folder.CONFIG) if corrected and folder else None
+    if folder is None:  # such a run may have a step without a module
+        return {}
+    corrected = getattr(base.module_of(algorithm), "CORRECTED", {})
+    stored = _folder.read_config(folder / _folder.CONFIG) if corrected else None
     if stored is None:
         return {}
     arguments, kept = stored["run"].get("arguments", {}), stored["run"].get(_folder.OLD_RULES, {})
