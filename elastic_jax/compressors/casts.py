@@ -38,7 +38,8 @@ def bfloat16() -> Compressor:
     An entry changes by at most 2^-8 of its size, so δ = 1 - 2^-16 within the normal range of float32. Biased.
     Bits: 16 per entry.
 
-    `data_parallel_sgd` adds up the messages in bfloat16, as described for `float16`.
+    `data_parallel_sgd` adds up the messages in bfloat16, as described for `float16`. Unlike that one, it was not run
+    against PyTorch, which refuses this hook on gloo.
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13.
     """
     return _cast("bfloat16", partial(constant, value=1.0 - 2.0**-16))
