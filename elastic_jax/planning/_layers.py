@@ -1,0 +1,55 @@
+"""The time of a round in which layers are sent during the backward pass."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    pass
+
+
+def round_by_layers(
+    period: int,
+    step_seconds: float,
+    *,
+    num_layers: int,
+    bits: float,
+    bandwidth: float,
+    layers_per_fragment: int | None = None,
+    overlap: int = 0,
+) -> float:
+    """Return the seconds of a round in which each layer is sent as soon as its gradient is known.
+
+    A step of K layers consists of 3 K - 1 parts of the same length: K forward, and backward one for the gradient of
+    each layer's parameters and, except for the first layer, one for that of its inputs. A round takes
+
+        H c + Σ_f max(0, E_f - (1 + D) c)
+
+    with E_f the time from the beginning of the step in which fragment f is sent until its last layer has arrived. With
+    H = 1, this is data-parallel training that sends gradients during the backward pass.
+
+    Args:
+        period: H >= 1, steps.
+        step_seconds: c > 0, of computing one step.
+        num_layers: K >= 1, of equal size.
+        bits: > 0, that a worker sends in a round.
+        bandwidth: bits per second, > 0.
+        layers_per_fragment: if layers are sent in F = ⌈K/p⌉ fragments, each in its own step, p; fragment f has the
+            layers f, f + F, f + 2 F, ...
+        overlap: D >= 0, further steps that a fragment may take to arrive.
+
+    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025, arXiv 2501.18512 (second hand),
+    appendix; Charles et al., Communication-Efficient Language Model Training Scales Reliably and Robustly, 2025,
+    arXiv 2503.09799 (read).
+    """
+    part, layer_seconds = step_seconds / (3 * num_layers - 1), bits / num_layers / bandwidth
+    num_fragments = 1 if layers_per_fragment is None else -(-num_layers // layers_per_fragment)
+    seconds = period * step_seconds
+    for fragment in range(num_fragments):
+        arrived = 0.0
+        for layer in range(num_layers - 1, -1, -1):
+            if layer % num_fragments == fragment:
+                known = step_seconds if layer == 0 else (num_layers + 2 * (num_layers - layer)) * part
+                arrived = max(arrived, known) + layer_seconds
+        seconds += max(0.0, arrived - (1 + overlap) * step_seconds)
+    return seconds

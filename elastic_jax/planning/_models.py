@@ -1,0 +1,36 @@
+"""The shapes of a model."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import jax
+
+from elastic_jax import problems, stacked
+from elastic_jax._core import (
+    arguments,
+    registry,
+)
+from elastic_jax.base import Params
+
+if TYPE_CHECKING:
+    pass
+
+
+def shapes_of(model: str) -> Params:
+    """Return the shapes of a model's parameters, without computing them.
+
+    Args:
+        model: a problem of the library, such as "resnet", or your own module, "./my_model.py" or "my_package.my_model",
+            with a function `init(key) -> params`.
+    """
+    if "." in model:
+        init = arguments.function(f"init of {model}", getattr(registry.from_user(model), "init", None), "of a key")
+    else:
+        init = problems.problem(model).build(num_workers=1).init
+    return jax.eval_shape(init, jax.random.key(0))
+
+
+def count_parameters(model: str) -> int:
+    """Return the number of parameters of a model, given as for `shapes_of`."""
+    return stacked.num_elements(shapes_of(model))
