@@ -19,6 +19,9 @@ from __future__ import annotations
 
 import math
 import os
+import warnings
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -27,7 +30,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, files, traces
+from elastic_jax._core import arguments, descriptions, files, nccl_tests, texts, traces, units
 
 Numbers = float | Array | np.ndarray
 
@@ -99,8 +102,8 @@ class Link(NamedTuple):
 
 @descriptions.part(name="links.link")
 def link(
-    latency: float = 0.0,
-    bandwidth: float | None = None,
+    latency: float | str = 0.0,
+    bandwidth: float | str | None = None,
     *,
     all_reduce: str = "ring",
     is_half_duplex: bool = False,
@@ -108,12 +111,15 @@ def link(
     """Make a link with these properties; by default messages take no time.
 
     Args:
-        latency: seconds, >= 0.
-        bandwidth: bits per second, > 0; None: unlimited. To predict real runs, use the measured throughput of an
-            all-reduce, which is lower than the nominal bandwidth.
+        latency: seconds, >= 0, or a text with a unit, such as "5us".
+        bandwidth: bits per second, > 0, or a text such as "10Gbit" or "1.5GB/s"; None: unlimited. To predict real runs,
+            use the measured throughput of an all-reduce, which is lower than the nominal bandwidth.
         all_reduce: "ring", "halving_doubling" or "tree"; see the module.
         is_half_duplex: whether a worker cannot send and receive at the same time.
     """
+    if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
+        numbers = _number(units.seconds, "latency", latency), _number(units.bandwidth, "bandwidth", bandwidth)
+        return link(*numbers, all_reduce=all_reduce, is_half_duplex=is_half_duplex)
     latency = arguments.real("latency", latency, low=0.0)
     bandwidth = math.inf if bandwidth is None else arguments.real("bandwidth", bandwidth, above=0.0)
     arguments.one_of("all_reduce", all_reduce, ALL_REDUCES)
@@ -128,39 +134,106 @@ LOST_BANDWIDTH = 0.086
 
 
 @descriptions.part(name="links.over_tcp")
-def over_tcp(bandwidth: float, latency: float | None = None) -> Link:
+def over_tcp(bandwidth: float | str, latency: float | str | None = None) -> Link:
     """Make the link that real training over TCP sees at a nominal bandwidth.
 
     `EFFECTIVE_LATENCY` and `LOST_BANDWIDTH` were fitted to ten runs of data-parallel training and DiLoCo on four
     machines; see `docs/time.md` for the errors.
 
     Args:
-        bandwidth: nominal, bits per second, > 0.
-        latency: seconds of one hop, >= 0; default `EFFECTIVE_LATENCY`.
+        bandwidth: nominal, bits per second, > 0, or a text with a unit, such as "10Gbit" or "1.5GB/s".
+        latency: seconds of one hop, >= 0, or a text such as "5us"; default `EFFECTIVE_LATENCY`.
     """
+    if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
+        return over_tcp(_number(units.bandwidth, "bandwidth", bandwidth), _number(units.seconds, "latency", latency))
     bandwidth = arguments.real("bandwidth", bandwidth, above=0.0)
     loss = 1 + LOST_BANDWIDTH * max(0.0, math.log(1e9 / bandwidth))
     return link(EFFECTIVE_LATENCY if latency is None else latency, bandwidth / loss)
 
 
-def from_csv(path: str | os.PathLike[str], *, num_workers: int, latency: float | None = None) -> Link:
-    """Fit a link to measured all-reduces: a line for each, with columns `bits` (or `bytes`) of a message and `seconds`.
+def _number(read: Callable[[str, Any], Any], name: str, value: Any) -> Any:
+    """Return the number in a text with a unit, and anything else unchanged."""
+    return read(name, value) if units.has_unit(value) else value
+
+
+POOR_FIT = 0.25
+"""Relative error of a fitted link, at the largest message or in the median, from which on `calibrate` warns."""
+
+
+class Calibration(NamedTuple):
+    """A link that was fitted to measured all-reduces, and how well it fits."""
+
+    link: Link
+    num_workers: int
+    """n, between which the times were measured."""
+    num_hosts: int | None
+    """Number of machines that they were on; None if the file does not say."""
+    num_bytes: np.ndarray
+    """float64[m]: the size of each measured message."""
+    errors: np.ndarray
+    """float64[m]: fitted seconds/measured seconds - 1."""
+    is_latency_fitted: bool
+    """False if the latency was given or assumed."""
+
+
+def calibrate(
+    path: str | os.PathLike[str], *, num_workers: int | None = None, latency: float | str | None = None
+) -> Calibration:
+    """Fit the link of a ring to measured all-reduces, by least squares of the relative errors.
+
+    The file is a table with the columns `bits` (or `bytes`) of a message and `seconds`, or the output of nccl-tests'
+    `all_reduce_perf`. NCCL changes its protocol with the size of a message, and those of training are large; so its
+    bandwidth is that of the messages with at least a quarter of the largest size. A `UserWarning` says if the link fits
+    poorly, or if all messages are too small to tell the bandwidth.
 
     Args:
-        path: the file, with a line of headings.
-        num_workers: n >= 2, with which the times were measured.
-        latency: seconds of one hop, >= 0. Default: fitted if the file has messages of several sizes, otherwise
-            `EFFECTIVE_LATENCY`.
+        path: the file.
+        num_workers: n >= 2, with which the times of a table were measured. The output of nccl-tests tells its own
+            number of ranks, which is used instead.
+        latency: seconds of one hop, >= 0, or a text such as "5us". Default: fitted if the file has messages of several
+            sizes; otherwise `EFFECTIVE_LATENCY` for a table, and 0 for nccl-tests.
 
     Raises:
         FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), or all messages together take no longer than the latency.
+        ValueError: a line is wrong (its number is given), another collective operation was measured, or the messages
+            take no longer than the latency.
     """
-    n = arguments.integer("num_workers", num_workers, low=2)
-    latency = None if latency is None else arguments.real("latency", latency, low=0.0)
+    n = None if num_workers is None else arguments.integer("num_workers", num_workers, low=2)
+    given = None if latency is None else arguments.real("latency", _number(units.seconds, "latency", latency), low=0.0)
     file = files.expanded(path)
+    text = texts.read(file) if file.is_file() else ""
+    if is_of_nccl := nccl_tests.is_output(text):
+        num_bytes, seconds, n, num_hosts = nccl_tests.read(file, text, n)
+    else:
+        (num_bytes, seconds), num_hosts = _timed(file), None
+    if n is None:
+        raise ValueError(f"num_workers is missing; {path} does not say between how many workers it was measured")
+    hops, sent = 2 * (n - 1), 2 * (n - 1) / n * 8 * num_bytes
+    if is_latency_fitted := given is None and len(set(num_bytes.tolist())) > 1:
+        from scipy import optimize  # slow to import and rarely needed
+
+        terms = np.stack([np.full(len(sent), hops), sent], axis=1)
+        (hop, per_bit), _ = optimize.nnls(terms / seconds[:, None], np.ones(len(sent)))
+    else:
+        hop = given if given is not None else 0.0 if is_of_nccl else EFFECTIVE_LATENCY
+    if is_of_nccl or not is_latency_fitted:
+        counts = num_bytes >= is_of_nccl * num_bytes.max() / 4
+        per_bit = np.median(((seconds - hops * hop) / sent)[counts])
+    if per_bit <= 0:
+        raise ValueError(
+            f"{path}: an all-reduce of {seconds.min():.3g} s takes no longer than its {hops} hops of {hop:.3g} s; "
+            "measure a larger message, or give a smaller latency"
+        )
+    errors = (hops * hop + sent * per_bit) / seconds - 1
+    if doubt := _doubt(num_bytes, errors, hops * hop / (sent.max() * per_bit)):
+        warnings.warn(f"{path}: {doubt}", UserWarning, stacklevel=2)
+    return Calibration(link(float(hop), 1 / float(per_bit)), n, num_hosts, num_bytes, errors, is_latency_fitted)
+
+
+def _timed(file: Path) -> tuple[np.ndarray, np.ndarray]:
+    """Return the bytes and the seconds in each line of a table."""
     names = traces.headings_of(file, (("bits", "seconds"), ("bytes", "seconds")))
-    bits, seconds = np.array(
+    sizes, seconds = np.array(
         [
             [
                 traces.as_seconds(file, number, cell, above=0.0, column=name)
@@ -169,21 +242,31 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, latency: float |
             for number, row in traces.read_lines(file, names)
         ]
     ).T
-    hops, sent = np.full(len(bits), 2.0 * (n - 1)), 2 * (n - 1) / n * bits * (8 if names[0] == "bytes" else 1)
-    if latency is None and len(set(bits.tolist())) > 1:
-        from scipy import optimize  # slow to import and rarely needed
+    return sizes / (8 if names[0] == "bits" else 1), seconds
 
-        # each line counts by its relative error
-        (latency, per_bit), _ = optimize.nnls(np.stack([hops, sent], axis=1) / seconds[:, None], np.ones(len(bits)))
-    else:
-        latency = EFFECTIVE_LATENCY if latency is None else latency
-        per_bit = float(np.median((seconds - hops * latency) / sent))
-    if per_bit <= 0:
-        raise ValueError(
-            f"{path}: an all-reduce of {seconds.min():.3g} s takes no longer than its {2 * (n - 1)} hops of "
-            f"{latency:.3g} s; measure a larger message, or give a smaller latency"
+
+def _doubt(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:
+    """Return why a fit cannot be relied on; the last argument compares the two terms of the largest message."""
+    largest = units.as_bytes(num_bytes.max())
+    if latency_over_sending > 1:
+        return (
+            f"even the largest message, of {largest}, takes less time than the latency, so the bandwidth is uncertain; "
+            "measure messages as large as the model"
         )
-    return link(float(latency), 1 / per_bit)
+    at_largest, typical = abs(np.median(errors[num_bytes == num_bytes.max()])), np.median(abs(errors))
+    if max(at_largest, typical) >= POOR_FIT:
+        return (
+            f"a latency and a bandwidth fit these times poorly, with errors of {typical:.0%} in the median and "
+            f"{at_largest:.0%} at {largest}; keep only the sizes near those of your messages"
+        )
+    return None
+
+
+def from_csv(
+    path: str | os.PathLike[str], *, num_workers: int | None = None, latency: float | str | None = None
+) -> Link:
+    """Return the link that `calibrate` fits to the all-reduces in a file; the arguments and errors are the same."""
+    return calibrate(path, num_workers=num_workers, latency=latency).link
 
 
 @descriptions.part(name="links.groups")

@@ -20,7 +20,7 @@ import jax
 import optax
 
 from elastic_jax import optimizers
-from elastic_jax._core import arguments, opt_states
+from elastic_jax._core import arguments, opt_states, units
 
 PARTS: Mapping[str, str] = {
     "barrier": "elastic_jax.barriers",
@@ -108,6 +108,7 @@ def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, *
 
 
 def _value(name: str, text: str) -> Any:
+    text = units.quoted(text) if name == "link" else text
     try:
         node = ast.parse(text, mode="eval").body
     except (SyntaxError, ValueError):

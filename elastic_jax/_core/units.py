@@ -1,0 +1,132 @@
+"""Quantities with units, as people write them: '10Gbit', '1.5 GB/s', '5us', '7B', '90%'.
+
+Each reader returns a value that is not a string unchanged, so that the caller checks the range of both alike. What can
+be read in two ways is refused: '10G' and '10gb' may be bits or bytes, '5m' minutes or milliseconds, and '1,250' a
+thousand times more or less.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from typing import Any
+
+from elastic_jax._core import files
+
+_NUMBER = r"[+-]?+(?>\d{1,3}(?:,\d{3}){2,}|\d+(?:_\d+)*\.?\d*|\.\d+)(?:[eE][+-]?\d{1,4})?+"
+_QUANTITY = re.compile(rf"\s*({_NUMBER})\s*(.*?)\s*", re.DOTALL)
+_UNQUOTED = re.compile(rf"(?<=[(,=])\s*({_NUMBER} ?[^\W\d_][\w/]*)(?=\s*[,)])")
+_SIZE = re.compile(r"(?P<prefix>[kmgt]?)(?P<binary>(?<=[kmgt])i)?(?P<of>bits?|bytes?|b)", re.IGNORECASE)
+_PER_SECOND = re.compile(r"(/s(ec)?|ps)$", re.IGNORECASE)
+_SECONDS = {
+    **dict.fromkeys(("s", "sec", "second", "seconds"), "1"),
+    **dict.fromkeys(("ms", "msec"), "1e-3"),
+    **dict.fromkeys(("us", "usec", "μs"), "1e-6"),  # casefold turns the micro sign into this letter
+    "ns": "1e-9",
+    "min": "60",
+    "h": "3600",
+}
+_COUNTS = {
+    **dict.fromkeys(("k", "thousand"), "1e3"),
+    **dict.fromkeys(("m", "million"), "1e6"),
+    **dict.fromkeys(("b", "bn", "g", "billion"), "1e9"),
+    **dict.fromkeys(("t", "trillion"), "1e12"),
+}
+
+
+def bandwidth(name: str, value: Any) -> Any:
+    """Return bits per second, of a text such as '10Gbit', '10Gbps' or '1.5GB/s'."""
+    kind = "bits per second, or have a unit that tells bits from bytes, as in 10Gbit, 10Gbps or 1.25GB/s"
+    return _read(name, value, lambda unit: _bits(_PER_SECOND.sub("", unit)), kind)
+
+
+def seconds(name: str, value: Any) -> Any:
+    """Return seconds, of a text such as '5us', '250ms' or '2min'."""
+    kind = "seconds, or have one of the units ns, us, ms, s, min and h, as in 250ms"
+    return _read(name, value, lambda unit: _SECONDS.get(unit.casefold()), kind)
+
+
+def share(name: str, value: Any) -> Any:
+    """Return a fraction, of a text such as '90%'."""
+    return _read(name, value, {"%": "0.01"}.get, "a fraction or a percentage, as in 0.9 or 90%")
+
+
+def count(name: str, value: Any) -> Any:
+    """Return an integer, of a text such as '7e9', '7B' or '124M'."""
+    kind = "a whole number, as in 124000000, 1.24e8, 124M or 7B"
+    return _read(name, value, lambda unit: _COUNTS.get(unit.casefold()), kind, is_whole=True)
+
+
+def num_bytes(name: str, value: Any) -> Any:
+    """Return a whole number of bytes, of a text such as '4MB', which is 4·10⁶, or '4MiB', which is 4·2²⁰."""
+    kind = "a whole number of bytes, or have a unit that tells bits from bytes, as in 4MB or 4MiB"
+    return _read(name, value, lambda unit: (bits := _bits(unit)) and bits / 8, kind, is_whole=True)
+
+
+def has_unit(value: Any) -> bool:
+    """Return whether `value` is a text in which something follows a number."""
+    found = _QUANTITY.fullmatch(value) if isinstance(value, str) else None
+    return bool(found and found[2])
+
+
+def quoted(call: str) -> str:
+    """Put the quantities in a call in quotation marks, so that 'link(5us, 10Gbit)' can be parsed as Python."""
+    return _UNQUOTED.sub(r"'\1'", call)
+
+
+def _bits(unit: str) -> Decimal | None:
+    """Return the bits in a unit of size; None if it is unknown, or if its case may be careless, as in 'gb'."""
+    found = _SIZE.fullmatch(unit)
+    if found is None or (found["of"] in "bB" and found["prefix"] in ("m", "g", "t")):
+        return None
+    power = " kmgt".index(found["prefix"].lower() or " ")
+    is_bytes = found["of"] == "B" or found["of"].lower().startswith("byte")
+    return Decimal((1024 if found["binary"] else 1000) ** power * (8 if is_bytes else 1))
+
+
+def _read(
+    name: str, value: Any, factor_of: Callable[[str], Decimal | str | None], kind: str, *, is_whole: bool = False
+) -> Any:
+    """Return the number in a text times the factor of its unit, without the rounding errors of a product of floats."""
+    if not isinstance(value, str):
+        return value
+    found = _QUANTITY.fullmatch(value)
+    factor = None if found is None else factor_of(found[2]) if found[2] else "1"
+    may_be_thousands = is_whole and re.fullmatch(r"\d{1,3}\.000", value.strip())
+    if found is not None and factor is not None and not may_be_thousands:
+        number = Decimal(found[1].replace(",", "")) * Decimal(factor)
+        if math.isfinite(number) and (not is_whole or number == int(number)):
+            return int(number) if is_whole else float(number)
+    raise ValueError(f"{name} = {files.brief(value)} cannot be read; it must be {kind}")
+
+
+def as_bandwidth(bits_per_second: float) -> str:
+    """Return a text such as '10 Gbit/s'."""
+    return _scaled(bits_per_second, [(1e3**power, f"{prefix}bit/s") for power, prefix in enumerate(["", *"kMGT"])])
+
+
+def as_bytes(number: float) -> str:
+    """Return a text such as '134 MB'."""
+    return _scaled(number, [(1.0, "bytes"), (1e3, "kB"), (1e6, "MB"), (1e9, "GB"), (1e12, "TB")])
+
+
+def as_seconds(number: float) -> str:
+    """Return a text such as '3.8 ms'."""
+    return _scaled(number, [(1e-6, "us"), (1e-3, "ms"), (1.0, "s")]) if number else "0 s"
+
+
+def _scaled(number: float, scales: Sequence[tuple[float, str]]) -> str:
+    number = float(f"{number:.3g}")
+    scale, unit = max((each for each in scales if each[0] <= number), default=scales[0])
+    return f"{number / scale:g} {unit}"
+
+
+def rounded(number: float, error: float = 0.0, *, most: int = 4) -> str:
+    """Return a number up to the first digit of its standard `error`, and with at most `most` significant digits."""
+    if number == 0 or not math.isfinite(number):
+        return f"{number:g}"
+    known = 1 + math.floor(math.log10(abs(number))) - math.floor(math.log10(error)) if 0 < error < math.inf else most
+    shown = float(f"{number:.{min(max(known, 1), most)}g}")
+    return f"{shown:,.0f}" if 1e4 <= abs(shown) < 1e12 else f"{shown:g}"
