@@ -14,7 +14,7 @@ INSTALL = $(if $(UV),$(UV) pip install --python $(BIN)/python,$(BIN)/python -m p
 	--quiet -c $(CONSTRAINTS) $(PIP_ARGS)
 # Tests keep what they compile, Python's too, so that the next ones, and other processes, need not compile it again. All
 # checkouts of a machine share the folder with `.ci/run`.
-PROGRAMS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/elastic_jax_ci/programs
+PROGRAMS ?= $(or $(if $(filter /%,$(firstword $(XDG_CACHE_HOME))),$(XDG_CACHE_HOME)),$(HOME)/.cache)/elastic_jax_ci/programs
 KEPT = PYTHONDONTWRITEBYTECODE= JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0 \
 	JAX_COMPILATION_CACHE_DIR="$$($(BIN)/python -m elastic_jax._core.compiled_programs "$(PROGRAMS)")"
 # Most of their time goes into compiling small programs that run once: XLA leaves out what takes it longest.

@@ -24,14 +24,14 @@ from unittest import mock
 import jax
 import jax.numpy as jnp
 import numpy as np
-from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from elastic_jax import costs
 from elastic_jax._core import jax_internals
 from elastic_jax._core.jax_internals import ClosedJaxpr
 from elastic_jax._reports import provenance
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import Console, page
 from elastic_jax.costs import Accelerator, Cost
 
 CHEAP = 1e8
@@ -180,7 +180,7 @@ def plan(
     chosen = costs.ACCELERATORS[accelerator]
     with (
         tempfile.TemporaryDirectory() as folder,
-        Console(stderr=True).status(f"lowering all programs of {name} for {chosen.name}, which can take minutes"),
+        Console(stderr=True).status(Text(f"lowering all programs of {name} for {chosen.name}, which can take minutes")),
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
         recording(chosen) as programs,

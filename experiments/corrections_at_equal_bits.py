@@ -142,7 +142,7 @@ def measure(config: Config, run_dir: Path) -> Results:
                 kept = record.kept(run_dir, name, partial(trace, config, traced, own, least[alpha]["values"]))
                 labels = {"method": way, "examples": batch_size, "alpha": alpha}
                 rows += [{**labels, "budget": budget, **reported(config, kept, budget)} for budget in BUDGETS]
-            page().print(f"[bold]{way}[/bold] with {batch_size} examples is done")
+            page().print(f"{way} with {batch_size} examples is done")
     return Results(rows)
 
 

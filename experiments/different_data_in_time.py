@@ -162,7 +162,7 @@ def measure(config: Config, run_dir: Path) -> Results:
                 kept = record.kept(run_dir, name, partial(run, reported, both))
                 labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best}
                 rows += judged(config, kept, least[contrast][reported], labels)
-            page().print(f"[bold]{method}[/bold], {slowdown:g} times slower: done")
+            page().print(f"{method}, {slowdown:g} times slower: done")
     return Results(rows)
 
 

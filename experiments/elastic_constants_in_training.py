@@ -106,13 +106,13 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Train under all relaxations; the first result is synchronous SGD, whose gradients give σ²."""
     images = Images(config.dataset, config.reduction, config.channels, config.num_examples)
     problem = images.problem(num_workers=config.num_workers, batch_size=config.batch_size)
-    page().print(f"[bold]{SYNCHRONOUS}[/bold], for σ² and the loss")
+    page().print(f"{SYNCHRONOUS}, for σ² and the loss")
     reference = record.kept(run_dir, SYNCHRONOUS, partial(train, config, problem, None, run_dir))
     losses = curves.in_stretches(reference["losses"], config.num_points)
     rows: list[Result] = [{"relaxation": SYNCHRONOUS, "loss": losses}]
     for relaxation in relaxations.relaxations():
         if not config.rows or relaxation.name in config.rows:
-            page().print(f"[bold]{relaxation.title}[/bold]")
+            page().print(relaxation.title)
             kept = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
             rows.append(result(config, problem, relaxation, kept, largest_mean(reference["variances"])))
     return Results(rows)

@@ -134,13 +134,13 @@ def measure(config: Config, run_dir: Path) -> Results:
         return float(curves.last_quarter(control(step_size, config.seed + 1, 1).history["losses"][1]).mean())
 
     step_size = sweeps.best(sweeps.kept_search(run_dir, "search", cost, config.step_size))
-    page().print(f"[bold]control[/bold]: α = {step_size:g}, {len(costs.order)} layers")
+    page().print(f"control: α = {step_size:g}, {len(costs.order)} layers")
     trained = []
     for kind, share in settings(config):
         name = f"{kind.partition('-')[0]}_{share:g}"
         own = control if share == 1 else runner(config, problem, kind, share)
         trained.append(record.kept(run_dir, name, partial(train, config, problem, own, step_size)))
-        page().print(f"[bold]{kind}, β = {share:g}[/bold] is done")
+        page().print(f"{kind}, β = {share:g} is done")
     dry_run.end()
     sizes = zip(range(len(costs.order)), costs.elements.tolist(), costs.operations.tolist(), strict=True)
     tables.save_csv(run_dir / "layers.csv", ("layer", "elements", "operations"), sizes)

@@ -167,7 +167,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             "accuracies": kept["accuracy_curves"],
         }
         rows.append({**labels, "step_size": best[setting], "bits": int(kept["num_bits"]), **measured})
-        page().print(f"[bold]{setting.name}[/bold]: loss {kept['losses'].mean():.3f} at α = {best[setting]:g}")
+        page().print(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best[setting]:g}")
     Results(tried).save(run_dir / "searches.csv")
     return Results(rows)
 

@@ -118,7 +118,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     rows = []
     for problem in PROBLEMS:
         for family in config.families:
-            page().print(f"[bold]{problem}[/bold], {family}")
+            page().print(f"{problem}, {family}")
             for way in ways(config, family):
                 rows += run_one(config, problem, way, run_dir)
     return Results(rows)

@@ -31,6 +31,7 @@ import matplotlib
 import numpy as np
 
 from elastic_jax import algorithms, base, compressors, metrics, problems, run
+from elastic_jax._core import files
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
 from experiments.parts import tables
@@ -104,6 +105,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     """Train, show the table, and write config, metrics, figure and answer to `run_dir`."""
     start = time.perf_counter()
     console = page()
+    files.check_local("run_dir", run_dir)
     run_dir.mkdir(parents=True, exist_ok=True)
     (run_dir / "config.json").write_text(json.dumps({"size": size, **asdict(config)}, indent=2) + "\n")
 
@@ -111,7 +113,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
 
     def train_and_tell(setting: tuple[str, ModuleType, dict[str, Any]]) -> Row:
         row = train(config, problem, *setting, progress=size == "paper")
-        console.print(f"[bold]{row.label}[/bold]: {cells(row)[1]}")
+        console.print(f"{row.label}: {cells(row)[1]}")
         return row
 
     if size == "paper":  # long runs, which keep all cores busy

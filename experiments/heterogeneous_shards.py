@@ -229,7 +229,7 @@ def train(
     compiled: dict[tuple[str, int], base.Algorithm] = {}
     trained = {}
     for method in methods(config):
-        page().print(f"[bold]{method.title}[/bold], {method.num_steps} steps")
+        page().print(f"{method.title}, {method.num_steps} steps")
         algorithm = build(config, method, network.problem.oracle)
         algorithm = compiled.setdefault((method.kind, method.period), algorithm)
         given = {"num_steps": method.num_steps, "seed": config.seed}

@@ -96,7 +96,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Run all sweeps on all problems; then some on the logistic one with several step sizes, `STEP_SIZE`."""
     rows = []
     for sweep in chosen(config):
-        page().print(f"[bold]{sweep.title}[/bold], {sweep.symbol}: B = {sweep.law}")
+        page().print(f"{sweep.title}, {sweep.symbol}: B = {sweep.law}")
         for value in sweep.values[: config.num_values]:
             rows += at(config, sweep, value, run_dir)
     return Results(rows + [row for sweep in chosen(config) for row in at_step_sizes(config, sweep, run_dir)])

@@ -133,7 +133,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     trainer, rates = Trainer(config, partial(server, config), seed=config.seed), {}
     for way in config.ways:
         rates[way] = best_rates(config, trainer, way, run_dir)
-        page().print(f"[bold]{way}[/bold]: rates {rates[way].inner:.3g}, {rates[way].outer or 1:.3g}")
+        page().print(f"{way}: rates {rates[way].inner:.3g}, {rates[way].outer or 1:.3g}")
     trained = {}
     for own, split in keys(config):
         compute = partial(train, trainer, own, rates[own.way], split)

@@ -127,7 +127,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             compute = partial(train, config, trainer, alpha, setting, own)
             rows.append(result(config, alpha, setting, own, record.kept(run_dir, f"{alpha:g}_{setting.name}", compute)))
             loss = rows[-1]["loss"].mean()
-            page().print(f"{split(alpha)}, [bold]{setting.title}[/bold], H = {setting.period}: loss {loss:.4f}")
+            page().print(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {loss:.4f}")
     return Results(rows)
 
 

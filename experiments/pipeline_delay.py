@@ -165,7 +165,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         fresh = record.kept(run_dir, f"{name}_0", partial(searched, config, train, OPTIMIZERS[name].start))
         best = fresh["rates"][chosen(fresh)]
         rows.append(result(name, 0, 0.0, FROM_FRESH, fresh, chosen(fresh)))
-        page().print(f"[bold]{name}[/bold]: rate {best:.3g}, loss {rows[-1]['loss'].mean():.4g}")
+        page().print(f"{name}: rate {best:.3g}, loss {rows[-1]['loss'].mean():.4g}")
         rates = best / OPTIMIZERS[name].factor ** np.arange(config.num_rates)
         for delay in config.delays:
             runs = record.kept(run_dir, f"{name}_{delay}", partial(train, rates, delay))

@@ -127,7 +127,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         name = "_".join(kind.replace(",", "").split())
         rows.append(result(config, kind, record.kept_seeds(run_dir, name, config.num_seeds, compute)))
         mean, node = (rows[-1][place].mean() for place in ("accuracy", "accuracy_of_node"))
-        page().print(f"[bold]{kind}[/bold]: {mean:.2f} %, one node {node:.2f} %")
+        page().print(f"{kind}: {mean:.2f} %, one node {node:.2f} %")
     return Results(rows)
 
 

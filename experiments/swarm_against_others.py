@@ -153,7 +153,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             best[setting.way] = rows[-1]["step_size"]
             mean, node = (rows[-1][place].mean() for place in ("accuracy", "accuracy_of_node"))
             title = f"{setting.way}, n = {num_workers}, epochs × {setting.multiplier:g}"
-            page().print(f"[bold]{title}[/bold]: {mean:.2f} %, one node {node:.2f} %")
+            page().print(f"{title}: {mean:.2f} %, one node {node:.2f} %")
     return Results(rows)
 
 

@@ -218,7 +218,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         compute = partial(train, config, problem, program, run_dir / "runs" / own)
         kept = record.kept_seeds(run_dir, own, config.num_seeds, compute)
         rows.append(result(config, corpus, name, multiplier, step_sizes[name], kept))
-        page().print(f"[bold]{rows[-1]['way']}[/bold]: BLEU {rows[-1]['bleu'].mean():.1f}")
+        page().print(f"{rows[-1]['way']}: BLEU {rows[-1]['bleu'].mean():.1f}")
     return Results([*rows, {"way": SOURCE, "bleu": copied}])
 
 

@@ -18,8 +18,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 import proofs_check
 from elastic_jax import algorithms, devices
@@ -267,7 +267,7 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
             closest_call = "" if check.ratio is None else closeness(check)
             where = "; ".join(filter(None, (check.where, check.reason)))
             cells = check.id, listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call, where
-            output.add_row(*(escape(texts.visible(cell)) for cell in cells))
+            output.add_row(*(Text(texts.visible(cell)) for cell in cells))
         return output
     for heading in ("id", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"):
         output.add_column(heading)

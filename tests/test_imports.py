@@ -64,12 +64,12 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     assert package == {"elastic_jax", *moved}
     assert variants == {
         "elastic_jax.algorithms",
+        "elastic_jax._core.files",
         "elastic_jax._core.registry",
         "elastic_jax._core.usual_names",
         *FAMILIES,
     }
-    read = {"elastic_jax._core.texts", "elastic_jax._core.files"}
-    assert text == {*read, "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
+    assert text == {"elastic_jax._core.texts", "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
     assert listed == {"elastic_jax._reports", "elastic_jax._reports.console", "elastic_jax._core.compiled_programs"}
     assert names & set(SLOW) == {"jax"}
     assert loop & set(SLOW) == set()

@@ -214,7 +214,7 @@ def folder(name: str, value: Any) -> Path:
     """Return `value` as the path of a folder, which need not exist; a leading ~ is the home folder."""
     if not isinstance(value, (str, os.PathLike)):
         raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be the path of a folder")
-    path = files.expanded(value)
+    path = files.expanded(value, name)
     if os.path.exists(path) and not os.path.isdir(path):
         raise ValueError(f"{name} = {value!r} is a file; it must be the path of a folder")
     return path

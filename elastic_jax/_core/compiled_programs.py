@@ -12,7 +12,9 @@ import hashlib
 import importlib
 import os
 import platform
+import stat
 import sys
+import warnings
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -27,18 +29,36 @@ SUFFIX = "-cache"
 """Suffix of every entry."""
 
 
+class UnsafeFolderError(PermissionError):
+    """Another user could put a program into the folder, which JAX would then execute."""
+
+
 def keep_by_default() -> None:
     """Make JAX keep this process's programs in the user's cache folder; call it before JAX is imported.
 
     JAX's environment variables take precedence: JAX_COMPILATION_CACHE_DIR chooses another folder, and
-    JAX_ENABLE_COMPILATION_CACHE=false turns the cache off. If the folder is not writable, nothing is kept.
+    JAX_ENABLE_COMPILATION_CACHE=false turns the cache off. Nothing is read or kept if the folder is read-only, or, with
+    a warning, if another user could change it.
     """
     is_off = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "").lower() in ("0", "false", "f", "no", "n", "off")
     if is_off or "JAX_COMPILATION_CACHE_DIR" in os.environ or "jax" in sys.modules:
         return
+    # the XDG specification declares relative paths invalid: they would find programs in whatever folder one works in
+    caches = [Path(os.environ.get("XDG_CACHE_HOME", "")), Path(os.path.expanduser("~/.cache"))]
+    cache = next(filter(Path.is_absolute, caches), None)
+    if cache is None:
+        return
     try:
-        folder = ready(Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "elastic_jax" / "compiled")
-    except (OSError, RuntimeError):  # a home that is missing or read-only
+        folder = ready(cache / "elastic_jax" / "compiled")
+    except UnsafeFolderError as error:
+        warnings.warn(
+            f"compiled programs are not cached: {error}. Or set XDG_CACHE_HOME to a folder of your own, or "
+            "JAX_ENABLE_COMPILATION_CACHE=false",
+            UserWarning,
+            stacklevel=2,
+        )
+        return
+    except OSError:  # a home that is missing or read-only
         return
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
     # also keep small programs, since a run has dozens
@@ -49,18 +69,69 @@ def ready(parent: Path) -> Path:
     """Return the folder in `parent` for this machine's processor, after removing broken entries and limiting its size.
 
     Each kind of processor has its own folder, since clusters share home directories, and a program may use instructions
-    that other processors do not have.
+    that other processors do not have. Only the user has access to it, and its path has no symbolic links.
+
+    Raises:
+        UnsafeFolderError: another user could change it.
+        OSError: it cannot be created, or is read-only.
     """
-    folder = parent / _processor()
-    folder.mkdir(parents=True, exist_ok=True)
-    checked = parent / f"{folder.name}.checked"
+    folder = _private(parent.absolute() / _processor())
+    checked = folder.with_name(f"{folder.name}.checked")
     last = checked.stat().st_mtime_ns if checked.exists() else 0
     if folder.stat().st_mtime_ns >= last:  # there are new entries
-        now = parent / f"{folder.name}.{os.getpid()}"
+        now = folder.with_name(f"{folder.name}.{os.getpid()}")
         now.touch()  # before checking, to get the time from the clock of the file system
         _remove_broken_and_old(folder, last)
         now.replace(checked)
     return folder
+
+
+def _private(path: Path) -> Path:
+    """Create a folder to which only the user has access, or close an existing one; return its real path."""
+    folder = Path(os.path.realpath(path))
+    for place in (*reversed(path.parents), path):
+        if os.path.lexists(place):
+            _check_safe(place, is_cache=False)
+    # from the top, so that nothing is created in a folder of somebody else
+    for place in (*reversed(folder.parents), folder):
+        if not place.is_dir():
+            place.mkdir(mode=0o700, exist_ok=True)
+        _check_safe(place, is_cache=place in (folder, folder.parent))
+    for place in (folder.parent, folder):
+        if not (place.stat().st_mode & stat.S_IWUSR and os.access(place, os.W_OK)):  # root has access despite the mode
+            raise PermissionError(f"{place} is read-only")
+    for place in (folder.parent, folder) if folder == path else (folder,):  # a link may lead into any folder
+        if place.stat().st_mode & 0o077:  # earlier versions let everybody read
+            place.chmod(0o700)
+    return folder
+
+
+def _check_safe(place: Path, *, is_cache: bool) -> None:
+    """Raise an `UnsafeFolderError` if another user can write to a folder of the cache, or replace one further down."""
+    if sys.platform == "win32":  # its permissions are not in the mode, and a user's profile is private
+        return
+    status = place.lstat()
+    if status.st_uid != os.geteuid() and (is_cache or status.st_uid != 0):
+        raise UnsafeFolderError(f"{place} belongs to another user")
+    if stat.S_ISLNK(status.st_mode) or not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        return
+    if is_cache:  # closing it is not enough, since it may have their programs already
+        raise UnsafeFolderError(f"others can write to {place}; delete it")
+    is_sticky = status.st_mode & stat.S_ISVTX  # as in /tmp, where only its owner can rename an entry
+    if not is_sticky and (status.st_mode & stat.S_IWOTH or not _is_own_group(status.st_gid)):
+        raise UnsafeFolderError(f"others can write to {place}; forbid that with chmod go-w")
+
+
+def _is_own_group(number: int) -> bool:
+    """Return whether this is the user's private group; systems that have these let the group write by default."""
+    import grp  # only on Unix
+    import pwd
+
+    try:
+        user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(number)
+    except KeyError:
+        return False
+    return number == user.pw_gid and {group.gr_name, *group.gr_mem} == {user.pw_name}
 
 
 def _remove_broken_and_old(folder: Path, last: int) -> None:
@@ -71,12 +142,12 @@ def _remove_broken_and_old(folder: Path, last: int) -> None:
     entries = []
     for path in folder.glob(f"*{SUFFIX}"):
         try:
-            stat = path.stat()
-            is_too_large = stat.st_size > MAX_SHARE * MAX_BYTES
-            if is_too_large or (stat.st_mtime_ns >= last and not _can_be_unpacked(path.read_bytes())):
+            status = path.stat()
+            is_too_large = status.st_size > MAX_SHARE * MAX_BYTES
+            if is_too_large or (status.st_mtime_ns >= last and not _can_be_unpacked(path.read_bytes())):
                 path.unlink()
             else:
-                entries.append((max(stat.st_atime_ns, stat.st_mtime_ns), max(stat.st_size, MIN_BYTES), path))
+                entries.append((max(status.st_atime_ns, status.st_mtime_ns), max(status.st_size, MIN_BYTES), path))
         except FileNotFoundError:  # another process has deleted it
             continue
     num_bytes = 0
@@ -116,4 +187,7 @@ def _processor() -> str:
 
 
 if __name__ == "__main__":
-    print(ready(Path(sys.argv[1]).expanduser()))
+    try:
+        print(ready(Path(sys.argv[1]).expanduser()))
+    except OSError as refusal:  # an empty JAX_COMPILATION_CACHE_DIR turns the cache off
+        sys.exit(f"compiled programs are not cached: {refusal}")

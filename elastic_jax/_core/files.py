@@ -26,10 +26,45 @@ _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x1a\x1c-\x1f]")
 """Characters that occur in UTF-16 bytes but not in text; colours of a terminal begin with \\x1b, which is allowed."""
 _LONGEST = 60
 """Largest number of characters that an error shows of a cell."""
+_ADDRESS = re.compile(r"(?:\w+::)*([a-z][a-z0-9+.-]+)://", re.IGNORECASE)
+"""The beginning of an address, also of a chain such as simplecache::s3://. A single letter is a drive of Windows."""
+_SCHEME = re.compile(
+    r"(?:\w+::)*(gs|gcs|s3[an]?|r2|oss|cos|obs|oci|az|azure|azureml|abfss?|adl|wasbs?|swift|(?:web|view)?hdfs|viewfs|dbfs"
+    r"|lakefs|hf|wandb|https?|s?ftps?|ssh|scp|rsync|smb|nfs|davs?|file):",
+    re.IGNORECASE,
+)
+"""What `pathlib` leaves of it: the name of a folder. Only known schemes count, since a name may end in a colon."""
+_MOUNT = (
+    "mount the storage as a folder (with gcsfuse, mount-s3 or rclone mount; e.g. gcsfuse BUCKET /mnt/bucket) "
+    "and give a path in it, or work in a local folder and copy the files"
+)
+_REMEDIES = {"file": "leave out file://"} | dict.fromkeys(("http", "https"), f"download the file, or {_MOUNT}")
 
 
-def expanded(path: str | os.PathLike[str]) -> Path:
-    """Replace a leading ~ by the home folder, unless a file or folder has that name literally."""
+def check_local(name: str, path: str | os.PathLike[str]) -> None:
+    """Raise a `ValueError` if the argument `name` is an address such as gs://bucket, which would become a folder gs:.
+
+    An address is also recognised after it was made a `Path`, made absolute, or appended to a folder. A folder gs: that
+    exists, such as one with runs of an earlier version, is reached by its absolute path.
+    """
+    text, parts = os.fspath(path), Path(path).parts
+    found = _ADDRESS.match(text)
+    for number, part in enumerate(parts):
+        if not found and (found := _SCHEME.fullmatch(part)) and number and os.path.isdir(Path(*parts[: number + 1])):
+            found = None
+    if found:
+        local = f"; the local one of this name is {os.path.abspath(text)}" if os.path.exists(text) else ""
+        remedy = _REMEDIES.get(found[1].lower(), _MOUNT)
+        raise ValueError(f"{name} = {text!r} is an address, but it must be a local path: {remedy}{local}")
+
+
+def expanded(path: str | os.PathLike[str], name: str = "path") -> Path:
+    """Return a user's path; a leading ~ is the home folder, unless a file or folder has that name literally.
+
+    Raises:
+        ValueError: it is an address; `name` is that of the argument.
+    """
+    check_local(name, path)
     # the methods of Path raise errors for names that are too long, and for ~old if there is no such user
     return Path(path if os.path.exists(path) else os.path.expanduser(path))
 

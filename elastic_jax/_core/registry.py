@@ -27,6 +27,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import cast
 
+from elastic_jax._core import files
+
 
 @cache
 def names(package: str) -> tuple[str, ...]:
@@ -59,7 +61,7 @@ def from_user(what: str) -> ModuleType:
         ValueError: the module does not exist, or another module has the file's name.
         ImportError: the module raises an error when it is imported; the message names the line.
     """
-    path = Path(what).expanduser()
+    path = files.expanded(what, "file")
     if path.suffix != ".py":
         return _by_name(what)
     if not path.is_file():

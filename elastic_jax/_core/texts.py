@@ -27,6 +27,8 @@ MARKS = {
 _BEYOND_ASCII = bytes(range(128, 256))
 NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 """A number as programs write it; Python would also accept '1_5'."""
+_UNUSUAL = re.compile(r"[^ -~\n\t\xa0\u2000-\u200a\u200c\u200d\u202f\u3000]")
+"""All but printable ASCII, and the spaces and joiners that are part of ordinary writing."""
 
 
 def read(path: Path) -> str:
@@ -100,7 +102,7 @@ def number(text: str) -> float:
 
 def visible(text: object) -> str:
     """Return `text` for a terminal: control characters are escaped, so they cannot move the cursor or set a colour."""
-    return "".join(letter if letter.isprintable() or letter in "\n\t" else ascii(letter)[1:-1] for letter in str(text))
+    return _UNUSUAL.sub(lambda found: found[0] if found[0].isprintable() else ascii(found[0])[1:-1], str(text))
 
 
 def for_spreadsheet(text: str) -> str:

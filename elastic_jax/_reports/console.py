@@ -12,9 +12,12 @@ from datetime import timedelta
 from types import FrameType
 from typing import Any
 
-from rich.console import Console
+import rich.console
 from rich.live import Live
 from rich.progress import BarColumn, Progress, TextColumn
+from rich.text import Text
+
+from elastic_jax._core import texts
 
 SHOW_AFTER_SECONDS = 2.0
 """Seconds before a bar appears."""
@@ -24,9 +27,23 @@ PAGE = 160
 """Line width without a terminal, characters."""
 
 
+class Console(rich.console.Console):
+    """A console that shows every string as it is, also in the cells, headings and captions of tables.
+
+    Strings may have users' labels and paths in them, so [b] is no markup, :b: is no emoji, control characters are
+    escaped, and a word that is too long for its cell continues in the next line. Styles come from `style=` or a `Text`.
+    """
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        """Return a string as literal text; rich calls this for each one that it measures or shows."""
+        shown = super().render_str(texts.visible(text), **{**options, "markup": False, "emoji": False})
+        shown.overflow = shown.overflow or "fold"
+        return shown
+
+
 def page() -> Console:
     """Return the console for tables: as wide as the terminal; in a file or a log, wide enough for their rows."""
-    return Console(width=None if Console().is_terminal else PAGE, emoji=False)  # a label may contain ":b:"
+    return Console(width=None if Console().is_terminal else PAGE)
 
 
 @contextmanager

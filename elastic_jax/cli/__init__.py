@@ -9,20 +9,21 @@ from __future__ import annotations
 
 import atexit
 import gc
+import io
 import os
 import sys
 import traceback
 import warnings
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
 
 import elastic_jax
-from elastic_jax._core import texts
+from elastic_jax._core import files, texts
 from elastic_jax.cli.bench import Bench
 from elastic_jax.cli.check import Check, New
 from elastic_jax.cli.compare import Compare, Plot
@@ -74,11 +75,16 @@ def main(argv: Sequence[str] | None = None) -> None:
     command = _parse(argv).command
     from elastic_jax._core import compiled_programs  # imported late, so that --help stays fast
 
-    compiled_programs.keep_by_default()
-    gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     warnings.formatwarning = _format_warning
+    if isinstance(sys.stdout, io.TextIOWrapper):  # its encoding may lack letters, as that of a pipe on Windows does
+        sys.stdout.reconfigure(errors="backslashreplace")
+    # Only process 0 would write to the cache, and GPU jobs are reported to hang if only some processes find a program.
+    if not (isinstance(command, Distributed) and command.is_multiprocess()):
+        compiled_programs.keep_by_default()
+    gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
+        _refuse_addresses(command, argv)
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
@@ -119,6 +125,27 @@ def _parse(argv: Sequence[str]) -> CommandLine:
         sys.exit(0)
 
 
+_NOT_PATHS = ("label", "columns", "metric", "reach", "coordinator")
+"""Flags whose text may look like an address."""
+
+
+def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
+    """Raise a `ValueError` if a flag has an address instead of a path, before the command creates anything."""
+    words = [word.partition("=")[2] if word.startswith("--") else word for word in argv]
+    typed = {Path(word): word for word in words}  # a Path has lost the second slash of gs://
+    for field in fields(command):
+        given = getattr(command, field.name)
+        flag = f"--{field.name.replace('_', '-')}"
+        name = flag if any(word.partition("=")[0] == flag for word in argv) else field.name
+        for value in given if isinstance(given, tuple) else (given,):
+            if is_dataclass(value):
+                _refuse_addresses(value, argv)
+            elif isinstance(value, Path):
+                files.check_local(name, typed.get(value, value))
+            elif isinstance(value, str) and field.name not in _NOT_PATHS:
+                files.check_local(name, value)
+
+
 def _check_writable(flag: str, file: Path) -> None:
     """Check the output file first, so that hours of work are not lost to a mistyped path."""
     if file.is_dir():
@@ -142,7 +169,7 @@ def _format_warning(message: Warning | str, category: type[Warning], *place: Any
     """Return a warning for users without the line of code that gave it; others keep it."""
     if category is UserWarning:
         return f"warning: {texts.visible(message)}\n"
-    return _format_other(message, category, *place, **line)
+    return texts.visible(_format_other(message, category, *place, **line))
 
 
 def _print_error(text: str) -> None:

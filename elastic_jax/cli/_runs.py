@@ -14,13 +14,12 @@ import jax
 import numpy as np
 from jax import Array
 from jax.sharding import Mesh
-from rich.console import Console
 from rich.table import Table
 
 from elastic_jax import algorithms, base, clocks, metrics, optimizers, oracles, problems, run
 from elastic_jax._core import arguments, by_name, files, texts
 from elastic_jax._core.jax_internals import jit_fast_compile
-from elastic_jax._reports.console import counting_seconds, page
+from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS
 from elastic_jax.metrics import Metric
@@ -242,7 +241,7 @@ def _record(
         params = [jax.tree.map(lambda leaf, s=seed: leaf[s], rows) for seed in range(flags.num_seeds)]
     with counting_seconds("evaluating the result"):
         scores = [problem.evaluate(seed_params) for seed_params in params]
-    console = Console(soft_wrap=True, emoji=False)
+    console = Console(soft_wrap=True)
     if flags.data is not None and not scores[0]:
         console.print(f"{texts.visible(flags.data)} has no held-out examples to evaluate the result on", markup=False)
     final |= {name: _plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
@@ -332,7 +331,7 @@ class Proofs:
 
     def watched(self, train: Callable[..., run.Result]) -> run.Result:
         """Train, and report violations on stderr as they occur; if the run diverges, print the table first."""
-        stderr = Console(stderr=True, soft_wrap=True, highlight=False, emoji=False)
+        stderr = Console(stderr=True, soft_wrap=True, highlight=False)
         try:
             return train(watch=self._live.Watch(self._checks, lambda text: stderr.print(text, markup=False)))
         except run.Diverged as diverged:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_jax import bands
-from elastic_jax._core import crossings
+from elastic_jax._core import arguments, crossings
 from elastic_jax.bands import Band
 from elastic_jax.run import _folder, _results
 from elastic_jax.run._results import StoredRun
@@ -59,7 +59,7 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
     Raises:
         ValueError: a folder does not contain a run, or is given twice.
     """
-    requested = [Path(folder).absolute() for folder in folders]
+    requested = [arguments.folder("folder", folder).absolute() for folder in folders]
     if len(set(requested)) < len(requested):
         twice = next(path for path in requested if requested.count(path) > 1)
         raise ValueError(f"{twice} is given twice")

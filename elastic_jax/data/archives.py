@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from elastic_jax._core import files
 from elastic_jax.data.dataset import Dataset, from_parts, tell_classes
 
 KINDS = {
@@ -43,6 +44,7 @@ def load_path(path: Path, *, regression: bool | None = None) -> Dataset:
     Raises:
         ValueError: if an array is missing, ambiguous, not finite or of the wrong shape; names the file and the array.
     """
+    files.check_local("path", path)
     try:
         with path.open("rb") as file, np.load(file) as stored:  # np.load leaves a damaged file open
             names = _names(path, stored.files)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from elastic_jax._core import files
 from elastic_jax.data import pickles
 from elastic_jax.data.dataset import Dataset, check_labels, fetch_hint, find_folder
 
@@ -84,6 +85,7 @@ def read(path: Path, variant: Variant, how: str = "replace the file") -> tuple[n
         FileNotFoundError: if the file does not exist.
         ValueError: if it is truncated, corrupt, or a pickle with anything but byte arrays, lists, dicts and text.
     """
+    files.check_local("path", path)
     if not path.is_file():
         raise FileNotFoundError(f"{path} does not exist; {how}")
     planes, labels = (_read_binary if path.suffix == ".bin" else _read_pickle)(path, variant, how)

@@ -82,7 +82,8 @@ def default_root(root: str | os.PathLike[str] | None = None) -> Path:
     """Return the folder of data sets: `root`, else $ELASTIC_JAX_DATA, else ~/.cache/elastic_jax."""
     if root is not None and not isinstance(root, (str, os.PathLike)):
         raise TypeError(f"root = {root!r} is a {type(root).__name__}; it must be the path of a folder, or None")
-    return files.expanded(root or os.environ.get(ROOT_VARIABLE) or "~/.cache/elastic_jax")
+    name = "root" if root else f"${ROOT_VARIABLE}"
+    return files.expanded(root or os.environ.get(ROOT_VARIABLE) or "~/.cache/elastic_jax", name)
 
 
 def fetch_hint(name: str, root: Path) -> str:
@@ -102,6 +103,7 @@ def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable
     Raises:
         FileNotFoundError: if the data set is not found; lists the searched folders, their content, and a hint.
     """
+    files.check_local("root", root)
     folders = list(folders)
     if not root.exists():
         raise FileNotFoundError(f"{name}: the folder {root} does not exist; {fetch_hint(name, root)}")
@@ -133,7 +135,7 @@ def find_file(
         raise TypeError(f"name = {name!r} is a {type(name).__name__}; it must be {own!r}, or the path of {kinds}")
     if name == own:
         return find_folder(own, root, [own], lambda folder: (folder / file).is_file()) / file
-    for path in (files.expanded(name), root / name):
+    for path in (files.expanded(name, "name"), root / name):
         if is_found(path):
             return path
     raise FileNotFoundError(

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from rich.progress import DownloadColumn, Progress, TransferSpeedColumn
 
+from elastic_jax._core import files
+
 TIMEOUT = 30.0
 """Seconds without any data after which a connection counts as lost."""
 _CHUNK = 1 << 18
@@ -48,6 +50,7 @@ def download(
             kept for the next call.
         ValueError: if the complete file is wrong. It is removed.
     """
+    files.check_local("path", path)
     part = path.with_name(path.name + ".part")
     task = progress.add_task(path.name, total=None)
     for attempt in range(num_tries):

@@ -73,7 +73,7 @@ def load_path(
             large as a dense array (over 8 GiB).
     """
     path = files.expanded(path)
-    test = _test_beside(path) if test_path is None else files.expanded(test_path)
+    test = _test_beside(path) if test_path is None else files.expanded(test_path, "test_path")
     if num_features is not None:
         num_features = arguments.integer("num_features", num_features, low=1)
     if regression is not None:

@@ -48,7 +48,7 @@ def load(
         )
     folder = default_root(root)
     if name not in names():
-        for path in (files.expanded(name), folder / name):
+        for path in (files.expanded(name, "name"), folder / name):
             if path.is_file():
                 load_path = archives.load_path if archives.is_archive(path) else libsvm.load_path
                 return load_path(path, regression=regression)

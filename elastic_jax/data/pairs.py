@@ -11,7 +11,7 @@ import hashlib
 from pathlib import Path
 from typing import NamedTuple
 
-from elastic_jax._core import texts
+from elastic_jax._core import files, texts
 from elastic_jax.data.help_pages import Pair
 
 HELD_OUT = 16
@@ -36,6 +36,7 @@ def load(path: Path, how: str = "replace the file") -> Split:
         FileNotFoundError: if the file does not exist.
         ValueError: if a line is not a pair (names the line), or there are no training or test pairs.
     """
+    files.check_local("path", path)
     try:
         lines = texts.read(path).splitlines()
     except FileNotFoundError:

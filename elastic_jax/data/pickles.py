@@ -13,6 +13,8 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from elastic_jax._core import files
+
 
 def load(path: Path, how: str = "replace the file") -> Any:
     """Return the content of a pickle; arrays must have unsigned bytes. Text from Python 2 is returned as bytes.
@@ -25,6 +27,7 @@ def load(path: Path, how: str = "replace the file") -> Any:
         FileNotFoundError: if the file does not exist.
         ValueError: if the file uses any other name, or is truncated or corrupt.
     """
+    files.check_local("path", path)
     try:
         with path.open("rb") as file:
             return _finish(_Reader(file).load())

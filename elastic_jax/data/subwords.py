@@ -18,6 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from elastic_jax._core import files
+
 PADDING, START, END, UNKNOWN = range(4)
 """The first four tokens, as in `problems.sequences`; the last one is for unknown characters."""
 
@@ -94,6 +96,7 @@ def cached(texts: Sequence[str], num_subwords: int, folder: Path, **options: Any
 
     The file's name has a hash of the texts: other texts have another vocabulary. `options` are those of `train`.
     """
+    files.check_local("folder", folder)
     content = hashlib.sha256("\n".join(texts).encode()).hexdigest()
     path = folder / f"bpe_{num_subwords}_{content[:12]}.model"
     if path.is_file():

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from elastic_jax._core import texts
+from elastic_jax._core import files, texts
 from elastic_jax.data.help_pages import Pair
 from elastic_jax.data.pairs import Split
 
@@ -66,6 +66,7 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
         >>> wmt.load(folder, ("en", "de")).test
         [Pair(page='newstest2014', source='A house', target='Ein Haus')]
     """
+    files.check_local("folder", folder)
     source, target = languages
     trained = [files for files in _plain(folder, languages) if _is_for_training(files, folder)]
     if not trained:

@@ -36,6 +36,7 @@ from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import processes
+from elastic_jax._core import files
 from elastic_jax._core.descriptions import checksum
 from elastic_jax.base import PyTree
 from elastic_jax.run._folder import NewerFormat
@@ -62,7 +63,7 @@ class Checkpoints:
         Raises:
             OSError: the folder cannot be written to.
         """
-        folder = self.folder = folder.resolve()
+        folder = self.folder = files.expanded(folder, "folder").resolve()
         self._mesh, self._is_apart = mesh, processes.num_in(mesh) == 1 < jax.process_count()
         self._num_kept = num_kept
         self._unreadable_steps: list[int] = []

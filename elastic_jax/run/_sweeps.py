@@ -122,8 +122,9 @@ def sweep(
         arguments.one_of("widen", widen, arguments.mapping("metrics", metrics, "{name: metric}"))
         if not can_widen(over):
             raise ValueError(f"widen = {widen!r} needs a name with two or more real numbers in over, e.g. [0.01, 0.1]")
+    run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
     points = _points(build, grid)
-    first_folder = None if run_dir is None else Path(run_dir) / "0"
+    first_folder = None if run_dir is None else run_dir / "0"
     if rules := _old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
         _old_rules.announce(first_folder, points[0].algorithm, rules)
         build = partial(_by_old_rules, build, rules)
@@ -159,7 +160,7 @@ def sweep(
             check="auto",
             on_divergence="continue",
             mesh=None,
-            run_dir=None if run_dir is None else Path(run_dir) / folder,
+            run_dir=None if run_dir is None else run_dir / folder,
             checkpoint_every=checkpoint_every,
             config={
                 **(config or {}),
@@ -177,8 +178,8 @@ def sweep(
     results: list[Result] = []
 
     def start_all(added: Sequence[Point], what: str, *, is_first: bool) -> None:
-        place = None if run_dir is None or not processes.writes(processes.get_default_mesh()) else Path(run_dir)
-        programs = _programs(None if run_dir is None else Path(run_dir), added, traced, is_first=is_first)
+        place = None if run_dir is None or not processes.writes(processes.get_default_mesh()) else run_dir
+        programs = _programs(run_dir, added, traced, is_first=is_first)
         for number, program in enumerate(programs, 1):
             if announce is not None:
                 announce(f"{what} {number} of {len(programs)}: {_summary(program.points)}")

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from elastic_jax import processes
+from elastic_jax._core import files
 from elastic_jax.run._folder import write_atomically
 
 CONFIG = "config.json"
@@ -38,6 +39,7 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
     Returns:
         The configuration to run with: `config`, except that a folder with a value `FORMERLY` keeps it, with a warning.
     """
+    files.check_local("run_dir", run_dir)
     given: Any = config
     described, defaults = (json.loads(json.dumps({"size": size, **asdict(each)})) for each in (given, type(given)()))
     former = {each.name: each.metadata[FORMERLY] for each in fields(given) if FORMERLY in each.metadata}

@@ -16,6 +16,7 @@ from pathlib import Path
 from string import Template
 
 import proofs_check
+from elastic_jax._core import files, texts
 from elastic_jax._reports import provenance
 from proofs_check.page import articles, plots, systems
 from proofs_check.page.tables import TABLES
@@ -47,9 +48,10 @@ def write(
     own: Mapping[str, articles.Source] | None = None,
 ) -> None:
     """Write the page that `render` returns to `path`, and create missing folders."""
+    path = files.expanded(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     text = render(outcomes, seconds=seconds, folder=path.resolve().parent, lead=lead, own=own)
-    path.write_text(text, encoding="utf-8")
+    path.write_text(texts.visible(text), encoding="utf-8")
 
 
 def render(

@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
+from elastic_jax._core import files
+
 
 class Recording(NamedTuple):
     """The arrays of a run, or None if they are not in the file. Float arrays keep their dtype until they are used."""
@@ -112,7 +114,7 @@ def load(path: str | Path) -> Recording:
         ValueError: if it was not written by `numpy.savez`, or if an array does not fit the others; the message has its
             name and both shapes.
     """
-    path = Path(path)
+    path = files.expanded(path)
     try:
         # np.load(path) would leave a broken file open
         with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:

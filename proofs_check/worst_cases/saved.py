@@ -17,7 +17,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import delays
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, files
 from elastic_jax._core.jax_internals import jit_fast_compile
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, paths
@@ -69,6 +69,7 @@ def path_of(statement: str, method: str, folder: Path) -> Path:
 
 def save(instance: Instance, folder: Path) -> Path:
     """Save an instance as STATEMENT_METHOD.npz in `folder`, which is created if necessary. Return the path."""
+    files.check_local("folder", folder)
     folder.mkdir(parents=True, exist_ok=True)
     path, member = path_of(instance.statement, instance.method, folder), instance.member
     fields = {"format": FORMAT, "statement": instance.statement, "method": instance.method, "seed": instance.seed}
@@ -90,6 +91,7 @@ def load(path: Path, *, without_format: Callable[..., Instance] | None = None) -
         FileNotFoundError: the file does not exist.
         ValueError: it is not such a file, or a later version wrote it.
     """
+    files.check_local("path", path)
     try:
         with np.load(path) as stored:
             arrays = {name: stored[name] for name in stored.files}
