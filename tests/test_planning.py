@@ -282,7 +282,8 @@ def test_a_table_of_curves_tells_the_seconds_to_a_loss(in_folder, capsys):
     flags = "--step-times steps.csv --num-parameters 30846720 --bandwidth 1e9 --algorithm local_sgd --json plan.json"
     assert exit_status(*f"plan {flags} --period 1,8 --curves curves.csv --loss 2".split()) == 0
     record = json.loads((in_folder / "plan.json").read_text())
-    assert [each["steps"] for each in record["to_loss"]] == [50, 100]
+    fraction = np.log(3 / 2) / np.log(3 / 1)  # the logarithm is interpolated
+    assert [each["steps"] for each in record["to_loss"]] == pytest.approx([100 * fraction, 200 * fraction])
     assert record["to_loss"][0]["seconds"] > record["to_loss"][1]["seconds"]
     assert exit_status(*f"plan {flags} --period 1,8 --curves curves.csv --loss 0.5".split()) == 0
     assert "not reached" in capsys.readouterr().out

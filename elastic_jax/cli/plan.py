@@ -82,6 +82,7 @@ class Plan:
         from elastic_jax import figures, planning
         from elastic_jax._core import by_name, texts
         from elastic_jax._reports.console import counting_seconds, page
+        from elastic_jax.cli import _to_loss
 
         if (self.num_parameters is None) == (self.model is None):
             raise ValueError("give the size of the model: either --num-parameters or --model")
@@ -109,7 +110,7 @@ class Plan:
             rows, to_loss = self._rows(variants, settings)
             smallest = {} if self.compute_share is None else self._smallest_periods(rows, settings)
         page().print(_table(rows, smallest, self.compute_share))
-        page().print(_loss_table(to_loss) if to_loss else NOT_TO_A_LOSS, soft_wrap=True)
+        page().print(_to_loss.report(to_loss) if to_loss else NOT_TO_A_LOSS, soft_wrap=True)
         with figures.paper(), counting_seconds("drawing"):
             files = figures.save_twice(planning.draw(rows, link), self.figure)
         page().print(
@@ -158,7 +159,7 @@ class Plan:
         if self.runs:
             runs = comparisons.read(self.runs)
             rows = [planning.plan_run(stored, has_shares=True, **settings) for stored in runs.values()]
-            names, curves = list(runs), [planning.loss_curve(stored) for stored in runs.values()]
+            names, curves = list(runs), list[Any](runs.values())
         else:
             if self.curves is None:
                 return planning.plan(variants, periods=_numbers(self.period), has_shares=True, **settings), {}
@@ -217,19 +218,6 @@ def _table(rows: list[Row], smallest: dict[str, int | None], share: float | None
             f"{row.bits_per_step / 1e6:.4g}",
             *["none" if period is None else str(period)] * (share is not None),
         )
-    return table
-
-
-def _loss_table(to_loss: dict[str, ToLoss]) -> Any:
-    from rich.table import Table
-    from rich.text import Text
-
-    from elastic_jax._core import texts
-
-    table = Table("", f"steps to a loss of {next(iter(to_loss.values())).loss:.4g}", "seconds")
-    for name, reached in to_loss.items():
-        cells = ("not reached", "–") if reached.steps is None else (f"{reached.steps:.0f}", f"{reached.seconds:.4g}")
-        table.add_row(Text(texts.visible(name)), *cells)
     return table
 
 

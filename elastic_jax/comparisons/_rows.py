@@ -13,6 +13,7 @@ from elastic_jax._core import arguments
 from elastic_jax.bands import Band
 from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import COSTS, TOTALS
+from elastic_jax.run import _doubts
 from elastic_jax.run._results import StoredRun
 from elastic_jax.tables import Column
 
@@ -75,7 +76,7 @@ def compare(
     differ = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
     rows = []
     for name, run in runs.items():
-        num_steps = _runs.num_steps(run)
+        num_steps = _doubts.num_steps(run)
         totals = {total: run.along(total, np.array([num_steps])) for total in TOTALS}
         values = {each: bands.of_mean(_runs.measured(run, each)[1][:, -1]) for each in metrics}
         rows.append(

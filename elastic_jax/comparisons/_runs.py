@@ -11,7 +11,7 @@ import numpy as np
 from elastic_jax import bands
 from elastic_jax._core import arguments, crossings
 from elastic_jax.bands import Band
-from elastic_jax.run import _folder, _results
+from elastic_jax.run import _doubts, _folder, _results
 from elastic_jax.run._results import StoredRun
 
 TOTALS = {"total_gradients": "gradients", "total_bits": "Mbit sent", "total_seconds": "simulated seconds"}
@@ -44,10 +44,6 @@ COSTS = {
     },
 }
 """Choices for the horizontal axis."""
-
-
-ROUGH = 0.2
-"""Distance of two measurements, as a fraction of the steps so far, above which a crossing between them is rough."""
 
 
 def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
@@ -133,11 +129,6 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
     return steps[places], values[:, places]
 
 
-def num_steps(run: StoredRun) -> int:
-    """Return the number of steps that a run has taken, as far as its measurements show."""
-    return 1 + max(int(steps[-1]) for steps, _ in run.history.values() if len(steps))
-
-
 def is_finite(run: StoredRun) -> bool:
     """Return whether the loss or objective that the run measured last is finite; False if it measured neither."""
     names = [name for name in map(run.name_of, ("loss", "objective")) if name]
@@ -152,7 +143,7 @@ def spent(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray | None:
     total = COSTS[cost].total
     if total is None:
         return steps.astype(float)[None]
-    end = run.along(total, np.array([num_steps(run)]))
+    end = run.along(total, np.array([_doubts.num_steps(run)]))
     return None if end is None or (cost == "seconds" and not end.any()) else run.along(total, steps)
 
 
@@ -162,7 +153,7 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     It is NaN if the run had ended before, ∞ if it had diverged, and None if the cost was not measured.
     """
     steps, values = measured(run, metric)
-    places, ends = spent(run, cost, steps), spent(run, cost, np.array([num_steps(run)]))
+    places, ends = spent(run, cost, steps), spent(run, cost, np.array([_doubts.num_steps(run)]))
     if places is None or ends is None:
         return None
     if amount > ends.mean():
@@ -186,26 +177,14 @@ def until(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = 
     places = spent(run, cost, steps)
     if places is None:
         return None
-    sign = -1.0 if rises else 1.0
-    pairs = np.stack([np.broadcast_to(places, values.shape), sign * values], axis=1)
-
-    def crossing(means: np.ndarray) -> float:
-        if not rises and goal > 0 and np.all(means[1] > 0):
-            return crossings.first_below(np.log(goal), means[0], np.log(means[1]))
-        return crossings.first_below(sign * goal, *means)
-
-    return bands.of_time(crossing, pairs)
+    pairs = np.stack([np.broadcast_to(places, values.shape), values], axis=1)
+    return bands.of_time(lambda means: crossings.first(goal, means[0], means[1], rises=rises), pairs)
 
 
 def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool = False) -> tuple[int, int] | None:
-    """Return the steps of the measurements between which a goal was reached, if they are far apart: see `ROUGH`."""
-    steps, values = measured(run, metric)
-    means = values.mean(axis=0)
-    places = np.flatnonzero(means >= goal if rises else means <= goal)
-    if not places.size or places[0] == 0 or means[places[0]] == goal:
-        return None
-    before, after = map(int, steps[places[0] - 1 : places[0] + 1])
-    return (before, after) if after - before > ROUGH * after else None
+    """Return the steps of the measurements between which a goal was reached, if they are far apart."""
+    between = crossings.rough_bracket(goal, *_doubts.mean_curve(run, metric), rises=rises)
+    return between and (int(between[0]), int(between[1]))
 
 
 def rises(runs: Mapping[str, StoredRun], metric: str) -> bool:

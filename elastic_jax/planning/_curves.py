@@ -4,43 +4,48 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
-from elastic_jax._core import (
-    arguments,
-    crossings,
-    files,
-    texts,
-    traces,
-)
+from elastic_jax import bands
+from elastic_jax._core import arguments, crossings, files, texts, traces
 from elastic_jax.planning._rows import Row
-
-if TYPE_CHECKING:
-    from elastic_jax.run import StoredRun
-
+from elastic_jax.run import StoredRun, _doubts
 
 Curve: TypeAlias = tuple[np.ndarray, np.ndarray]
 """Steps and the loss after them, float[m] each."""
+_METRICS = ("objective", "loss")
+_NOT_FINITE = ("nan", "inf", "infinity")
 
 
 def loss_curve(stored: StoredRun) -> Curve:
-    """Return the mean objective of a run over its steps; without it, the training loss."""
-    name = stored.name_of("objective") or stored.name_of("loss")
-    if name is None:
+    """Return the mean objective of a run over its steps; without it, the training loss.
+
+    The curve of a run that has diverged ends with a loss that is not finite.
+    """
+    metric = _metric(stored)
+    if metric is None:
         raise ValueError(f"{stored.folder} has measured neither the objective nor the loss")
-    steps, values = stored.history[name]
-    return steps, values.mean(axis=(0, 2))
+    (steps, losses), lost = _doubts.mean_curve(stored, metric), _doubts.diverged_at(stored)
+    if lost is None:
+        return steps, losses
+    return np.append(steps[steps < lost], lost), np.append(losses[steps < lost], np.nan)
+
+
+def _metric(run: StoredRun) -> str | None:
+    return next((name for name in _METRICS if run.name_of(name)), None)
 
 
 def curves_from_csv(path: str | os.PathLike[str], rows: Sequence[Row]) -> list[Curve]:
     """Read the curve of each row from a table, e.g. of a published scaling law.
 
     Args:
-        path: a file with the columns `algorithm`, `period`, `steps` and `loss`; the steps of a curve must grow.
+        path: a file with the columns `algorithm`, `period`, `steps` and `loss`; the steps of a curve must grow. A
+            loss may be nan or inf.
         rows: of `plan`.
 
     Raises:
@@ -86,10 +91,12 @@ def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]
     for number, (algorithm, *cells) in traces.read_lines(file, ("algorithm", "period", "steps", "loss")):
         period, steps, loss = (texts.number(cell) for cell in cells)
         curve = points.setdefault((algorithm, int(period) if math.isfinite(period) else 0), [])
-        if not (period >= 1 and math.isfinite(loss) and math.isfinite(steps) and (not curve or steps > curve[-1][0])):
+        is_loss = math.isfinite(loss) or cells[2].strip().lower().lstrip("+-") in _NOT_FINITE
+        is_later = 0 <= steps < math.inf and (not curve or steps > curve[-1][0])
+        if not (period >= 1 and period.is_integer() and is_later and is_loss):
             raise ValueError(
-                f"{file}, line {number}: {files.brief(','.join([algorithm, *cells]))}; it must be a variant, a period "
-                ">= 1, a number of steps that is larger than in the line before, and a loss"
+                f"{file}, line {number}: {files.brief(','.join([algorithm, *cells]))}; it must be a variant, a whole "
+                "period >= 1, a number of steps >= 0 that is larger than in the line before, and a loss"
             )
         curve.append((steps, loss))
     return points
@@ -100,23 +107,131 @@ class ToLoss(NamedTuple):
 
     loss: float
     steps: float | None
-    """Interpolated between two measurements; None if the curve does not reach the loss."""
+    """Interpolated between two measurements, as in `comparisons.compare`; None if the curve does not reach the loss."""
     seconds: float | None
     """Simulated seconds of these steps."""
+    between: tuple[float, float] | None = None
+    """Steps of the measurements before and after the loss was reached, if they are far apart. Then `steps` and
+    `seconds` are rough: the true number of steps can be anywhere between these two."""
+    reason: str | None = None
+    """Why `steps` is None, to follow the method's name, e.g. "diverged at step 12"; None if it is not."""
+    band: tuple[float, float] | None = None
+    """Ends of the 95 % band of `steps` over the seeds of a run; None with one seed, and for a rough number."""
+    remarks: tuple[str, ...] = ()
+    """Warnings, each to follow the method's name, e.g. "has measured only 100 of its 500 steps"."""
+
+    def range_of_seconds(self) -> tuple[float, float]:
+        """Return the least and the most seconds by `between` or `band`; ∞ if the loss is not reached."""
+        if self.steps is None or self.seconds is None:
+            return math.inf, math.inf
+        low, high = self.between or self.band or (self.steps, self.steps)
+        return (low / self.steps * self.seconds, high / self.steps * self.seconds) if self.steps else (0.0, 0.0)
 
 
-def to_loss(rows: Sequence[Row], curves: Sequence[Curve], loss: float | None = None) -> list[ToLoss]:
+def as_fast(to_loss: Mapping[str, ToLoss]) -> list[str]:
+    """Return the name with the least seconds, and then those whose `range_of_seconds` overlaps with its range."""
+    reached = sorted((each.seconds, name) for name, each in to_loss.items() if each.seconds is not None)
+    ranges = {name: to_loss[name].range_of_seconds() for _, name in reached}
+    return [name for name, (low, _) in ranges.items() if low <= ranges[reached[0][1]][1]]
+
+
+def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: float | None = None) -> list[ToLoss]:
     """Return the seconds in which each method reaches a loss.
 
     Args:
         rows: of `plan` or `plan_run`.
-        curves: for each row the steps and the loss after them, float[m] each.
-        loss: default: the lowest that all curves reach.
+        curves: for each row the steps and the loss after them, float[m] each, or a run of `run.read`. Runs are compared
+            by the objective, or by the training loss if only that was measured in all. Losses that are not finite are
+            left out; if the last one is not, the method has diverged.
+        loss: default: the lowest that all curves reach, except those that diverge or do not fall, and runs that are
+            not finished or have another problem than most.
+
+    Raises:
+        TypeError, ValueError: `loss` is not a finite number, the numbers of rows and curves differ, or no curve has a
+            finite loss from which to take the default.
     """
-    goal = max(float(losses.min()) for _, losses in curves) if loss is None else arguments.real("loss", loss)
-    reached = []
-    for row, (steps, losses) in zip(rows, curves, strict=True):
-        needed = crossings.first_below(goal, steps, losses)
-        is_reached = math.isfinite(needed)
-        reached.append(ToLoss(goal, *((needed, needed * row.seconds_per_step) if is_reached else (None, None))))
-    return reached
+    if len(rows) != len(curves):
+        raise ValueError(f"curves has {len(curves)} curves; it must have one for each of the {len(rows)} rows")
+    runs = [curve for curve in curves if isinstance(curve, StoredRun)]
+    shared = next((name for name in _METRICS if all(run.name_of(name) for run in runs if _metric(run))), None)
+    problems = iter(_doubts.other_problems(runs))
+    courses = [
+        _of_run(curve, shared, next(problems)) if isinstance(curve, StoredRun) else _of_curve(*curve)
+        for curve in curves
+    ]
+    goal = _default_goal(courses) if loss is None else arguments.real("loss", loss)
+    return [_reached(goal, course, row.seconds_per_step) for row, course in zip(rows, courses, strict=True)]
+
+
+class _Course(NamedTuple):
+    """The losses of a method, with what is known about them."""
+
+    steps: np.ndarray
+    """[m]."""
+    losses: np.ndarray
+    """float64[S, m]."""
+    early_end: str | None
+    remarks: tuple[str, ...] = ()
+    is_run: bool = False
+    has_other_problem: bool = False
+
+    def means(self) -> np.ndarray:
+        """Return the mean over seeds: float64[m]."""
+        return self.losses.mean(axis=0)
+
+    def falls(self) -> bool:
+        """Return whether the curve ends below its start; a single loss after some steps counts as such."""
+        steps, means = crossings.finite(self.steps, self.means())
+        return bool(steps[0] > 0 if len(steps) == 1 else len(steps) and means[-1] < means[0])
+
+
+def _of_curve(steps: np.ndarray, losses: np.ndarray) -> _Course:
+    steps, losses = np.asarray(steps), np.asarray(losses, np.float64)
+    lost = crossings.first_lost(steps, losses)
+    return _Course(steps, losses[None], None if lost is None else f"diverged by step {lost:.0f}")
+
+
+def _of_run(run: StoredRun, shared: str | None, other_problem: str | None) -> _Course:
+    own = _metric(run)
+    if own is None:
+        return _Course(np.empty(0), np.empty((1, 0)), "has measured neither the objective nor the loss")
+    remarks = [] if other_problem is None else [other_problem]
+    if own == "loss":
+        others = "all runs are compared" if shared else "it is compared with the objective of others"
+        remarks.append(f"has not measured the objective, so {others} by the loss of single batches, which is noisy")
+    steps, values = run.history[str(run.name_of(shared or own))]
+    return _Course(steps, values.mean(axis=2), _doubts.early_end(run), tuple(remarks), True, other_problem is not None)
+
+
+def _default_goal(courses: Sequence[_Course]) -> float:
+    """Return the lowest loss that all sound curves reach; without any, that all of the least doubtful ones do."""
+    flaws = {
+        number: (not course.falls(), course.has_other_problem, course.early_end is not None)
+        for number, course in enumerate(courses)
+        if np.isfinite(course.means()).any()
+    }
+    if not flaws:
+        raise ValueError("no curve has a finite loss; runs must have measured the objective or the loss")
+    chosen = [courses[number] for number, own in flaws.items() if own == min(flaws.values())]
+    return max(float(crossings.finite(course.steps, course.means())[1].min()) for course in chosen)
+
+
+def _reached(goal: float, course: _Course, seconds_per_step: float) -> ToLoss:
+    steps, means, remarks = course.steps, course.means(), list(course.remarks)
+    known_steps, known = crossings.finite(steps, means)
+    if num_gaps := np.sum(steps < known_steps.max(initial=-1)) - max(0, len(known) - 1):
+        remarks.append(f"is not finite in {num_gaps} of its {len(steps)} measurements, which are left out")
+    needed = bands.of_time(partial(crossings.first, goal, steps), course.losses)
+    if not np.isfinite(needed.middle):
+        lowest = f"got no lower than {known.min():.6g} by step {known_steps[-1]:.0f}" if len(known) else "has no losses"
+        return ToLoss(goal, None, None, reason=course.early_end or lowest, remarks=tuple(remarks))
+    between = crossings.rough_bracket(goal, steps, means)
+    if between is not None:
+        remarks.append(crossings.rough_text(f"reached a loss of {goal:.4g}", between, is_run=course.is_run))
+    if needed.middle == 0:
+        remarks.append(f"starts at a loss of {known[0]:.4g}, and so needs no step; choose a lower loss")
+    if course.early_end is not None:
+        remarks.append(f"reached the loss, but {course.early_end}")
+    band = None if between is not None or np.isnan(needed.low) else (float(needed.low), float(needed.high))
+    number = float(needed.middle)
+    return ToLoss(goal, number, number * seconds_per_step, between, None, band, tuple(remarks))

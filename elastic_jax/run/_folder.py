@@ -49,6 +49,7 @@ FORMAT = 2
 CONFIG = "config.json"
 METRICS = "metrics.csv"
 CHECKPOINTS = "checkpoints"
+DIVERGENCE = "divergence.json"
 LOCK = "lock"
 _HELD = "lock.held"
 """Lock file used instead of `LOCK` on storage without `flock`."""

@@ -28,7 +28,7 @@ from elastic_jax.run._folder import Records
 from elastic_jax.run._history import History, stored_labels
 from elastic_jax.run._loop import Feed, Loop, execute, resume, start_lane, together
 from elastic_jax.run._program import Program, Shapes, measured_step, separately_evaluated, shapes, traced_once
-from elastic_jax.run._results import Result
+from elastic_jax.run._results import Result, record_divergence
 
 INIT = 2**31 - 1
 """The step number from which the key of `init` is derived; no step has it."""
@@ -115,7 +115,12 @@ def launch(
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
         every, progress = options.checkpoint_every, options.progress
-        return execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
+        written = layout.folder if processes.writes(layout.program.mesh) else None
+        record_divergence(written, None)  # that of an earlier start, which may have had more steps
+        try:
+            return execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
+        finally:
+            record_divergence(written, loop.divergence)
 
 
 def _checked(given: Options, algorithm: Algorithm) -> Options:

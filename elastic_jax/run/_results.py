@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -215,6 +216,14 @@ class StoredRun(NamedTuple):
     history: Curves
     """{metric: (steps int64[m], values float64[S, m, e])}, with e numbers in a measurement; S = 1 without seeds."""
 
+    @property
+    def divergence(self) -> Divergence | None:
+        """The non-finite loss that has stopped the run; None if none has, or an earlier version did not record it."""
+        try:
+            return Divergence(**json.loads((self.folder / _folder.DIVERGENCE).read_text(encoding="utf-8")))
+        except (OSError, ValueError, TypeError):
+            return None
+
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame, like `Result.to_frame`."""
         return _history.frame(self.history)
@@ -248,6 +257,14 @@ class StoredRun(NamedTuple):
         measured, values = self.history[name]
         taken = np.append(0, measured + 1)  # row t is the sum of the steps 0, ..., t
         return np.stack([np.interp(steps, taken, np.append(0.0, row)) for row in values[:, :, 0]])
+
+
+def record_divergence(folder: Path | None, divergence: Divergence | None) -> None:
+    """Write what `StoredRun.divergence` returns: the measurements alone may end before the loss is infinite."""
+    if folder is not None and divergence is None:
+        (folder / _folder.DIVERGENCE).unlink(missing_ok=True)
+    elif folder is not None and divergence is not None:
+        _folder.write_atomically(folder / _folder.DIVERGENCE, json.dumps(divergence._asdict()) + "\n")
 
 
 def read(folder: Path | str) -> StoredRun:

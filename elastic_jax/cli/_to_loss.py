@@ -1,0 +1,61 @@
+"""The table of `elastic-jax plan` with the time to a loss, and warnings about numbers that the data leave open."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping
+
+from rich.console import Group
+from rich.text import Text
+
+from elastic_jax import tables
+from elastic_jax._core import texts
+from elastic_jax.planning._curves import ToLoss, as_fast
+
+
+def report(to_loss: Mapping[str, ToLoss]) -> Group:
+    """Return the table of {name of a method: its time to the loss}, and the warnings below it."""
+    steps, seconds = zip(*map(_cells, to_loss.values()), strict=True)
+    heading = f"steps to a loss of {next(iter(to_loss.values())).loss:.4g}"
+    columns = [tables.Column("", list(to_loss)), tables.Column(heading, steps), tables.Column("seconds", seconds)]
+    return Group(tables.as_rich(columns), *warnings(_remarks(to_loss)))
+
+
+def warnings(remarks: Iterable[tuple[str, str]]) -> list[Text]:
+    """Return a line for each (name, the words that follow it)."""
+    return [Text(texts.visible(f"warning: {name} {remark}")) for name, remark in remarks]
+
+
+def _remarks(to_loss: Mapping[str, ToLoss]) -> Iterator[tuple[str, str]]:
+    for name, reached in to_loss.items():
+        if reached.reason is not None:
+            yield name, f"did not reach the loss: it {reached.reason}"
+        yield from ((name, remark) for remark in reached.remarks)
+    fastest, *others = as_fast(to_loss) or [""]
+    if others:
+        yield fastest, f"is not known to be faster than {', '.join(others)}: the ranges of their seconds overlap"
+
+
+def _cells(reached: ToLoss) -> tuple[str, str]:
+    """Return steps and seconds as text: ≈88 (0 to 100) if they are rough, 88 [85, 91] with the band over seeds."""
+    if reached.steps is None or reached.seconds is None:
+        return "not reached", "–"
+    steps = math.ceil(round(reached.steps, 6))  # the loss is not reached before a step is complete
+    low, high = reached.range_of_seconds()
+    if reached.between is not None:
+        before, after = reached.between
+        return (
+            f"≈{_rounded(steps, 2)} ({before:.0f} to {after:.0f})",
+            f"≈{_rounded(reached.seconds, 2)} ({_rounded(low, 3)} to {_rounded(high, 3)})",
+        )
+    if reached.band is None:
+        return str(steps), _rounded(reached.seconds, 3)
+    return (
+        f"{steps} [{math.floor(reached.band[0])}, {math.ceil(reached.band[1])}]",
+        f"{_rounded(reached.seconds, 3)} [{_rounded(low, 3)}, {_rounded(high, 3)}]",
+    )
+
+
+def _rounded(number: float, digits: int) -> str:
+    """Return a number with so many significant digits, e.g. 1200 rather than 1.2e+03."""
+    return f"{float(f'{number:.{digits}g}'):g}"

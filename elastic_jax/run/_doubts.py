@@ -1,0 +1,97 @@
+"""What keeps the measurements of stored runs from being their results: a divergence, an early end, another problem."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from elastic_jax._core import crossings
+from elastic_jax.run._results import StoredRun
+
+SAME_START = 0.01
+"""Largest relative difference between the objectives of one problem at the same parameters. It is not 0, since the
+examples that are left over when data are split depend on the number of workers."""
+
+
+def num_steps(run: StoredRun) -> int:
+    """Return the number of steps that a run has taken, as far as its measurements show."""
+    return 1 + max((int(steps[-1]) for steps, _ in run.history.values() if len(steps)), default=-1)
+
+
+def mean_curve(run: StoredRun, metric: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return steps int64[m] and a metric's mean over seeds and entries float64[m]; m = 0 if it was not measured."""
+    name = run.name_of(metric)
+    if name is None:
+        return np.empty(0, np.int64), np.empty(0)
+    steps, values = run.history[name]
+    with np.errstate(invalid="ignore", over="ignore"):  # of seeds that have diverged
+        return steps, values.mean(axis=2).mean(axis=0)
+
+
+def diverged_at(run: StoredRun) -> int | None:
+    """Return the step at which a seed of the run is known to have diverged; None if none is."""
+    if (divergence := run.divergence) is not None:
+        return divergence.step
+    objective = mean_curve(run, "objective")
+    of_objective, of_loss = crossings.first_lost(*objective), crossings.first_lost(*mean_curve(run, "loss"))
+    # the loss is also NaN in a step in which no worker is active
+    if of_loss is not None and np.any(crossings.finite(*objective)[0] >= of_loss):
+        of_loss = None
+    return min((int(step) for step in (of_objective, of_loss) if step is not None), default=None)
+
+
+def early_end(run: StoredRun) -> str | None:
+    """Return why a run has no result after its last step, e.g. "diverged at step 12"; None if it has one."""
+    if (step := diverged_at(run)) is not None:
+        return f"diverged {'at' if run.divergence else 'by'} step {step}{_which_seeds(run)}"
+    taken, planned = num_steps(run), run.config.get("num_steps", 0)
+    return f"has measured only {taken} of its {planned} steps" if taken < planned else None
+
+
+def _which_seeds(run: StoredRun) -> str:
+    if (divergence := run.divergence) is not None:  # all seeds stop with the first, so the others are not known
+        return "" if divergence.seed is None else f" in seed {divergence.seed}"
+    last = [run.history[name][1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
+    is_lost = ~np.isfinite(last).all(axis=0)
+    return f" in {is_lost.sum()} of {len(is_lost)} seeds" if len(is_lost) > 1 else ""
+
+
+def other_problems(runs: Sequence[StoredRun]) -> list[str | None]:
+    """Return for each run a warning, to follow its name, if its problem is not that of most runs; otherwise None."""
+    usual = max(runs, key=lambda run: sum(_difference(run, other) is None for other in runs), default=None)
+    found = [usual and _difference(run, usual) for run in runs]
+    return [
+        f"has another problem than {usual.folder.name} ({text}), so their losses may not be comparable"
+        if usual and text
+        else None
+        for text in found
+    ]
+
+
+def _difference(run: StoredRun, other: StoredRun) -> str | None:
+    """Return a sign that two runs minimise different functions; None if their folders show none."""
+    own, others = _problem(run), _problem(other)
+    for name in own:
+        if own[name] and others[name] and own[name] != others[name]:
+            return "other shapes of parameters" if name == "shapes" else f"{own[name]} instead of {others[name]}"
+    starts = [values[0] for steps, values in (mean_curve(each, "objective") for each in (run, other)) if 0 in steps[:1]]
+    has_same_start = "params" in run.config and run.config["params"] == other.config.get("params")
+    is_comparable = has_same_start and len(starts) == 2 and np.isfinite(starts).all()
+    if is_comparable and not math.isclose(starts[0], starts[1], rel_tol=SAME_START):
+        return f"an objective of {starts[0]:.4g} instead of {starts[1]:.4g} at the same parameters"
+    return None
+
+
+def _problem(run: StoredRun) -> dict[str, Any]:
+    """Return what a folder records of its problem; None or [] for what it does not."""
+    flags = run.config.get("config") or {}
+    of_train = flags if {"algorithm", "problem"} <= flags.keys() else {}
+    data = of_train.get("data")
+    return {
+        "problem": of_train.get("problem"),
+        "data": data and str(data).replace("\\", "/").rpartition("/")[2],  # a file may be given by several paths
+        "shapes": [text.partition(" crc32")[0].rpartition("[")[2] for text in run.config.get("params", ())],
+    }
