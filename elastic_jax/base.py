@@ -66,7 +66,7 @@ from __future__ import annotations
 import inspect
 import sys
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import ModuleType
 from typing import Annotated, Any, NamedTuple, Protocol, TypeAlias, TypeVar, get_args, get_type_hints
@@ -217,6 +217,12 @@ class Communication(NamedTuple):
     """True if a worker begins a step as soon as the parameters of `Info.staleness` steps ago exist."""
     is_parallel_time: bool = False
     """True if `Info.elapsed` is parallel time, the mean number of meetings of a worker, and not seconds."""
+    levels: Callable[[Any], Sequence[tuple[int, Array]]] | None = None
+    """`levels(moment) -> [(size, bits float[n]), ...]`, if a step has several collective operations, one after the
+    other. Each runs separately in every group of `size` consecutive workers. A worker with 0 bits only waits for the
+    result, and one with -1 does not take part."""
+    cycle: int = 1
+    """Number of steps after which the pattern of messages repeats, if it is not the variant's `period`."""
 
 
 class Keys(NamedTuple):

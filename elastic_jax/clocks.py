@@ -53,6 +53,8 @@ class Clock(NamedTuple):
     unknown."""
     unit: float | None = None
     """Seconds, such as 0.1, of which all times are multiples; None if there is no such unit."""
+    num_recorded: int = 0
+    """Largest number of recorded times of a worker, after which they repeat; 0 if times are not recorded."""
 
     def snap_to_unit(self, times: Array, message_seconds: float | Array = 0.0) -> Array:
         """Remove rounding errors of earlier sums and differences from `times`, if all are multiples of `unit`.
@@ -784,6 +786,7 @@ def recorded(times: Any) -> Clock:
         is_new_longer=None,
         is_new_shorter=None,
         num_workers=len(rows),
+        num_recorded=int(lengths.max()),
         unit=_unit(np.concatenate(rows)),
     )
 

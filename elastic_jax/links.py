@@ -93,6 +93,8 @@ class Link(NamedTuple):
 
     def all_gather_seconds(self, bits: Numbers, num_workers: Numbers) -> Any:
         """Return the seconds in which each of m workers receives the messages of `bits` each of all others."""
+        if self.inner is not None and not isinstance(num_workers, jax.Array) and np.all(num_workers <= self.group_size):
+            return self.inner.all_gather_seconds(bits, num_workers)
         return self.seconds((num_workers - 1) * bits, num_workers - 1)
 
     def server_seconds(self, bits: Numbers) -> Any:

@@ -91,7 +91,7 @@ def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = Fals
     period = arguments.integer("period", period, low=1)
     arguments.flag("is_sent_first", is_sent_first)
     waits = None if mixing.is_all_reduce else partial(_until_mixed, mixing=mixing, period=period)
-    return base.Communication(waits=waits, is_sent_first=is_sent_first)
+    return base.Communication(waits=waits, is_sent_first=is_sent_first, cycle=period * mixing.block)
 
 
 def _until_mixed(moment: Any, *, mixing: Mixing, period: int) -> Array:

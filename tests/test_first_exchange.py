@@ -104,11 +104,14 @@ def test_the_first_exchange_has_the_first_matrix(module):
     assert [waits_for(algorithm, infos, t) for t in (1, 2)] == [[0, 1], [0, 1, 2, 3]]
 
 
+def moment_of(algorithm, infos, t):
+    info = jax.tree.map(lambda leaf: leaf[t], infos)
+    return metrics.Moment(jnp.int32(t), jnp.zeros(1), jnp.zeros(1), info, (), (), (), jax.random.key(0), algorithm)
+
+
 def waits_for(algorithm, infos, t):
     """Return the workers that worker 0 waits for in step t, counted from 0."""
-    info = jax.tree.map(lambda leaf: leaf[t], infos)
-    moment = metrics.Moment(jnp.int32(t), jnp.zeros(1), jnp.zeros(1), info, (), (), (), jax.random.key(0), algorithm)
-    return np.flatnonzero(algorithm.communication.waits(moment)[0] >= 0).tolist()
+    return np.flatnonzero(algorithm.communication.waits(moment_of(algorithm, infos, t))[0] >= 0).tolist()
 
 
 @pytest.mark.slow
@@ -126,8 +129,8 @@ def test_groups_average_as_in_the_rule_of_pytorch(warmup, period, every):
         size = 1 if t < warmup or t % period else 2 if t % every else 4
         x = np.repeat((x - 0.25 * (x - np.ravel(TARGETS))).reshape(-1, size).mean(axis=1), size)
         np.testing.assert_allclose(found.local_params[t + 1, :, 0], x, rtol=1e-13)
-        if size > 1 and algorithm.communication.waits is not None:
-            assert waits_for(algorithm, infos, t) == list(range(size))
+        levels = algorithm.communication.levels(moment_of(algorithm, infos, t))
+        assert max((own for own, bits in levels if bits[0] > 0), default=1) == size
 
 
 def test_the_first_exchange_of_groups_must_lead_to_that_of_all():

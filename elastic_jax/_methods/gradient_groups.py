@@ -78,14 +78,15 @@ def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree
 
 
 def communication(warmup_steps: int, group_size: int, *, num_workers: int) -> Communication:
-    """Return who waits for whom; gradients and parameters that are sent in the same step count as one message."""
+    """Return who waits for whom; gradients and parameters that all workers average count as one message."""
     if group_size in (1, num_workers):
         return Communication()
-    return Communication(waits=partial(_waits, warmup_steps=warmup_steps, group_size=group_size))
+    return Communication(levels=partial(_levels, warmup_steps=warmup_steps, group_size=group_size))
 
 
-def _waits(moment: Any, *, warmup_steps: int, group_size: int) -> Array:
-    groups = moment.info.workers // group_size
-    # every worker sends one gradient; those that send at least twice as much also average their parameters
-    is_in_all = (moment.num_steps < warmup_steps) | (moment.info.bits_sent > 1.5 * 8 * stacked.num_bytes(moment.params))
-    return jnp.where((groups[:, None] == groups[None]) | (is_in_all[:, None] & is_in_all[None]), 0, -1)
+def _levels(moment: Any, *, warmup_steps: int, group_size: int) -> list[tuple[int, Array]]:
+    """Return `Communication.levels`: the gradients in each group, and then what else a worker sends."""
+    bits = moment.info.bits_sent
+    of_gradient = jnp.float32(8.0 * stacked.num_bytes(moment.info.grads) / len(bits))
+    in_group = jnp.where(moment.num_steps < warmup_steps, 0, jnp.full_like(bits, of_gradient))
+    return [(group_size, in_group), (len(bits), jnp.where(bits > in_group, bits - in_group, -1))]

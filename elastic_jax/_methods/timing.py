@@ -8,20 +8,24 @@ Worker i begins step t at b_t^i, needs X_t^i for its gradient, and ends it at a_
 
 The message of worker j arrives at a_t^j + L + q_t^j/B, with q_t^j = `Info.bits_sent`. A collective operation begins
 when the last of its workers is ready and the one before it has ended. `base.Communication` declares which of them a
-variant uses. Time does not change the iterates, so that one run gives the seconds of several clocks and links.
+variant uses. On `links.groups`, messages that stay inside a group take its inner link. Time does not change the
+iterates, so that one run gives the seconds of several clocks and links.
 
 If workers read old parameters, they begin step t when x_{t-s} exists, s = `Info.staleness`. x_{t+1} exists when the
 collective operation of step t has ended, which is also T_{t+1}.
 
-All times are relative to T_t, so that float32 resolves them in runs of any length.
+A run keeps all times relative to T_t, so that float32 resolves them however long it is.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import Array
 
 from elastic_jax import base
@@ -43,8 +47,8 @@ class Times(NamedTuple):
     ready: Array
     """float32[n]. b_t^i."""
     arrivals: Array
-    """float32[D + 1, n]. Row t' mod D + 1: when everything has arrived that a worker waits for before step t'; -inf if
-    it does not wait. D is `Communication.max_wait`."""
+    """float32[D + 1, n]. Row t' mod D + 1: when everything has arrived that a worker waits for before step t'; a time
+    in its past if it does not wait. D is `Communication.max_wait`."""
     free: Array
     """float32[n]. End of the last collective operation of each worker."""
     params: Array
@@ -70,31 +74,50 @@ def _are_leaving(algorithm: Algorithm) -> bool:
     return getattr(base.hyper_parameters(algorithm).get("members"), "is_changing", False)
 
 
-def start(algorithm: Algorithm) -> Times:
+def start(algorithm: Algorithm, dtype: Any = jnp.float32) -> Times:
     """Return the times before step 0."""
     arguments.one_of("collective", algorithm.communication.collective, COLLECTIVES)
     n, num_rows = algorithm.num_workers, algorithm.communication.max_wait + 1
     return Times(
         numbers=jnp.zeros(n, jnp.int32),
-        ready=jnp.zeros(n, jnp.float32),
-        arrivals=jnp.full((num_rows, n), -jnp.inf, jnp.float32),
-        free=jnp.full(n, -jnp.inf, jnp.float32),
-        params=jnp.zeros(num_rows, jnp.float32),
+        ready=jnp.zeros(n, dtype),
+        arrivals=jnp.full((num_rows, n), -jnp.inf, dtype),
+        free=jnp.full(n, -jnp.inf, dtype),
+        params=jnp.zeros(num_rows, dtype),
     )
 
 
 def advance(times: Times, moment: Any, *, clock: Clock | None, link: Link) -> tuple[Times, Array]:
-    """Return the times after one step, and its duration T_{t+1} - T_t.
+    """Return the times after one step, relative to T_{t+1}, and its duration T_{t+1} - T_t.
 
     Args:
-        times: before the step.
+        times: before the step, relative to T_t.
         moment: a `metrics.Moment`.
         clock: X; None if `Info.elapsed` is the time that all workers need for their gradients.
         link: between the workers.
     """
+    (numbers, *later), duration = step(times, 0.0, moment, compute_seconds(times.numbers, moment, clock), link)
+    return Times(numbers, *(each - duration for each in later)), duration
+
+
+def compute_seconds(numbers: Array, moment: Any, clock: Clock | None) -> Array:
+    """Return X_t^i, float32[k], of the active workers, given the gradients int32[n] that all have computed."""
+    if clock is None:
+        return jnp.broadcast_to(moment.info.elapsed, moment.info.workers.shape)
+    key, active = jax.random.fold_in(base.split_key(moment.key).schedule, _CLOCK), active_workers(moment)
+    return clock.draw(key, active, numbers.at[active].get(mode="fill", fill_value=0))
+
+
+def active_workers(moment: Any) -> Array:
+    """Return `Info.workers` with an index out of range for each empty slot, which updates can drop."""
+    active: Array = jnp.where(moment.info.workers >= 0, moment.info.workers, moment.algorithm.num_workers)
+    return active
+
+
+def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Link) -> tuple[Times, Array]:
+    """Return the times after one step and T_{t+1}, given T_t = `now` and X_t^i = `seconds` float[k]."""
     info, t, how = moment.info, moment.num_steps, moment.algorithm.communication
-    n, num_rows = times.ready.shape[0], times.arrivals.shape[0]
-    active = jnp.where(info.workers >= 0, info.workers, n)  # an empty slot gets an index out of range, and is dropped
+    active, num_rows, dtype = active_workers(moment), len(times.arrivals), times.ready.dtype
 
     # begin: b^i, when x_{t-s} existed if i reads old parameters
     begun = times.ready
@@ -102,72 +125,124 @@ def advance(times: Times, moment: Any, *, clock: Clock | None, link: Link) -> tu
         begun = begun.at[active].max(times.params[(t - info.staleness) % num_rows], mode="drop")
 
     # compute: a^i = b^i + X^i
-    if clock is None:
-        seconds = jnp.broadcast_to(info.elapsed, active.shape)
-    else:
-        key = jax.random.fold_in(base.split_key(moment.key).schedule, _CLOCK)
-        seconds = clock.draw(key, active, times.numbers.at[active].get(mode="fill", fill_value=0))
-    ended = begun.at[active].add(seconds, mode="drop")
+    ended = begun + _of_all(seconds.astype(dtype), active, begun)
 
     # communicate: when everything has arrived
-    bits = jnp.zeros(n, jnp.float32).at[active].set(info.bits_sent, mode="drop")
-    is_present = jnp.zeros(n, bool).at[active].set(True, mode="drop") if _are_leaving(moment.algorithm) else None
+    bits = _of_all(info.bits_sent.astype(dtype), active, begun)
+    is_present = _of_all(jnp.ones_like(active), active, begun) > 0 if _are_leaving(moment.algorithm) else None
     sent = begun if how.is_sent_first else ended
     arrivals, free = times.arrivals, times.free
     if how.waits is not None:
-        arrivals = _one_by_one(times, link, sent, bits, t, how.waits(moment))
+        arrivals = _one_by_one(arrivals, link, sent, bits, t, how.waits(moment))
     elif how.collective != "none":
-        arrivals, free = _all_together(times, how, link, sent, bits, t, is_present)
+        is_reached = jnp.zeros(bits.shape, bool)
+        for size, own in _operations(how, moment, bits, is_present):
+            free, gets_result = _together(how, link, jnp.maximum(sent, free), free, own.astype(dtype), size)
+            is_reached |= gets_result
+        if not how.reads_old:  # otherwise workers wait for the parameters that they read, at the beginning of a step
+            arrivals = _with_later(arrivals, t + 1 + how.max_wait, jnp.where(is_reached, free, -jnp.inf))
 
     # wait: b^i = max(a^i, arrivals), T = max_i b^i
     row = (t + 1) % num_rows
     ready = jnp.maximum(ended, arrivals[row])
-    exists = jnp.max(jnp.maximum(ready, free)) if how.reads_old else jnp.max(ready)
-    duration = jnp.maximum(exists, 0.0)
+    later = jnp.maximum(now, jnp.max(jnp.maximum(ready, free) if how.reads_old else ready))
     if is_present is not None:  # a worker that returns begins when all others can
-        ready = jnp.where(is_present, ready, duration)
-    new_times = Times(
-        numbers=times.numbers.at[active].add(1, mode="drop"),
-        ready=ready - duration,
-        arrivals=arrivals.at[row].set(-jnp.inf) - duration,
-        free=free - duration,
-        params=times.params.at[row].set(duration) - duration,
-    )
-    return new_times, duration
+        ready = jnp.where(is_present, ready, later)
+    numbers = times.numbers.at[active].add(1, mode="drop")
+    # a row of arrivals need not be cleared: its workers have waited for it, so that it is in their past
+    return Times(numbers, ready, arrivals, free, times.params.at[row].set(later)), later
 
 
-def _all_together(
-    times: Times, how: Communication, link: Link, sent: Array, bits: Array, t: Array, is_present: Array | None
-) -> tuple[Array, Array]:
-    """Let all workers that send wait for each other: C = max(C, max_i a^i) + seconds of the operation.
+def _of_all(values: Array, active: Array, like: Array) -> Array:
+    """Return the values [k] of the active workers, and 0 for the others: [n]."""
+    return jnp.zeros(like.shape, values.dtype).at[active].add(values, mode="drop")
 
-    If workers leave and return, those that are present get the result, including those that do not send yet.
+
+def _with_later(arrivals: Array, step: Array, times: Array) -> Array:
+    """Return `arrivals` in which the workers also wait for `times` float[n] before this step."""
+    row = step % len(arrivals)
+    return arrivals.at[row].set(jnp.maximum(arrivals[row], times))
+
+
+def _operations(how: Communication, moment: Any, bits: Array, is_present: Array | None) -> Sequence[tuple[int, Array]]:
+    """Return the collective operations of a step, in the form of `Communication.levels`.
+
+    All workers get the result from a server. If workers leave and return, those that are present get it, including
+    those that do not send yet.
     """
-    is_sender = bits > 0
-    num_senders = jnp.maximum(jnp.sum(is_sender), 1).astype(jnp.float32)
-    begin = jnp.max(jnp.where(is_sender, jnp.maximum(sent, times.free), -jnp.inf))
+    if how.levels is not None:
+        return how.levels(moment)
+    listens = True if how.collective == "server" else False if is_present is None else is_present
+    return [(len(bits), jnp.where((bits > 0) | listens, bits, -1))]
+
+
+def _together(how: Communication, link: Link, ready: Array, free: Array, bits: Array, size: int) -> tuple[Array, Array]:
+    """Let the senders of each group of `size` workers wait for each other: C = max_i a^i + seconds of the operation.
+
+    Returns:
+        `free` after the operation, and who gets its result, bool[n].
+    """
+    ready, bits = ready.reshape(-1, size), bits.reshape(-1, size)
+    is_sender, most = bits > 0, jnp.max(bits, axis=1)
     if how.collective == "server":
-        end = begin + link.server_seconds(jnp.sum(bits))
-        gets_result = jnp.broadcast_to(jnp.any(is_sender), is_sender.shape)
+        seconds = link.server_seconds(jnp.sum(bits, axis=1, where=is_sender))
+    elif how.collective == "all_gather":
+        seconds = _all_gather_seconds(link, most, is_sender)
     else:
-        most = jnp.max(bits)
-        gathered, reduced = (
-            link.all_gather_seconds(most, num_senders),
-            link.all_reduce_seconds(most, num_senders, how.num_rounds),
-        )
-        end = begin + (gathered if how.collective == "all_gather" else reduced)
-        gets_result = is_sender if is_present is None else is_present & jnp.any(is_sender)
-    free = jnp.where(gets_result, end, times.free)
-    if how.reads_old:  # workers wait for the parameters that they read, at the beginning of a step
-        return times.arrivals, free
-    row = (t + 1 + how.max_wait) % times.arrivals.shape[0]
-    return times.arrivals.at[row].max(jnp.where(gets_result, end, -jnp.inf)), free
+        seconds = _all_reduce_seconds(link, most, is_sender, how.num_rounds)
+    end = jnp.max(jnp.where(is_sender, ready, -jnp.inf), axis=1) + seconds
+    gets_result = ((bits >= 0) & jnp.any(is_sender, axis=1, keepdims=True)).ravel()
+    return jnp.where(gets_result, jnp.repeat(end, size), free), gets_result
 
 
-def _one_by_one(times: Times, link: Link, sent: Array, bits: Array, t: Array, waits: Array) -> Array:
+def _all_reduce_seconds(link: Link, bits: Array, is_sender: Array, num_rounds: int) -> Any:
+    """Return float[G]: first within each group of the link that has senders bool[G, size], then between these."""
+    most, num_groups = _spread(link, is_sender, bits.dtype)
+    between = link._replace(inner=None).all_reduce_seconds(bits, num_groups, num_rounds)
+    return between if link.inner is None else link.inner.all_reduce_seconds(bits, most, num_rounds) + between
+
+
+def _all_gather_seconds(link: Link, bits: Array, is_sender: Array) -> Any:
+    """Return float[G]: the messages go around a ring of the senders bool[G, size], at the pace of its slowest hop."""
+    around = link._replace(inner=None).all_gather_seconds(bits, _count(is_sender, bits.dtype))
+    if link.inner is None:
+        return around
+    is_inside = _spread(link, is_sender, bits.dtype)[1] == 1
+    return jnp.where(is_inside, _all_gather_seconds(link.inner, bits, is_sender), around)
+
+
+def _spread(link: Link, is_sender: Array, dtype: Any) -> tuple[Array, Array]:
+    """Return for each row of senders how many are in the link's fullest group, and in how many groups they are."""
+    if link.inner is None:
+        return jnp.ones(len(is_sender), dtype), _count(is_sender, dtype)
+    groups = np.arange(is_sender.size, dtype=np.int32).reshape(is_sender.shape) // min(link.group_size, is_sender.size)
+    groups -= groups[:, :1]
+    count = partial(jax.ops.segment_sum, num_segments=int(groups.max()) + 1, indices_are_sorted=True)
+    counts = jax.vmap(count)(is_sender.astype(dtype), groups)
+    return jnp.maximum(jnp.max(counts, axis=1), 1), _count(counts > 0, dtype)
+
+
+def _count(is_counted: Array, dtype: Any) -> Array:
+    return jnp.maximum(jnp.sum(is_counted, axis=1, dtype=dtype), 1)
+
+
+def _one_by_one(arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, waits: Array) -> Array:
     """Let each worker wait for the messages that `waits` int32[n, n] names: a^j + L + q^j/B."""
-    n, num_rows = waits.shape[0], times.arrivals.shape[0]
-    receivers = jnp.arange(n, dtype=jnp.int32)[:, None]
+    receivers, num_rows = jnp.arange(len(waits), dtype=jnp.int32)[:, None], len(arrivals)
     is_awaited = (waits >= 0) & (bits > 0)[None, :] & (receivers != receivers.T)
-    rows = jnp.where(is_awaited, (t + 1 + waits) % num_rows, num_rows)  # other messages are dropped
-    return times.arrivals.at[rows, receivers].max((sent + link.exchange_seconds(bits))[None, :], mode="drop")
+    arrived = jnp.where(is_awaited, sent[None] + _message_seconds(link, bits, is_awaited), -jnp.inf)
+    if num_rows == 1:  # a maximum is much faster than a scatter
+        return jnp.maximum(arrivals, jnp.max(arrived, axis=1)[None])
+    return arrivals.at[(t + 1 + waits) % num_rows, receivers].max(arrived)
+
+
+def _message_seconds(link: Link, bits: Array, is_awaited: Array) -> Any:
+    """Return L + q^j/B, float[1 or n, n]; all messages that leave a group of the link share its uplink."""
+    if link.inner is None:
+        return link.exchange_seconds(bits)[None]
+    groups = np.arange(len(bits), dtype=np.int32) // min(link.group_size, len(bits))
+    is_inside = jnp.asarray(groups)[:, None] == jnp.asarray(groups)[None]
+    leaving = bits * jnp.sum(is_awaited & ~is_inside, axis=0, dtype=bits.dtype) / _count(is_awaited.T, bits.dtype)
+    on_uplink = jax.ops.segment_sum(leaving, groups, int(groups[-1]) + 1, indices_are_sorted=True)[groups]
+    inside = _message_seconds(link.inner, bits - leaving, is_awaited & is_inside)
+    return jnp.where(is_inside, inside, link.exchange_seconds(on_uplink)[None])

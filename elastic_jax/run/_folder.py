@@ -456,7 +456,10 @@ def _stripped(data: Any, names: Collection[str]) -> Any:
 
 
 _NOT_IN_FORMAT_1 = frozenset(
-    ("communication", "has_clock", "is_all_reduce", "all_reduce", "is_half_duplex", "group_size", "inner", "is_sparse")
+    (
+        *("communication", "has_clock", "is_all_reduce", "all_reduce", "is_half_duplex", "group_size", "inner"),
+        *("is_sparse", "num_recorded"),
+    )
 )
 """Fields of parts that records of format 1 do not have."""
 

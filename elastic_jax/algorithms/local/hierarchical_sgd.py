@@ -278,13 +278,9 @@ def build(
     period = arguments.integer("period", period, low=1)
     global_period = arguments.integer("global_period", global_period, low=1)
     merge = arguments.real("merge", merge, low=0.0, high=1.0)
-    mixing = mixings.hierarchical(num_groups, num_workers // num_groups, every=global_period)
     first_exchange = timetables.check(first_exchange)
     first_group_exchange = _first_in_groups(first_group_exchange, first_exchange, period, global_period)
-    communication = mixings.communication(mixing, period=period)
-    if first_exchange and num_groups > 1 and (global_period > 1 or first_group_exchange != first_exchange):
-        waits = partial(_waits, size=num_workers // num_groups, every=period * global_period, first=first_exchange)
-        communication = base.Communication(waits=waits)
+    levels = partial(_levels, size=num_workers // num_groups, every=period * global_period, first=first_exchange)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -300,7 +296,7 @@ def build(
         merge=merge,
         step_size=size,
         is_plain=is_plain,
-        communication=communication,
+        communication=base.Communication(levels=levels, cycle=period * global_period),
     )
 
 
@@ -318,10 +314,11 @@ def _first_in_groups(given: int | None, first_exchange: int | None, period: int,
     return first
 
 
-def _waits(moment: Any, *, size: int, every: int, first: int) -> Array:
-    """Return `Communication.waits`: workers wait for their group, and for all in an exchange between groups."""
-    groups = moment.info.workers // size
-    return jnp.where((groups[:, None] == groups[None]) | timetables.is_due(moment.num_steps + 1, every, first), 0, -1)
+def _levels(moment: Any, *, size: int, every: int, first: int | None) -> list[tuple[int, Array]]:
+    """Return `Communication.levels`: an all-reduce in each group, then one of their first workers, which all await."""
+    bits, is_first = moment.info.bits_sent, moment.info.workers % size == 0
+    between = jnp.where(is_first & timetables.is_due(moment.num_steps + 1, every, first), bits / 2, 0)
+    return [(size, bits - between), (len(bits), between)]
 
 
 def _group_means(rows: PyTree, num_groups: int) -> PyTree:
