@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import re
+import textwrap
+import unicodedata
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -23,7 +25,8 @@ from matplotlib.figure import Figure, SubFigure
 from matplotlib.ticker import FuncFormatter, NullFormatter
 
 from elastic_jax import bands
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, files, texts
+from elastic_jax._reports import fonts
 from elastic_jax.bands import Band
 
 PAGE = 7.0
@@ -238,6 +241,7 @@ def legend(figure: Figure, axes: Any, *, columns: int) -> None:
         named |= dict(zip(labels, handles, strict=True))
     for number in range(columns, 0, -1):
         added = figure.legend(list(named.values()), list(named), loc="outside lower center", ncols=number)
+        fonts.fit(figure)
         if number == 1 or added.get_window_extent().width <= figure.bbox.width:
             break
         added.remove()
@@ -247,43 +251,55 @@ def save(figure: Figure, path: Path) -> None:
     """Save the figure at print resolution, and close it."""
     from matplotlib import pyplot as plt
 
+    file = files.expanded(path)
     _fit_bands(figure)
-    figure.savefig(path, dpi=200)
+    fonts.fit(figure)
+    figure.savefig(file, dpi=200)
     plt.close(figure)
 
 
 def save_twice(figure: Figure, path: Path | str) -> list[Path]:
     """Save the figure as PNG and PDF, and return both paths in this order; `path` may end in either suffix, or none.
 
-    The folder is created if it does not exist.
+    The folder is created if it does not exist. Characters that the font lacks are taken from other fonts.
+
+    Raises:
+        ValueError: the path is an address, such as gs://bucket/loss.
     """
-    place = Path(path)
+    place = files.expanded(path)
     place = place.with_suffix("") if place.suffix.lower() in (".png", ".pdf") else place
     place.parent.mkdir(parents=True, exist_ok=True)
-    files = [place.with_name(f"{place.name}{suffix}") for suffix in (".pdf", ".png")]
+    both = [place.with_name(f"{place.name}{suffix}") for suffix in (".pdf", ".png")]
     _fit_bands(figure)
-    figure.savefig(files[0])
-    save(figure, files[1])
-    return files[::-1]
+    fonts.fit(figure)
+    figure.savefig(both[0])
+    save(figure, both[1])
+    return both[::-1]
 
 
 def plain_text(text: str) -> str:
-    """Return text that Matplotlib shows literally: no mathematics between dollars, no label hidden by an underscore."""
-    shown = " " * text.startswith("_") + text
-    if matplotlib.rcParams["font.family"] != [FONTS["latex"]["font.family"]]:
-        return shown.replace("$", r"\$")
-    return _NOT_IN_CMR10.sub(_as_symbol, shown)
+    """Return text that Matplotlib shows literally: no mathematics between dollars, no label hidden by an underscore.
+
+    Control characters are escaped, and a line that is wider than the figure is broken.
+    """
+    layout = _layout.get()
+    width = int(layout.width / layout.scale * _LETTERS_PER_INCH)
+    lines = unicodedata.normalize("NFC", texts.visible(text)).replace("\t", " ").split("\n")
+    shown = " " * text.startswith("_") + "\n".join(textwrap.fill(line, width) for line in lines)
+    is_latex = matplotlib.rcParams["font.family"] == [FONTS["latex"]["font.family"]]
+    if is_latex and set(fonts.NOT_IN_CMR10.findall(shown)) <= _SYMBOLS.keys():
+        return fonts.NOT_IN_CMR10.sub(lambda found: f"${_SYMBOLS[found[0]]}$", shown)
+    return shown.replace("$", r"\$")
 
 
-_NOT_IN_CMR10 = re.compile(r"[^A-Za-z0-9 \"!#%&'()*+,\-./:;=?@\[\]]")
-"""Characters that this font does not have where Unicode does, but mathematical type has."""
-
-
-def _as_symbol(found: re.Match[str]) -> str:
-    return f"${_ESCAPED.get(found[0], found[0])}$"
-
-
-_ESCAPED = {letter: f"\\{letter}" for letter in "_${}"} | {"\\": r"\backslash", "^": r"\wedge", "~": r"\sim"}
+_LETTERS_PER_INCH = 15
+"""In a legend of `STYLE`, with room for its line."""
+_SYMBOLS = (
+    {letter: letter for letter in "<>|αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ≤≥≈×±−→∞"}
+    | {letter: f"\\{letter}" for letter in "_{}"}
+    | {"\\": r"\backslash"}
+)
+"""Characters that Computer Modern has only in mathematics; text with other ones is set in a similar font."""
 
 
 def _plain(value: float, position: int | None = None) -> str:

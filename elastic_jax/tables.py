@@ -10,7 +10,6 @@ import csv
 import math
 import re
 import textwrap
-import unicodedata
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
@@ -20,7 +19,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, texts
+from elastic_jax._core import arguments, files, texts
+from elastic_jax._reports import latex
 from elastic_jax.bands import Band
 
 Cell: TypeAlias = str | float | Band | None
@@ -65,13 +65,16 @@ def as_markdown(columns: Sequence[Column]) -> str:
 
 
 def as_latex(columns: Sequence[Column]) -> str:
-    r"""Return a `tabular` of the package booktabs, to be read with `\input`."""
+    r"""Return a `tabular` of the package booktabs, to be read with `\input`.
+
+    Text is shown as it is. A character that the document's fonts lack is shown by its number, with a warning.
+    """
     kinds = "".join("r" if _has_numbers(column) else "l" for column in columns)
     exponents = list(map(_common_exponent, columns))
     scaled = [column._replace(unit=column.unit * 10.0**e) for column, e in zip(columns, exponents, strict=True)]
-    lines = zip(*(_shown(column, _in_mathematics, _in_latex) for column in scaled), strict=True)
+    lines = zip(*(_shown(column, _in_mathematics, latex.escaped) for column in scaled), strict=True)
     rows = [f"{' & '.join(row)} \\\\\n" for row in (map(_stacked, columns, exponents), *lines)]
-    return (
+    return latex.with_definitions(
         "% \\usepackage{booktabs}; 95 % intervals of the mean over seeds\n"
         f"\\begin{{tabular}}{{@{{}}{kinds}@{{}}}}\n\\toprule\n{rows[0]}\\midrule\n{''.join(rows[1:])}\\bottomrule\n\\end{{tabular}}\n"
     )
@@ -91,26 +94,27 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
                 flat.append([heading + name, *ends])
         else:
             flat.append([heading, *column.cells])
-    with path.open("w", newline="", encoding="utf-8") as file:
+    with files.expanded(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
         csv.writer(file).writerows([_in_csv(cell) for cell in line] for line in zip(*flat, strict=True))
 
 
 FORMS: dict[str, Callable[[Sequence[Column]], str]] = {".tex": as_latex, ".md": as_markdown}
 
 
-def check_path(name: str, path: Path) -> Path:
+def check_path(name: str, path: Path | str) -> Path:
     """Return the path of a table, whose suffix must be known; `name` is that of the argument."""
-    arguments.one_of(f"suffix of {name} {path}", path.suffix.lower(), (".csv", *FORMS))
-    return path
+    file = files.expanded(path, name)
+    arguments.one_of(f"suffix of {name} {file}", file.suffix.lower(), (".csv", *FORMS))
+    return file
 
 
 def save(columns: Sequence[Column], path: Path | str) -> Path:
     """Write the table in the form of the suffix: .tex, .md or .csv. Missing folders are created.
 
     Raises:
-        ValueError: the suffix is none of these.
+        ValueError: the suffix is none of these, or the path is an address.
     """
-    file = check_path("path", Path(path))
+    file = check_path("path", path)
     file.parent.mkdir(parents=True, exist_ok=True)
     if file.suffix.lower() == ".csv":
         save_csv(columns, file)
@@ -151,7 +155,7 @@ def _common_exponent(column: Column) -> int:
 def _stacked(column: Column, exponent: int = 0) -> str:
     """Return a heading for LaTeX; a long one has several lines, so that the table fits on a page."""
     width = max(8, 2 + max(map(len, column.heading.split()), default=0))
-    lines = [_in_latex(line) for line in textwrap.wrap(column.heading, width)] or [""]
+    lines = [latex.escaped(line) for line in textwrap.wrap(column.heading, width)] or [""]
     if exponent:
         lines.append(f"($\\times 10^{{{exponent}}}$)")
     stacked = " \\\\ ".join(lines)
@@ -197,46 +201,8 @@ def _power(number: str) -> str:
 
 def _in_markdown(text: str) -> str:
     r"""Escape what Markdown would read as markup; underscores inside of words are none."""
-    return re.sub(r"([\\`*\[\]<>|$&~#]|(?<!\w)_|_(?!\w))", r"\\\1", " ".join(text.split()))
-
-
-_SYMBOLS = {
-    "≤": "leq",
-    "≥": "geq",
-    "∞": "infty",
-    "→": "to",
-    "≈": "approx",
-    "∇": "nabla",
-    "‖": "|",
-    "−": "relax-",
-    "²": "relax^2",
-}
-_GREEK = (
-    "alpha beta gamma delta epsilon zeta eta theta iota kappa lamda mu nu xi pi rho sigma tau upsilon phi chi psi omega"
-)
-_GREEK_CAPITALS = "Gamma Delta Theta Lamda Xi Pi Sigma Upsilon Phi Psi Omega"
-_LATEX = {
-    **{letter: f"\\{letter}" for letter in "#$%&_{}"},
-    "\\": "\\textbackslash{}",
-    "~": "\\textasciitilde{}",
-    "^": "\\textasciicircum{}",
-    "<": "\\textless{}",
-    ">": "\\textgreater{}",
-    "|": "\\textbar{}",
-    "–": "--",
-    '"': "''",
-    **{letter: f"$\\{name}$" for letter, name in _SYMBOLS.items()},
-    **{
-        unicodedata.lookup(f"GREEK {kind} LETTER {name}"): f"$\\{name.replace('amda', 'ambda')}$"
-        for kind, names in (("SMALL", _GREEK), ("CAPITAL", _GREEK_CAPITALS))
-        for name in names.split()
-    },
-}
-"""Characters with a meaning in LaTeX, and those that its fonts have only in mathematics."""
-
-
-def _in_latex(text: str) -> str:
-    return "".join(_LATEX.get(letter, letter) for letter in " ".join(text.split()))
+    line = texts.visible(" ".join(text.split()))
+    return re.sub(r"(?<=[^\W_])(_+)(?=[^\W_])|[\\`*\[\]<>|$&~#_]", lambda found: found[1] or f"\\{found[0]}", line)
 
 
 def _in_csv(cell: object) -> object:

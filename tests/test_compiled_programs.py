@@ -1,6 +1,7 @@
-"""JAX's persistent cache of compiled programs: one folder per processor, complete entries only, and limited in size."""
+"""JAX's cache of compiled programs: one folder per processor, complete entries, limited in size, and private."""
 
 import os
+import stat
 import subprocess
 import sys
 import zlib
@@ -8,7 +9,9 @@ from pathlib import Path
 
 import pytest
 import zstandard
+from commands import exit_status
 
+from elastic_jax import processes
 from elastic_jax._core import compiled_programs
 
 HALF = len(zlib.compress(bytes(range(256)))) // 2
@@ -106,3 +109,114 @@ def test_a_home_that_is_not_writable_is_accepted(tmp_path):
     """Without a cache, programs are compiled each time."""
     (tmp_path / ".cache").write_text("a file")
     assert kept_by(tmp_path) == "None"
+
+
+@pytest.fixture
+def kept(tmp_path, monkeypatch):
+    """Return a function that gives the folder that `keep_by_default` sets, as in a new process with this home."""
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
+    monkeypatch.setattr(compiled_programs, "sys", type("Process", (), {"modules": {}, "platform": sys.platform}))
+
+    def folder():
+        compiled_programs.keep_by_default()
+        chosen = os.environ.pop("JAX_COMPILATION_CACHE_DIR", None)
+        return chosen and Path(chosen)
+
+    return folder
+
+
+def mode(path):
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+def test_new_folders_are_private_with_any_umask(kept):
+    before = os.umask(0)
+    try:
+        folder = kept()
+    finally:
+        os.umask(before)
+    assert [mode(place) for place in (folder, *folder.parents[:3])] == [0o700] * 4
+
+
+def test_a_folder_that_others_could_read_is_closed_and_keeps_its_programs(kept):
+    folder = kept()
+    entry = write(folder, "old", zlib.compress(b""))
+    for place in (folder, folder.parent):
+        place.chmod(0o755)
+    assert kept() == folder
+    assert (mode(folder), mode(folder.parent), entry.exists()) == (0o700, 0o700, True)
+
+
+@pytest.mark.parametrize("level", range(5))
+@pytest.mark.parametrize("permissions", [0o777, 0o770, 0o702])
+def test_a_folder_that_others_can_change_is_not_used(level, permissions, kept, monkeypatch):
+    monkeypatch.setattr(compiled_programs, "_is_own_group", lambda _: False)
+    folder = kept()
+    place = [folder, *folder.parents][level]
+    place.chmod(permissions)
+    with pytest.warns(UserWarning, match=f"others can write to {place};"):
+        assert kept() is None
+    assert mode(place) == permissions
+
+
+@pytest.mark.parametrize("permissions", [0o1777, 0o775])
+def test_a_sticky_folder_and_a_private_group_are_accepted_only_above_the_cache(permissions, kept, monkeypatch):
+    monkeypatch.setattr(compiled_programs, "_is_own_group", lambda _: True)
+    folder = kept()
+    folder.parents[2].chmod(permissions)
+    assert kept() == folder
+    folder.chmod(permissions)
+    with pytest.warns(UserWarning, match="delete it"):
+        assert kept() is None
+
+
+@pytest.mark.parametrize("level", range(5))
+def test_a_folder_of_another_user_is_not_used(level, kept, monkeypatch):
+    folder = kept()
+    place, real = [folder, *folder.parents][level], Path.lstat
+
+    def lstat(path):
+        status = real(path)
+        return os.stat_result((*status[:4], status.st_uid + (path == place), *status[5:]))
+
+    monkeypatch.setattr(Path, "lstat", lstat)
+    with pytest.warns(UserWarning, match=f"{place} belongs to another user"):
+        assert kept() is None
+
+
+def test_a_link_is_followed_and_its_target_is_checked(kept, tmp_path):
+    target = tmp_path / "scratch" / "mine"
+    target.mkdir(parents=True)
+    (tmp_path / ".cache").symlink_to(target)
+    target.parent.chmod(0o777)
+    with pytest.warns(UserWarning, match="others can write to .*scratch;"):
+        assert kept() is None
+    assert list(target.iterdir()) == []
+    target.parent.chmod(0o755)
+    target.chmod(0o755)
+    assert kept().is_relative_to(target)
+
+
+def test_a_read_only_folder_is_not_used(kept):
+    folder = kept()
+    folder.chmod(0o555)
+    assert kept() is None
+    assert mode(folder) == 0o555
+
+
+@pytest.mark.parametrize("relative", [".", "cache", "~/other", "gs://bucket"])
+def test_a_relative_cache_home_is_ignored(relative, kept, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    os.environ["XDG_CACHE_HOME"] = relative
+    assert kept().is_relative_to(tmp_path / ".cache")
+    assert os.listdir() == [".cache"]
+
+
+@pytest.mark.parametrize("flags", [[], ["--distributed"], ["--num-processes", 2, "--process", 1]])
+def test_several_processes_have_no_cache_by_default(flags, kept, monkeypatch):
+    def stop(*_, **__):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(processes, "start", stop)
+    assert exit_status("train", "--algorithm", "none", "--problem", "quadratic", *flags) == (130 if flags else 2)
+    assert ("JAX_COMPILATION_CACHE_DIR" in os.environ) == (not flags)

@@ -72,6 +72,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     if "--version" in argv[:1]:  # before parsing, which requires a command
         print(f"elastic-jax {elastic_jax.__version__}")
         sys.exit(0)
+    if (shown := tuple(map(texts.visible, argv))) != tuple(argv):
+        _parse(shown)  # the parser's errors would repeat control characters as they are
     command = _parse(argv).command
     from elastic_jax._core import compiled_programs  # imported late, so that --help stays fast
 

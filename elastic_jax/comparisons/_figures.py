@@ -163,7 +163,9 @@ def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
         if np.isfinite(means[best[label]]):
             shown, course = _runs.subsample(steps, curves[best[label]], _MAX_POINTS)
             figures.draw(courses, shown, bands.of_mean(course), **style)
-    ends.set(xlabel=across or "", ylabel=figures.plain_text(f"{metric} after {sweep.num_steps} steps"))
+    ends.set(
+        xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(f"{metric} after {sweep.num_steps} steps")
+    )
     courses.set(xlabel="steps", ylabel=figures.plain_text(metric), title="at the best point of each line")
     if across is None:
         ends.set_xticks([])

@@ -22,6 +22,7 @@ import tempfile
 import threading
 import time
 import warnings
+import weakref
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -50,6 +51,10 @@ _UNREADABLE = ".unreadable"
 """Suffix for a checkpoint that could not be read; it is renamed when the run saves its next one."""
 _SAVING = threading.Lock()
 """Held while orbax begins to save, because two checkpoints that begin at once in one process can wait forever."""
+
+_NOT_LITERAL = re.compile(r"[\[*?\\\ud800-\udfff]|\.__lock$")
+"""What orbax misreads in a path. It searches with the path as a pattern, so in runs/[ours] it would not find what it
+has written, and leave unreadable checkpoints; TensorStore changes backslashes, and needs UTF-8."""
 
 
 class Checkpoints:
@@ -80,12 +85,22 @@ class Checkpoints:
             threading.Thread(target=importlib.import_module, args=("orbax.checkpoint",)).start()
 
     @functools.cached_property
+    def _for_orbax(self) -> Path:
+        """Return the folder, or a temporary link to it if orbax would not take its path literally."""
+        if not any(map(_NOT_LITERAL.search, self.folder.parts[1:])):
+            return self.folder
+        link = Path(tempfile.mkdtemp(prefix="elastic_jax-"), "checkpoints")
+        weakref.finalize(self, shutil.rmtree, link.parent, ignore_errors=True)
+        link.symlink_to(self.folder, target_is_directory=True)
+        return link
+
+    @functools.cached_property
     def _manager(self) -> Any:
         import orbax.checkpoint as ocp
 
         self._is_new = False
         return ocp.CheckpointManager(
-            self.folder,
+            self._for_orbax,
             item_handlers=handler() if self._is_apart else ocp.StandardCheckpointHandler(),
             options=ocp.CheckpointManagerOptions(
                 max_to_keep=self._num_kept,

@@ -41,7 +41,7 @@ Line = tuple[str, dict[str, Any]]
 def draw(case: Case, path: Path, *, headline: str) -> list[Path]:
     """Save `figure` as PNG and PDF, `path` with their suffixes; return both paths."""
     with figures.paper(), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing from")  # the user's text may be in any script
+        warnings.filterwarnings("ignore", "no installed font has")  # the terminal shows the user's text as well
         return figures.save_twice(figure(case, headline=headline), path)
 
 

@@ -1,0 +1,61 @@
+"""Fonts for the characters of a figure that its own font does not have."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from functools import cache
+
+from matplotlib import font_manager
+from matplotlib.figure import Figure
+from matplotlib.text import Text
+
+NOT_IN_CMR10 = re.compile(r"[^A-Za-z0-9 \n\"!#%&'()*+,\-./:;=?@\[\]]")
+"""Characters that Computer Modern lacks, or in whose place it has another one, such as ¡ for <."""
+_SERIF = "STIXGeneral"
+_BUNDLED = ("DejaVu Sans", _SERIF)
+_NOT_UNICODE = re.compile(r"cm[a-z]+10|Last ?Resort|STIX(NonUni|Size)|.*Emoji", re.IGNORECASE)
+"""Fonts whose glyphs are not the characters that they stand for, or are pictures that Matplotlib cannot draw."""
+
+
+def fit(figure: Figure) -> None:
+    """Give each text the fonts that it needs; a character that no font has is shown by its number, with a warning."""
+    lacking: dict[str, None] = {}
+    for text in figure.findobj(Text):
+        content, families = text.get_text(), list(text.get_fontfamily())
+        if text.get_parse_math() and content.count("$") > content.count(r"\$"):  # mathematics has its own fonts
+            continue
+        if families == ["cmr10"] and NOT_IN_CMR10.search(content):
+            families = [_SERIF]
+        for letter in dict.fromkeys(content):
+            if letter.isascii() or any(ord(letter) in _characters(family) for family in families):
+                continue
+            if (other := _family_with(letter)) is not None:
+                families.append(other)
+            else:
+                lacking[letter] = None
+                text.set_text(text.get_text().replace(letter, f"[U+{ord(letter):04X}]"))
+        text.set_fontfamily(families)
+    if lacking:
+        warnings.warn(
+            f"no installed font has the characters {''.join(lacking)}, so the figure shows their numbers; install one, "
+            "such as Noto Sans CJK, and delete fontlist-*.json in Matplotlib's cache folder",
+            UserWarning,
+            stacklevel=3,
+        )
+
+
+def _family_with(letter: str) -> str | None:
+    """Return a font that has a character; Matplotlib's own come first, so that figures are alike on all machines."""
+    installed = sorted({font.name for font in font_manager.fontManager.ttflist if not _NOT_UNICODE.match(font.name)})
+    return next((family for family in (*_BUNDLED, *installed) if ord(letter) in _characters(family)), None)
+
+
+@cache
+def _characters(family: str) -> frozenset[int]:
+    """Return the numbers of the characters that a font has."""
+    try:
+        file = font_manager.findfont(font_manager.FontProperties(family=[family]), fallback_to_default=False)
+        return frozenset(font_manager.get_font(file).get_charmap())
+    except (OSError, RuntimeError, ValueError):  # it has been removed, or is damaged
+        return frozenset()
