@@ -150,6 +150,21 @@ def without_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
     return ClosedJaxpr(program, closed.consts)
 
 
+def needed_part(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list[bool], list[bool]]:
+    """Reduce the body of a loop, (carry, others) -> carry, to what the first entries of the carry need in any pass.
+
+    Returns:
+        The program, and which entries of the carry and of the other arguments it still has.
+    """
+    size = len(closed.out_avals)
+    is_needed, num_others = [place < num_wanted for place in range(size)], len(closed.in_avals) - size
+    while True:
+        program, is_read = dce_jaxpr(closed.jaxpr, is_needed, instantiate=is_needed + [False] * num_others)
+        if is_read[:size] == is_needed:
+            return ClosedJaxpr(program, closed.consts), is_needed, is_read[size:]
+        is_needed = is_read[:size]
+
+
 def bind(equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
     """Return the results of an equation's operation on other operands."""
     with equation.ctx.manager:

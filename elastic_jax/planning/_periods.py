@@ -2,38 +2,94 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import contextlib
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
-from elastic_jax._core import (
-    arguments,
-)
-from elastic_jax.planning._rows import plan
+from elastic_jax import links
+from elastic_jax._core import arguments
+from elastic_jax.planning import _horizon, _methods
+from elastic_jax.planning._rows import Row, plan
+from elastic_jax.planning._simulation import Case
 
-if TYPE_CHECKING:
-    pass
+
+class SmallestPeriod(NamedTuple):
+    """The result of `period_for`."""
+
+    period: int | None
+    """H, steps; None if no period suffices."""
+    reason: str | None = None
+    """Why none suffices."""
 
 
 def smallest_period(share: float, variant: str, *, most: int = 2**16, **settings: Any) -> int | None:
     """Return the smallest H with which workers compute for at least `share` of the time; None if H <= `most` has none.
 
+    The arguments are those of `period_for`, which also gives the reason for None.
+    """
+    return period_for(share, variant, most=most, **settings).period
+
+
+def period_for(
+    share: float, variant: str, *, most: int = 2**16, bound: Mapping[str, Any] | None = None, **settings: Any
+) -> SmallestPeriod:
+    """Find the smallest H with which workers compute for at least `share` of the time.
+
+    Only periods that fit the variant's other arguments are tried, e.g. those that are longer than its `overlap`. The
+    search assumes that the share grows with the period.
+
     Args:
         share: in (0, 1).
         variant: one that takes `period`.
-        most: >= 1, the largest H to try.
+        most: in [1, `MOST_PERIOD`], the largest H to try.
+        bound: further arguments of the variant; a period among them is replaced.
         **settings: as in `plan`, without `periods`.
+
+    Raises:
+        TypeError, ValueError: as `plan`; or the variant does not take `period`, or none fits its arguments.
     """
     share = arguments.real("share", share, above=0.0, below=1.0)
+    most = arguments.integer("most", most, low=1, high=_horizon.MOST_PERIOD)
+    bound = {name: value for name, value in (bound or {}).items() if name != "period"}
+    n = arguments.integer("num_workers", settings.get("num_workers"), low=1, high=_horizon.MOST_WORKERS)
+    (method,) = _methods.methods([variant], num_workers=n, periods=(), bound=bound)
+    if not method.takes("period"):
+        raise ValueError(f"{variant} takes no period; a smallest period needs a variant such as local_sgd")
+    cluster = Case(settings.get("clock"), links.check(settings.get("link")))  # type: ignore[arg-type]  # `plan` checks
 
-    def suffices(period: int) -> bool:
-        return plan([variant], periods=(period,), **settings)[0].compute_share >= share
+    def fitting(periods: Iterable[int]) -> int | None:
+        for period in periods:
+            with contextlib.suppress(ValueError):
+                _horizon.of(variant, method._replace(bound={**bound, "period": period}).make(cluster), n)
+                return period
+        return None
 
-    high = 1
-    while not suffices(high):
-        if high >= most:
-            return None
-        high = min(2 * high, most)
-    low = high // 2  # does not suffice, or is 0
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (low, middle) if suffices(middle) else (middle, high)
-    return high
+    # `low` does not suffice, or is 0; `high` suffices, or is above all periods
+    low, high, guess, row = 0, most + 1, 1, None
+    for attempt in range(most + 1):
+        guess = min(max(guess, low + 1), high - 1)
+        period = fitting(range(guess, high)) or fitting(range(guess - 1, low, -1)) if high - low > 1 else None
+        if period is None and row is not None:
+            break
+        (row,) = plan([variant], periods=(period or most,), bound=bound, **{**settings, "has_shares": False})
+        low, high = (low, row.period) if row.compute_share >= share else (row.period, high)
+        # if a round waits equally long for any H, then H (1/share - 1) is constant
+        guess = math.ceil(row.period * (1 / row.compute_share - 1) / (1 / share - 1))
+        if attempt >= 3 and high > most:
+            guess = max(guess, 8 * low)
+        elif attempt >= 4 and attempt % 2 == 0:
+            guess = (low + high) // 2
+    assert row is not None
+    return SmallestPeriod(high) if high <= most else SmallestPeriod(None, _reason(row))
+
+
+def _reason(row: Row) -> str:
+    """Return why workers do not compute for longer, given the row of the largest period."""
+    slow = "workers wait for the slowest" if row.slowest_worker is None else f"worker {row.slowest_worker} is slower"
+    causes = {slow: row.straggler_share, "the latency is too long": row.latency_share}
+    causes |= {"the link is too slow": row.bandwidth_share}
+    rest = 1 - row.compute_share / max(1 - sum(causes.values()), row.compute_share)
+    causes |= {"only some of the workers take part in a step": rest}
+    cause = max(causes, key=causes.__getitem__)
+    return f"{cause}: even with period {row.period}, workers compute for {row.compute_share:.1%} of the time"

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from elastic_jax import algorithms, base
-from elastic_jax._core import (
-    by_name,
-)
-from elastic_jax.planning._rows import Row, _oracle, plan
+from elastic_jax._core import by_name, descriptions
+from elastic_jax._methods import cuts
+from elastic_jax.planning import _methods, _rows, _simulation
+from elastic_jax.planning._periods import SmallestPeriod, period_for
+from elastic_jax.planning._rows import Row, plan
 
 if TYPE_CHECKING:
     from elastic_jax.run import StoredRun
+
+_WITHOUT_EFFECT = ("step_size", "optimizer", "optimizers", "compensation", "proximal", "is_lazy", "mean_over", "stages")
+"""Ends of the names of arguments on which times do not depend, and which a record may not give in full."""
 
 
 def plan_run(stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | None = None, **settings: Any) -> Row:
@@ -23,13 +27,52 @@ def plan_run(stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | 
         stored: of `run.read`.
         num_workers: n, which must be that of the run, since the steps to a loss depend on it.
         bound: arguments that replace those of the run.
-        **settings: as in `plan`, without `periods`.
+        **settings: as in `plan`, without `periods`; `clock` and `link` replace those of the run.
 
     Raises:
         ValueError: the run has another number of workers, is of a variant that is not in this library, or does not
             record one of its arguments, which `bound` must then contain.
     """
-    flags, recorded = (stored.config.get(name, {}) for name in ("config", "arguments"))
+    return plan_runs([stored], num_workers=num_workers, bound=bound, **settings)[0]
+
+
+def plan_runs(
+    runs: Sequence[StoredRun],
+    *,
+    num_workers: int,
+    bound: Mapping[str, Any] | None = None,
+    buffer_bytes: int = 0,
+    **settings: Any,
+) -> list[Row]:
+    """Do the same for several runs; `bound` and `buffer_bytes` count for those whose variants take them."""
+    methods = [_method(stored, num_workers, bound or {}, settings) for stored in runs]
+    _methods.check_bound(bound or {}, [method for method, _ in methods])
+    has_buffers = [_rows.broadcasts_buffers(method.name) for method, _ in methods]
+    rows = []
+    for (method, replaced), counts in zip(methods, has_buffers, strict=True):
+        own = buffer_bytes if counts or not any(has_buffers) else 0
+        (row,) = plan([method.name], num_workers=num_workers, bound=method.bound, buffer_bytes=own, **settings)
+        remark = f"Its steps to a loss are those of the run, with the run's own {' and '.join(replaced)}."
+        rows.append(row._replace(remarks=row.remarks + (remark,) * bool(replaced)))
+    return rows
+
+
+def period_for_run(
+    share: float, stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | None = None, **settings: Any
+) -> SmallestPeriod:
+    """Call `period_for` with the variant and the arguments of a run; the others are as in `plan_run`."""
+    method, _ = _method(stored, num_workers, bound or {}, settings)
+    if not _rows.broadcasts_buffers(method.name):
+        settings = {**settings, "buffer_bytes": 0}
+    return period_for(share, method.name, num_workers=num_workers, bound=method.bound, **settings)
+
+
+def _method(
+    stored: StoredRun, num_workers: int, bound: Mapping[str, Any], settings: Mapping[str, Any]
+) -> tuple[_methods.Method, list[str]]:
+    """Return the method of a run, and the names of its arguments that `bound` replaces."""
+    flags = stored.config.get("config", {})
+    recorded = stored.config.get("asked", stored.config).get("arguments", {})
     is_of_train = isinstance(flags, dict) and {"algorithm", "set", "num_workers"} <= flags.keys()
     if not is_of_train and not (isinstance(recorded, dict) and recorded.get("variant") in algorithms.variants()):
         raise ValueError(
@@ -40,53 +83,77 @@ def plan_run(stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | 
     if found != num_workers:
         raise ValueError(f"{stored.folder} has {found} workers; it must have {num_workers}, as planned")
     name = flags["algorithm"] if is_of_train else recorded["variant"]
-    own = by_name.assignments(flags["set"], flag="--set") if is_of_train else _recorded_arguments(stored, bound or {})
-    return plan([name], num_workers=num_workers, bound={**own, **(bound or {})}, **settings)[0]
-
-
-_WITHOUT_EFFECT = frozenset(
-    (
-        *("oracle", "num_workers", "step_size", "optimizer", "outer_optimizer", "clock", "link"),
-        *("staleness_compensation", "is_lazy", "own_optimizers", "server_optimizer", "proximal", "mean_over"),
-    )
-)
-"""Arguments of a run that a plan replaces, or on which its times do not depend."""
-
-
-def _recorded_arguments(stored: StoredRun, bound: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `build` that a run folder records, without those in `bound`."""
-    recorded = stored.config["arguments"]
-    schedule = recorded.get("schedule")
-    if isinstance(schedule, dict) and "num_awaited" in schedule:  # which `build` has made from its own arguments
-        recorded = {"num_awaited": schedule["num_awaited"], **recorded}
-    own, unknown, build = {}, [], algorithms.variant(recorded["variant"]).build
-    # an argument that today's records have is missing only if it was added later, and then had its default
-    added = base.hyper_parameters(build(_oracle, num_workers=4)).keys() - recorded.keys()
-    for name in inspect.signature(build).parameters:
-        if name in _WITHOUT_EFFECT or name in bound or name in added:
-            continue
-        try:
-            own[name] = _from_record(name, recorded[name])
-        except (KeyError, TypeError, ValueError):
-            unknown.append(name)
+    method = _methods.Method(name, algorithms.variant(name).build, num_workers, {})
+    given = {argument: value for argument, value in bound.items() if method.takes(argument)}
+    if is_of_train:  # a file of recorded times need not exist any more
+        texts = [text for text in flags["set"] if text.partition("=")[0] not in (*_methods.REPLACED, *given)]
+        own, unknown = by_name.assignments(texts, flag="--set"), []
+    else:
+        own, unknown = _recorded_arguments(method, recorded, given)
+    if (own | given).get(
+        "opt_states_at_averaging"
+    ) == "averaged" and "optimizer" in recorded.keys() - own.keys() - given.keys():
+        unknown.append("optimizer")  # its state is sent
     if unknown:
         raise ValueError(
-            f"{stored.folder} does not record {', '.join(unknown)} of {recorded['variant']} readably; "
-            f"give each with --set, e.g. --set {unknown[0]}=..."
+            f"{stored.folder} does not record {', '.join(unknown)} of {name} readably; give each with --set, e.g. "
+            f"--set {unknown[0]}=..."
         )
+    replaced = [argument for argument, value in given.items() if _differs(argument, value, recorded)]
+    return method._replace(bound=_for_model(own, settings.get("params")) | given), replaced
+
+
+def _differs(name: str, value: Any, recorded: Mapping[str, Any]) -> bool:
+    return name in recorded and not name.endswith(_WITHOUT_EFFECT) and descriptions.as_record(value) != recorded[name]
+
+
+def _for_model(own: dict[str, Any], params: Any) -> dict[str, Any]:
+    """Return arguments without the names of the run's layers, which another model does not have, and its clocks."""
+    own = {name: _without_clock(value) for name, value in own.items() if not name.endswith("stages")}
+    if not isinstance(own.get("leaf_delays", 0), int):  # only a delay of all leaves hides messages
+        del own["leaf_delays"]
+    if params is None and own.get("fragments") is not None:
+        own["num_fragments"] = cuts.check(own.pop("fragments"), own.get("num_fragments", 1))[1]
     return own
 
 
-def _from_record(name: str, value: Any) -> Any:
-    """Return an argument from its record: plain data, or a part such as {"part": "compressors.top_k", ...}."""
+def _without_clock(part: Any) -> Any:
+    return part if _methods.call_of(part).get("clock") is None else _methods.with_clock(part, None)
+
+
+def _recorded_arguments(
+    method: _methods.Method, recorded: Mapping[str, Any], given: Mapping[str, Any]
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the arguments of `build` that a run folder records, without those `given`; and the names of the others."""
+    schedule = recorded.get("schedule")
+    if isinstance(schedule, dict) and "num_awaited" in schedule:  # earlier versions record only what `build` has made
+        recorded = {"num_awaited": schedule["num_awaited"], **recorded}
+    # an argument that today's records have is missing only if it was added later, and then had its default
+    added = base.hyper_parameters(method.build(_simulation.oracle, num_workers=4)).keys() - recorded.keys()
+    own, unknown = {}, []
+    for name in inspect.signature(method.build).parameters:
+        if not (name in (*_methods.REPLACED, *given, *added) or name.endswith(_WITHOUT_EFFECT)):
+            try:
+                own |= _from_record(name, recorded[name])
+            except (KeyError, TypeError, ValueError):
+                unknown.append(name)
+    return own, unknown
+
+
+def _from_record(name: str, value: Any) -> dict[str, Any]:
+    """Return arguments from the record of one: plain data, or a part such as {"part": "compressors.top_k", ...}."""
     if not isinstance(value, dict):
-        return value
-    return by_name.assignments([f"{name}={_call(value)}"], flag="--set")[name]
+        return {name: value}
+    if name == "leaf_delays":
+        return {name: value.get("delay")}
+    if name == "fragments":  # their number is recorded, too
+        return {}
+    return by_name.assignments([f"{name}={_call(value)}"], flag="--set")
 
 
 def _call(value: Any) -> str:
-    """Return a recorded part as a call, such as "top_k(fraction=0.01)"."""
+    """Return a recorded part as a call, such as "top_k(fraction=0.01)", without its clock."""
     if not isinstance(value, dict):
         return repr(value)
-    given = ", ".join(f"{name}={_call(item)}" for name, item in value.items() if name != "part")
+    given = ", ".join(f"{name}={_call(item)}" for name, item in value.items() if name not in ("part", "clock"))
     return f"{value['part'].rpartition('.')[2]}({given})"

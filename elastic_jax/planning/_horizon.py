@@ -1,0 +1,96 @@
+"""How many steps a simulation must take before its means are those of a long run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from elastic_jax import base
+from elastic_jax._methods import timing
+from elastic_jax.base import Algorithm
+
+MOST_WORKERS = 10**6
+"""Largest number of workers in a plan."""
+MOST_IN_GRAPH = 4096
+"""The same for methods whose workers wait for single messages, as in gossip: each step looks at all n² pairs."""
+MOST_PERIOD = 10**7
+"""Largest number of steps of a period, a cycle of several periods, or a warm-up."""
+MOST_WORK = 10**10
+"""Largest product of these steps and the workers, or their pairs."""
+MOST_IN_FLIGHT = 2**22
+"""Largest product of the workers and the steps for which a message can be on its way."""
+_STARTS = ("first_exchange", "warmup_steps", "at")
+"""Arguments of variants and parts that are a step, before which a run is different."""
+_CHANCES = ("leaving", "returning", "rate")
+"""What parts bind as the probability of an event in a step."""
+
+
+class Horizon(NamedTuple):
+    """The time scales of a method, in steps."""
+
+    start: int
+    """After which its steps are all of the same kind."""
+    cycle: int
+    """After which its messages repeat."""
+    rare: int
+    """Mean distance of its rarest random event, such as a worker that leaves; 0 without any."""
+    width: int
+    """Not steps: number of workers, or of pairs of them, that each step looks at."""
+
+
+def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
+    """Return the horizon of a method with `num_active` gradients in a step.
+
+    Raises:
+        ValueError: it is past a limit of this module.
+    """
+    n, how = algorithm.num_workers, algorithm.communication
+    bound = {**base.hyper_parameters(algorithm), **getattr(algorithm.step, "made_by", ("", {}))[1]}
+    numbers = list(_numbers(bound))
+    if how.waits is not None and n > MOST_IN_GRAPH:
+        raise ValueError(f"num_workers = {n} is out of range for {name}; a plan takes at most {MOST_IN_GRAPH}")
+    periods = {label: value for label, own, value in numbers if own.endswith("period") and isinstance(value, int)}
+    traces = {label: len(value) for label, own, value in numbers if own == "recorded"}
+    starts = {label: value + 1 for label, own, value in numbers if own in _STARTS}
+    rare = [1 / value for _, own, value in numbers if own in _CHANCES and value > 0]
+    rare += [value for _, own, value in numbers if own.endswith("period") and isinstance(value, float)]
+    cycles = {**periods, **traces, " and ".join(periods) + " together" if periods else "its mixing": how.cycle}
+    if timing.own_times(algorithm) is not None:  # workers arrive in turn
+        cycles["num_workers"] = n // math.gcd(n, num_active)
+    width = n * n if how.waits is not None else n
+    most = min(MOST_PERIOD, MOST_WORK // width)
+    for label, steps in (cycles | starts).items():
+        if steps > most:
+            raise ValueError(
+                f"{label} of {name}: {steps} steps are out of range; a plan with {n} workers takes at most {most}"
+            )
+    if (how.max_wait + 1) * n > MOST_IN_FLIGHT:
+        raise ValueError(
+            f"the period, overlap or delay of {name} keeps messages on their way for {how.max_wait} steps; a plan with "
+            f"{n} workers takes at most {MOST_IN_FLIGHT // n - 1}"
+        )
+    cycle = 1
+    for steps in sorted(cycles.values(), reverse=True):
+        cycle = together(cycle, steps)
+    return Horizon(max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(rare, default=0)), width)
+
+
+def together(first: int, second: int) -> int:
+    """Return the steps after which two cycles both repeat; if that takes too long, a multiple of `first` only."""
+    common = math.lcm(first, second)
+    return common if common <= max(2**16, first, second) else first * -(-second // first)
+
+
+def _numbers(bound: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+    """Yield (argument, name, value) for the arguments, and for what the function of each part has bound."""
+    for label, value in bound.items():
+        if hasattr(value, "_fields"):
+            found = getattr(value[0], "keywords", {}).items() if value else ()
+        else:
+            found = [
+                (label, each) for each in (set(value) if label == "period" and isinstance(value, tuple) else [value])
+            ]
+        for place, (name, own) in enumerate(found):
+            if isinstance(own, int | float) or hasattr(own, "shape"):
+                yield (label if name != "period" or not place else f"{label} {own}"), name, own

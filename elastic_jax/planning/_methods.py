@@ -1,0 +1,147 @@
+"""The methods of a plan: variants with their arguments, checked before anything is simulated."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+
+from elastic_jax import algorithms, base, stacked
+from elastic_jax._core import arguments, by_name, descriptions
+from elastic_jax._methods import timing
+from elastic_jax.base import Algorithm, Params
+from elastic_jax.clocks import Clock
+from elastic_jax.periods import Period
+from elastic_jax.planning._horizon import MOST_PERIOD
+from elastic_jax.planning._simulation import Case, oracle
+
+REPLACED = ("oracle", "num_workers", "clock", "link")
+"""Arguments of a variant that a plan gives itself."""
+_MATRIX = 4096
+"""Side of a typical layer of a large model."""
+
+
+class UnusedInputWarning(UserWarning, ValueError):  # noqa: N818  (it is a warning)
+    """An input of a plan has no effect on any of its methods. On the command line it is an error."""
+
+
+class Method(NamedTuple):
+    """A variant with its arguments."""
+
+    name: str
+    build: Any
+    num_workers: int
+    bound: Mapping[str, Any]
+
+    def takes(self, argument: str) -> bool:
+        """Return whether `build` has this argument."""
+        return argument in inspect.signature(self.build).parameters
+
+    def make(self, case: Case) -> Algorithm:
+        """Build it; if it has its own times, with the clock and the link of this cluster."""
+        given = {name: value for name, value in case._asdict().items() if self.takes(name)}
+        given |= {"oracle": oracle, "num_workers": self.num_workers}
+        algorithm: Algorithm = by_name.call(self.build, self.bound, what=self.name, **given)
+        holder = timing.own_times(algorithm)
+        if holder is None or "clock" in given:
+            return algorithm
+        part = base.hyper_parameters(algorithm)[holder]
+        if not self.takes(holder) or call_of(part).get("clock", "recorded") is not None:
+            raise ValueError(
+                f"{self.name} has its clock in {holder}=, which a plan cannot replace; leave that clock out, or "
+                "measure the time in a run, with metrics.total_seconds"
+            )
+        algorithm = by_name.call(
+            self.build, {**self.bound, holder: with_clock(part, case.clock)}, what=self.name, **given
+        )
+        return algorithm
+
+
+def call_of(part: Any) -> Mapping[str, Any]:
+    """Return the arguments with which a part of the library was made; none for anything else."""
+    return (getattr(part, "made_by", None) or ("", {}))[1]
+
+
+def with_clock(part: Any, clock: Clock | None) -> Any:
+    """Make a schedule or a deadline again, with another clock."""
+    module, _, constructor = part.made_by[0].rpartition(".")
+    return getattr(importlib.import_module(f"elastic_jax.{module}"), constructor)(**{**call_of(part), "clock": clock})
+
+
+def methods(
+    variants: Sequence[str],
+    *,
+    num_workers: int,
+    periods: Sequence[int] | Mapping[str, Sequence[int]],
+    bound: Mapping[str, Any],
+) -> list[Method]:
+    """Return each variant with each of its periods, and with those of the arguments `bound` that it takes."""
+    plain = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
+    check_bound(bound, plain)
+    found = []
+    for method in plain:
+        own = {name: value for name, value in bound.items() if method.takes(name)}
+        tried = list(periods.get(method.name, ()) if isinstance(periods, Mapping) else periods)
+        each = [own | {"period": period} for period in tried] if tried and method.takes("period") else [own]
+        found += [method._replace(bound=one) for one in each]
+        if tried and "period" in own:
+            unused(f"period = {own['period']!r} is given besides the periods {tried}; give one of them")
+    if isinstance(periods, Mapping):
+        asked = [([method for method in plain if method.name == name], name, own) for name, own in periods.items()]
+    else:
+        asked = [(plain, ", ".join(method.name for method in plain), periods)]
+    for named, names, own in asked:
+        if any(period != 1 for period in own) and not any(method.takes("period") for method in named):
+            cause = "takes no period" if named else "is not among the methods"
+            unused(f"period = {', '.join(map(str, own))} has no effect: {names} {cause}; leave it out")
+    for method in found:
+        for name, value in method.bound.items():
+            if name.endswith("period") and isinstance(value, int):
+                arguments.integer(name, value, low=1, high=MOST_PERIOD)
+    return found
+
+
+def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> None:
+    """Raise a `ValueError` for an argument that none of the methods takes, or that a plan gives itself."""
+    known = sorted({name for method in among for name in inspect.signature(method.build).parameters})
+    for name in bound:
+        if name in REPLACED:
+            raise ValueError(f"{name} is an input of the whole plan, not an argument of its methods; give it there")
+        arguments.one_of("argument of these variants", name, known)
+
+
+def unused(message: str) -> None:
+    """Warn that an input has no effect."""
+    warnings.warn(message, UnusedInputWarning, stacklevel=4)
+
+
+def period_of(algorithm: Algorithm) -> int:
+    """Return H; the largest one if workers have their own, and 1 without any."""
+    period = base.hyper_parameters(algorithm).get("period", 1)
+    if isinstance(period, Period):
+        raise ValueError(f"period = {descriptions.as_text(period)} changes during the run; plan each period by itself")
+    return period if isinstance(period, int) else int(max(period))
+
+
+def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Params, tuple[str, ...]]:
+    """Return the shapes of a model of which only the size is known, and remarks on what that assumes."""
+    bound, remarks = base.hyper_parameters(algorithm), []
+    bits = algorithm.message_bits or getattr(bound.get("compressor"), "bits", None)
+    if bits is not None and vector.size > _MATRIX**2 // 16:
+        matrix = jax.ShapeDtypeStruct((_MATRIX, _MATRIX), vector.dtype)
+        ratio = (bits(vector) / vector.size) / (bits(matrix) / matrix.size)
+        if not 2 / 3 < ratio < 3 / 2:
+            remarks.append(
+                f"Its messages depend on the layers, and the model was taken for one vector: that sends {ratio:.3g} "
+                f"times the bits of {_MATRIX} × {_MATRIX} matrices. Give the model itself."
+            )
+    number = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1
+    if not 1 < number <= stacked.num_elements(vector):
+        return vector, tuple(remarks)
+    sizes = [(vector.size + place) // number for place in range(number)]
+    remarks.append(f"Its {number} fragments were taken to be of equal size.")
+    return [jax.ShapeDtypeStruct((size,), vector.dtype) for size in sizes], tuple(remarks)

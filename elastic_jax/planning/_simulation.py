@@ -1,0 +1,252 @@
+"""Takes the steps of a method without their gradients, until the mean duration of a step is known.
+
+The steps are cut into batches of whole cycles. Their number is doubled until the standard error of the mean over
+batches is below `TOLERANCE`, or a fixed amount of work is used up.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax import base, keys, metrics
+from elastic_jax._core import jax_internals
+from elastic_jax._methods import timing
+from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.clocks import Clock
+from elastic_jax.links import Link
+from elastic_jax.planning import _horizon
+from elastic_jax.planning._horizon import Horizon
+
+NUM_STEPS = 4096
+"""Smallest number of steps that means are taken over, unless there are very many workers."""
+MIN_ROUNDS = 16
+"""Smallest number of averagings that means are taken over, unless they are very far apart."""
+TOLERANCE = 0.002
+"""Standard error of the seconds per step, as a fraction of them, at which a simulation ends."""
+_WORK, _WORK_OF_STEP = 4 * 10**7, 24
+"""Work after which a simulation ends, in steps of one worker: a few seconds. And that of a step without workers."""
+_WORK_OF_LOG = 16
+"""Multiple of that work which one pass through recorded times may take."""
+
+
+class Case(NamedTuple):
+    """A cluster."""
+
+    clock: Clock
+    link: Link
+
+
+class Means(NamedTuple):
+    """Means over the steps of a simulated run."""
+
+    seconds: float
+    computing: float
+    """Seconds of the gradients of a step, together."""
+    gradients: float
+    bits: float
+    error: float
+    """Standard error of `seconds`."""
+    num_steps: int
+    remarks: tuple[str, ...]
+
+
+class _Sums(NamedTuple):
+    """Sums over steps, float64; the first two have an entry for each case."""
+
+    seconds: Any
+    computing: Any
+    expected: Any
+    """`computing` of the first case, if every gradient took its worker's mean time."""
+    gradients: Any
+    bits: Any
+    exchanges: Any
+    """Steps in which something is sent."""
+
+
+def oracle(keys: Array, views: PyTree, data: Any, workers: Array) -> tuple[Array, PyTree]:
+    """Return losses and gradients that are the two numbers in `data`, which shows what depends on them."""
+    del keys
+    loss, gradient = data
+    return jnp.full(workers.shape, loss), jax.tree.map(lambda leaf: jnp.full_like(leaf, gradient), views)
+
+
+_DATA = np.float32(1), np.float32(0)
+
+
+def num_active(algorithm: Algorithm, shapes: Params) -> int:
+    """Return the number of slots for gradients in a step."""
+    key = jax.random.key(0)
+    info = jax.eval_shape(lambda params: algorithm.step(key, algorithm.init(key, params), _DATA)[1], shapes)
+    return len(info.workers)
+
+
+def simulate(
+    name: str,
+    make: Callable[[Case], Algorithm],
+    cases: Sequence[Case],
+    shapes: Params,
+    horizon: Horizon,
+    *,
+    steps_per_gradient: float,
+    effort: float = 1.0,
+) -> list[Means]:
+    """Return the means of each case, from the same steps; the first decides when they are exact enough.
+
+    Args:
+        name: of the method, for errors.
+        make: builds it. If it has its own times, there is only one case.
+        cases: with links of the same structure.
+        shapes: of the parameters.
+        horizon: of the method.
+        steps_per_gradient: steps in which the slowest worker computes one gradient.
+        effort: in (0, 1], factor of the work, and divisor of `TOLERANCE`.
+
+    Raises:
+        ValueError: the time depends on the gradients.
+    """
+    clock, remarks = cases[0].clock, []
+    affordable = int(effort * _WORK) // (_WORK_OF_STEP + horizon.width)
+    of_log = math.ceil(clock.num_recorded * steps_per_gradient)
+    if of_log > effort * _WORK_OF_LOG * affordable:
+        sampled = partial(_in_stretches, length=max(64, horizon.cycle), of_log=clock.num_recorded)
+        clocks = {id(case.clock): case.clock._replace(draw=partial(sampled, case.clock)) for case in cases}
+        cases, of_log = [case._replace(clock=clocks[id(case.clock)]) for case in cases], 0
+        remarks.append("Stretches from all over the recorded times were simulated, not every step.")
+    wanted = max(NUM_STEPS // MIN_ROUNDS, horizon.rare, math.ceil(4 * steps_per_gradient))
+    whole = _horizon.together(horizon.cycle, max(1, of_log))
+    batch = whole * max(1, -(-min(wanted, affordable // MIN_ROUNDS) // whole))
+    unsettled = min(max(wanted, 16 * horizon.rare), affordable // 4)
+    if MIN_ROUNDS * horizon.rare > affordable:
+        remarks.append(f"An event that happens once in {horizon.rare} steps is too rare for this simulation.")
+    with jax.enable_x64(True), jax.default_device(_cpu()):  # sums of many steps need float64
+        take, has_losses = _compiled(name, make(cases[0]), cases, shapes)
+        take(horizon.start + max(2 * horizon.cycle, unsettled))
+        batches = [take(batch), take(batch)]
+        most = max(2, affordable // batch)
+        while len(batches) < most and not _is_exact(batches, TOLERANCE / effort, is_alone=horizon.width == 1):
+            batches += [take(batch) for _ in range(min(len(batches), most - len(batches)))]
+    if has_losses:
+        remarks.append("Its time depends on its losses, which were held constant; a run in which they fall differs.")
+    means = _Sums(*(np.mean(each, axis=0) / batch for each in zip(*batches, strict=True)))
+    others = float(means.gradients), float(means.bits)
+    return [
+        Means(seconds, computing, *others, _relative_error(batches) * seconds, len(batches) * batch, tuple(remarks))
+        for seconds, computing in zip(means.seconds.tolist(), means.computing.tolist(), strict=True)
+    ]
+
+
+def _is_exact(batches: list[_Sums], tolerance: float, *, is_alone: bool) -> bool:
+    has_exchanges = is_alone or sum(each.exchanges for each in batches) >= MIN_ROUNDS
+    return len(batches) >= MIN_ROUNDS and has_exchanges and _relative_error(batches) <= tolerance
+
+
+def _relative_error(batches: list[_Sums]) -> float:
+    """Return the standard error of the first case's seconds, over their mean.
+
+    Batches agree as long as none of them has drawn one of a clock's rare long times. Their mean time then shows it.
+    """
+    seconds = np.array([each.seconds[0] for each in batches])
+    spread = seconds.std(ddof=1) / math.sqrt(len(seconds)) / seconds.mean()
+    drawn = sum(each.computing[0] for each in batches) / sum(each.expected for each in batches)
+    error = float(max(spread, abs(drawn - 1) / 2))
+    return error if error > 1e-6 else 0.0  # clocks round to float32
+
+
+def _in_stretches(clock: Clock, key: Array, workers: Array, numbers: Array, *, length: int, of_log: int) -> Array:
+    """Draw recorded times in stretches whose beginnings, multiples of the golden ratio, are spread evenly."""
+    fractions = ((numbers // length).astype(jnp.float64) * (math.sqrt(5) - 1) / 2) % 1
+    return clock.draw(key, workers, (fractions * of_log).astype(jnp.int32) + numbers % length)
+
+
+def _cpu() -> Any:
+    """Return the CPU, on which tiny steps are fastest; None if JAX is set up without it."""
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:
+        return None
+
+
+def _compiled(
+    name: str, algorithm: Algorithm, cases: Sequence[Case], shapes: Params
+) -> tuple[Callable[[int], _Sums], bool]:
+    """Return a function that takes a number of further steps and returns their sums, and whether losses matter."""
+    key = keys.unrolled(jax.random.key(0))
+
+    def start() -> Any:
+        times = jax.tree.map(lambda leaf: jnp.stack([leaf] * len(cases)), timing.start(algorithm, jnp.float64))
+        sums = _Sums(*[jnp.zeros(len(cases))] * 2, *[jnp.zeros(())] * 4)
+        return (sums, jnp.int32(0), times), algorithm.init(key, jax.tree.map(jnp.zeros_like, shapes))
+
+    first = jax.eval_shape(start)
+    num_own = len(jax.tree.leaves(first[0]))
+    step, is_needed, (has_losses, has_gradients) = jax_internals.needed_part(
+        jax.make_jaxpr(partial(_step, algorithm, cases, key))(first, _DATA), num_own
+    )
+    if has_gradients:
+        raise ValueError(
+            f"the time of {name} depends on its gradients; measure it in a run, with metrics.total_seconds"
+        )
+
+    def steps(constants: Any, leaves: list[Array], number: Array) -> list[Array]:
+        def one(_: Array, leaves: list[Array]) -> list[Array]:
+            return list(jax_internals.eval_jaxpr(step.jaxpr, constants, *leaves, *_DATA[:has_losses]))
+
+        return list(lax.fori_loop(0, number, one, leaves))
+
+    def needed() -> list[Array]:
+        return [leaf for leaf, is_kept in zip(jax.tree.leaves(start()), is_needed, strict=True) if is_kept]
+
+    leaves, program = jax_internals.jit_fast_compile(needed)(), jax.jit(steps)
+    constants, before = jax.device_put(step.consts), [0.0] * len(_Sums._fields)
+
+    def take(number: int) -> _Sums:
+        nonlocal leaves, before
+        leaves = program(constants, leaves, np.int32(number))
+        earlier, before = before, jax.device_get(leaves[: len(before)])
+        return _Sums(*(after - then for after, then in zip(before, earlier, strict=True)))
+
+    return take, has_losses
+
+
+def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, data: Any) -> Any:
+    """Take one step, and add it to the sums."""
+    (sums, t, times), state = carry
+    step_key = base.step_key(key, t)
+    new_state, info = algorithm.step(step_key, state, data)
+    moment = metrics.Moment(t, None, None, info, state, new_state, data, step_key, algorithm)
+    is_active, own = info.workers >= 0, timing.own_times(algorithm)
+    means = jnp.asarray(cases[0].clock.means(algorithm.num_workers), jnp.float64)
+    expected = jnp.sum(means[info.workers], where=is_active)
+    if own in ("clock", "schedule"):
+        now, computing = sums.seconds + info.elapsed.astype(jnp.float64), expected
+    else:
+        clocks = {id(case.clock): None if own else case.clock for case in cases}
+        drawn = {place: timing.compute_seconds(times.numbers[0], moment, clock) for place, clock in clocks.items()}
+        seconds = jnp.stack([drawn[id(case.clock)] for case in cases]).astype(jnp.float64)
+
+        def of_case(times: timing.Times, now: Array, seconds: Array, numbers: Array) -> tuple[timing.Times, Array]:
+            return timing.step(times, now, moment, seconds, _with_numbers(cases[0].link, numbers))
+
+        times, now = jax.vmap(of_case)(times, sums.seconds, seconds, np.array([_numbers(case.link) for case in cases]))
+        computing = expected if own else jnp.sum(seconds, axis=1, where=is_active[None])
+    bits = jnp.sum(info.bits_sent, dtype=jnp.float64)
+    added = computing, expected, jnp.sum(is_active, dtype=jnp.float64), bits, (bits > 0).astype(jnp.float64)
+    return (_Sums(now, *(old + new for old, new in zip(sums[1:], added, strict=True))), t + 1, times), new_state
+
+
+def _numbers(link: Link | None) -> list[float]:
+    """Return the latency and the bandwidth of a link, and of those inside it."""
+    return [] if link is None else [link.latency, link.bandwidth, *_numbers(link.inner)]
+
+
+def _with_numbers(link: Link, numbers: Any) -> Link:
+    inner = link.inner and _with_numbers(link.inner, numbers[2:])
+    return link._replace(latency=numbers[0], bandwidth=numbers[1], inner=inner)
