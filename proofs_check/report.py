@@ -266,8 +266,8 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
         for check in sorted(checks, key=lambda check: check.verdict != "violated"):
             closest_call = "" if check.ratio is None else closeness(check)
             where = "; ".join(filter(None, (check.where, check.reason)))
-            cells = check.id, listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call, where
-            output.add_row(*(Text(texts.visible(cell)) for cell in cells))
+            cells = check.id, listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call
+            output.add_row(*cells, Text(texts.visible(where)))
         return output
     for heading in ("id", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"):
         output.add_column(heading)

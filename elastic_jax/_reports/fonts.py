@@ -47,7 +47,8 @@ def fit(figure: Figure) -> None:
 
 def _family_with(letter: str) -> str | None:
     """Return a font that has a character; Matplotlib's own come first, so that figures are alike on all machines."""
-    installed = sorted({font.name for font in font_manager.fontManager.ttflist if not _NOT_UNICODE.match(font.name)})
+    regular = {font.name for font in font_manager.fontManager.ttflist if font.weight == 400}
+    installed = sorted(name for name in regular if not _NOT_UNICODE.match(name))
     return next((family for family in (*_BUNDLED, *installed) if ord(letter) in _characters(family)), None)
 
 

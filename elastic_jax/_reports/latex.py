@@ -71,7 +71,7 @@ def escaped(text: str) -> str:
             code += f"{script}{{{escaped(unicodedata.normalize('NFKC', ''.join(run)))}}}"
             continue
         for letter in map(_letter, run):
-            code += "{}" + letter if _LIGATURE.match(code[-1:] + letter, 1) else letter
+            code += "{}" + letter if code and _LIGATURE.match(code[-1] + letter, 1) else letter
     # the \\ or the rule before a cell would take these for its argument
     return re.sub(r"^[\[*]", r"{\g<0>}", code)
 
