@@ -41,7 +41,8 @@ class Column(NamedTuple):
     plain_heading: str = ""
     """Heading in CSV files, where numbers are not divided by `unit`; default: `heading`."""
     is_rough: Sequence[bool] = ()
-    """True for each number that is written with ≈; () for none. Not in CSV files."""
+    """Of interpolated numbers: True for each that is written with ≈, two digits and no band. If any is, CSV files end
+    with a column of these marks."""
 
 
 def as_rich(columns: Sequence[Column]) -> Table:
@@ -94,6 +95,7 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
                 flat.append([heading + name, *ends])
         else:
             flat.append([heading, *column.cells])
+    flat += [[f"{c.plain_heading or c.heading} is rough", *c.is_rough] for c in columns if any(c.is_rough)]
     with files.expanded(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
         csv.writer(file).writerows([_in_csv(cell) for cell in line] for line in zip(*flat, strict=True))
 
@@ -139,7 +141,10 @@ def _shown(column: Column, number: Callable[[Band], str], text: Callable[[str], 
             shown.append(text(column.undefined if np.isnan(band.middle) else column.infinite))
         else:
             about = text("≈") if column.is_rough and column.is_rough[len(shown)] else ""
-            shown.append((about + number(Band(*(end / column.unit for end in band)))).replace("$$", " "))
+            band = Band(*(end / column.unit for end in band))
+            if about or (column.is_rough and np.isnan(band.low)):  # a band would hide the error of the interpolation
+                band = Band(*map(np.asarray, (float(f"{band.middle:.{2 if about else 4}g}"), np.nan, np.nan)))
+            shown.append((about + number(band)).replace("$$", " "))
     return shown
 
 

@@ -129,7 +129,7 @@ def test_a_loss_is_interpolated_in_its_logarithm():
     assert row.after["loss", "steps", 5].middle == pytest.approx(10**-0.2)
     assert row.rough == {("loss", 0.5): (0, 10)}
     shown = tables.as_markdown(comparisons.table([row], x="bits"))
-    assert "| ≈7.53 [7.53, 7.53] | 92.5 [92.5, 92.5] |" in shown
+    assert "| ≈7.5 | 92.5 [92.5, 92.5] |" in shown
 
 
 def test_a_latex_table_has_the_power_of_ten_in_its_heading():
@@ -269,6 +269,7 @@ def test_compare_writes_figure_table_and_record(tmp_path, monkeypatch, capsys):
     assert [run["name"] for run in record["runs"]] == ["our method", "SGD"]
     assert record["runs"][0]["after"] == [
         {"metric": "loss", "what": "steps", "amount": 2.0, "value": 0.5, "low": None, "high": None}
+        | {"is_rough": False, "between": None}
     ]
     assert record["runs"][0]["reach"][0]["steps"]["value"] == 1
     assert record["runs"][0]["reach"][0]["bits"] is None

@@ -16,7 +16,7 @@ from jax import Array
 from jax.sharding import Mesh
 from rich.table import Table
 
-from elastic_jax import algorithms, base, clocks, metrics, optimizers, oracles, problems, run
+from elastic_jax import algorithms, bands, base, clocks, metrics, optimizers, oracles, problems, run
 from elastic_jax._core import arguments, by_name, files, texts
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._reports.console import Console, counting_seconds, page
@@ -193,6 +193,8 @@ OF_GRADIENTS = (
 )
 OF_OBJECTIVE = ("grad_norm_sq", "curvature")
 """Names for `--measure`; those of the objective need all training data, and are measured as often as it is."""
+WITH_BANDS = ("grad_variance", "heterogeneity")
+"""Metrics whose three entries are an estimate and the ends of its band, rather than the values of workers."""
 
 
 def further_measures(names: Sequence[str], problem: base.Problem, every: int) -> dict[str, metrics.Metric]:
@@ -245,12 +247,15 @@ def _record(
     if flags.data is not None and not scores[0]:
         console.print(f"{texts.visible(flags.data)} has no held-out examples to evaluate the result on", markup=False)
     final |= {name: _plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
-    table = Table("after the last step", "mean over seeds" if flags.num_seeds > 1 else "value")
+    table = Table("after the last step", f"mean over {len(scores)} seeds [95 % band]" if len(scores) > 1 else "value")
     table.add_row("steps", str(result.num_steps))
     for name, value in final.items():
-        mean = np.mean(np.asarray(value, float))
-        is_missing = np.isnan(mean) or (name == "total_seconds" and mean == 0)  # without a clock
-        table.add_row(name, "–" if is_missing else f"{mean:.6g}")
+        band = bands.of_mean(np.atleast_1d(np.asarray(value, float)))
+        if name in WITH_BANDS and len(scores) == 1:
+            band = bands.Band(*result.history[name][1][-1])
+        is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock
+        is_exact = name not in WITH_BANDS and np.ptp(np.asarray(value, float)) == 0
+        table.add_row(name, "–" if is_missing else f"{band.middle:.6g}" if is_exact else bands.as_text(band))
     console.print(table)
     if strategy_text:
         console.print(strategy_text, markup=False, highlight=False)
@@ -279,6 +284,7 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
     last = {
         name: np.take(values, -1, axis=axis) for name, (_, values) in result.history.items() if name not in OF_PROOFS
     }
+    last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
     return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}
 
 

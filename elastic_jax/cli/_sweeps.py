@@ -36,10 +36,14 @@ RANGE = re.compile(r"(\d+):(\d+)")
 PLAIN = (bool, int, float, str, type(None))
 MAX_ROWS = 40
 """Largest number of points in the printed table; sweep.csv has all."""
+MAX_TIES = 5
+"""Largest number of points that are printed as ties of the best one; the JSON record has all."""
 FEWEST_POINTS = 40
 """Smallest number of measurements of the objective in a comparison, of runs that are long enough."""
 FEWEST_SEEDS = 5
 """Smallest default number of runs of each variant in a comparison."""
+SAME_GRADIENTS = 0.95
+"""Fraction of another variant's gradients below which a comparison warns that it is unequal."""
 
 
 def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
@@ -241,12 +245,15 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
     order = np.argsort([float(value.middle) for value in values], kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 
-    table = Table(*names, caption=None if len(labels) <= MAX_ROWS else f"the best {MAX_ROWS} of {len(labels)} points")
+    num_seeds, num_lost = last.shape[1], np.isinf(last).sum(axis=1)
+    shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
+    table = Table(*names, caption="; ".join([*shown_points, f"{num_seeds} seeds" if num_seeds > 1 else "one seed"]))
     table.add_column(f"{metric} after {result.num_steps} steps", justify="right")
     for place in sorted(order[:MAX_ROWS]):
         shown = [Text(texts.visible(labels[place][name])) for name in names]
         is_best = has_best and place == order[0]
-        value = "diverged" if np.isinf(values[place].middle) else bands.as_text(values[place])
+        lost = "diverged" if num_lost[place] == num_seeds else f"{num_lost[place]} of {num_seeds} seeds diverged"
+        value = lost if num_lost[place] else bands.as_text(values[place])
         table.add_row(*shown, value, style="bold green" if is_best else None)
     page().print(table)
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
@@ -262,8 +269,8 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
         "config": flags.config() | {"num_steps": flags.num_steps},
         "metric": metric,
         "points": [
-            {"algorithm": algorithm, "point": point, **of_band(value)}
-            for point, value in zip(labels, values, strict=True)
+            {"algorithm": algorithm, "point": point, **of_band(value), "num_seeds": num_seeds, "num_diverged": lost}
+            for point, value, lost in zip(labels, values, num_lost.tolist(), strict=True)
         ],
         "best": None,
         "run_dir": str(run_dir),
@@ -272,8 +279,13 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
     if has_best:
         best = result.best(metric)
         edges = [name for name in names if name in best.edges or _is_at_edge(name, best.point, result.points)]
-        record["best"] = {**record["points"][order[0]], "edges": edges}
-        _print_line(f"best: {' '.join(f'{name}={text}' for name, text in labels[order[0]].items())}")
+        ties = [labels[result.points.index(point)] for point in best.ties]
+        record["best"] = {**record["points"][order[0]], "edges": edges, "ties": ties}
+        _print_line(f"best: {_as_flags(labels[order[0]])}")
+        if ties:
+            more = [f"{len(ties) - MAX_TIES} more"] if len(ties) > MAX_TIES else []
+            why = f"{num_seeds} seeds cannot distinguish them" if num_seeds > 1 else "the values are equal"
+            _print_line(f"it is a tie with {'; '.join([*map(_as_flags, ties[:MAX_TIES]), *more])}: {why}")
         for name in edges:
             _print_line(f"warning: the best {name} is at the edge of what was tried; a better one may lie beyond")
     else:
@@ -282,6 +294,10 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
         f"{len(labels)} points, {result.num_programs} compiled, {result.seconds:.1f} s; all of it is in {run_dir}"
     )
     return record
+
+
+def _as_flags(point: Mapping[str, str]) -> str:
+    return " ".join(f"{name}={text}" for name, text in point.items())
 
 
 def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str, Any]]) -> bool:
@@ -318,7 +334,8 @@ def _tune_and_compare(flags: Sweep, variants: Mapping[str, Sweep], problem: Prob
                 best = records[-1]["best"]
             else:
                 _print_line("nothing to tune")
-                best = {"algorithm": name, "point": {}, "value": None, "low": None, "high": None, "edges": []}
+                best = {"algorithm": name, "point": {}, "value": None, "low": None, "high": None}
+                best |= {"num_seeds": 0, "num_diverged": 0, "edges": [], "ties": []}
             results += [] if best is None else [(part, best)]
         if results:
             tuned.append(min(results, key=lambda result: result[1]["value"]))
@@ -346,9 +363,9 @@ def _compare_at_best(
     _print_line("\nEach variant at its best point, with seeds that were not used for tuning:")
     folders: list[Path] = []
     labels: list[str] = []
-    for flags, best in tuned:
+    for number, (flags, best) in enumerate(tuned, 1):
         folder = run_dir / "best" / best["algorithm"]
-        _print_line(f"run {len(folders) + 1} of {len(tuned)}: {best['algorithm']}")
+        _print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
         if _finishes(_at_best(flags, best["point"], folder), problem):
             folders.append(folder)
             chosen = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
@@ -358,7 +375,13 @@ def _compare_at_best(
     place = run_dir / "comparison"
     files = tuple(place.with_suffix(suffix) for suffix in (".tex", ".md", ".csv"))
     compare = Compare(tuple(folders), metric=tuned[0][0].metric, figure=place, table=files, label=tuple(labels))
-    return compare.execute()[0]
+    record = compare.execute()[0]
+    counted = {each["name"]: each["totals"]["total_gradients"] for each in record["runs"]}
+    most = max(filter(None, counted.values()), default=0)
+    for name, num_gradients in counted.items():  # steps were chosen as if every worker took part in each
+        if num_gradients is not None and num_gradients < SAME_GRADIENTS * most:
+            _print_line(f"warning: {name} has used {num_gradients:.0f} gradients, and another method {most:.0f}")
+    return record
 
 
 def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Iterator[tuple[Sweep, int]]:

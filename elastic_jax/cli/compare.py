@@ -51,8 +51,8 @@ class Compare(Look):
     figure: Path = Path("comparison")
     """Path of the curves: FIGURE.png and FIGURE.pdf; missing folders are created."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
-    """Write {metric, runs: [{name, settings, step_size, num_steps, totals, value, low, high, values, after, reach}],
-    figures, tables} to this file."""
+    """Write {metric, runs: [{name, settings, step_size, num_steps, totals, value, low, high, values, after, reach,
+    num_seeds, remarks}], figures, tables} to this file."""
     x: str | None = field(default=None, kw_only=True)
     """Compare by steps, gradients, bits or seconds; default: by all that were measured."""
     label: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = field(default=(), kw_only=True)
@@ -79,6 +79,7 @@ class Compare(Look):
         from elastic_jax import comparisons, figures, tables
         from elastic_jax._core import texts
         from elastic_jax._reports.console import counting_seconds, page
+        from elastic_jax.cli import _to_loss
 
         if not self.runs:
             raise ValueError("no run to compare; give run folders, e.g. runs/local_sgd-cnn-digits-0")
@@ -93,11 +94,8 @@ class Compare(Look):
             rows = comparisons.compare(runs, metrics, after=after, reach=reach)
         page().print(tables.as_rich(comparisons.table(rows, x=self.x)))
         columns = comparisons.table(rows, x=self.x, has_settings=not self.label, only=self.columns)
-        for row in rows:
-            for (name, value), (before, after_it) in row.rough.items():
-                text = f"warning: {row.name} reached {name} {value:g} between its measurements at steps {before} and "
-                more = f"{after_it}, so ≈ marks an interpolated number; to measure more often, train with a smaller "
-                page().print(texts.visible(f"{text}{more}--measure-every"), markup=False, soft_wrap=True)
+        for line in _to_loss.warnings((row.name, remark) for row in rows for remark in row.remarks):
+            page().print(line, soft_wrap=True)
         with self.drawing():
             files = figures.save_twice(comparisons.draw(runs, metrics, x=self.x, log=self.log), self.figure)
         short = columns if self.columns else comparisons.without_equal(columns)
@@ -160,14 +158,21 @@ def _record(row: Row) -> dict[str, Any]:
         "values": {name: of_band(band) for name, band in row.values.items()},
         "after": [
             {"metric": metric, "what": cost, "amount": amount, **({"value": None} if band is None else of_band(band))}
+            | _roughness(row.rough_after.get((metric, cost, amount)))
             for (metric, cost, amount), band in row.after.items()
         ],
         "reach": [
-            {"metric": metric, "goal": goal, "is_rough": (metric, goal) in row.rough}
+            {"metric": metric, "goal": goal, **_roughness(row.rough.get((metric, goal)))}
             | {cost: band and of_band(band) for cost, band in spent.items()}
             for (metric, goal), spent in row.reach.items()
         ],
+        "num_seeds": row.num_seeds,
+        "remarks": list(row.remarks),
     }
+
+
+def _roughness(between: tuple[int, int] | None) -> dict[str, Any]:
+    return {"is_rough": between is not None, "between": between and list(between)}
 
 
 # `elastic-jax plot`.

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax import bands
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, crossings
 from elastic_jax.bands import Band
 from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import COSTS, TOTALS
@@ -28,7 +27,7 @@ class Row(NamedTuple):
     totals: dict[str, float | None]
     """{"total_gradients", "total_bits", "total_seconds": mean over seeds}; None if it was not measured."""
     value: Band
-    """The metric at its last measurement: the mean over seeds with its 95 % band."""
+    """The metric at its last measurement: the mean over seeds with its 95 % band; not finite after a divergence."""
     step_size: str = ""
     """The step size, or the learning rate of the optimiser; "" if the run does not record it."""
     values: Mapping[str, Band] = MappingProxyType({})
@@ -44,6 +43,14 @@ class Row(NamedTuple):
     that `reach` is only approximate."""
     undefined: frozenset[str] = frozenset()
     """Metrics in `values` that are NaN although the run has not diverged, since they do not exist for its method."""
+    num_seeds: int = 1
+    """Number of seeds in the run's measurements."""
+    rough_after: Mapping[tuple[str, str, float], tuple[int, int]] = MappingProxyType({})
+    """Like `rough`, for the keys of `after`."""
+    unfinished: str | None = None
+    """For a run that was stopped or is in progress, the steps that `values` are from, e.g. "loss of step 90"."""
+    remarks: tuple[str, ...] = ()
+    """Warnings, each to follow the run's name, e.g. "diverged at step 12"."""
 
 
 def compare(
@@ -75,33 +82,54 @@ def compare(
     names = list(dict.fromkeys(key for run_settings in settings.values() for key in run_settings))
     differ = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
     rows = []
-    for name, run in runs.items():
+    for (name, run), other_problem in zip(runs.items(), _doubts.other_problems(list(runs.values())), strict=True):
         num_steps = _doubts.num_steps(run)
         totals = {total: run.along(total, np.array([num_steps])) for total in TOTALS}
-        values = {each: bands.of_mean(_runs.measured(run, each)[1][:, -1]) for each in metrics}
-        rows.append(
-            Row(
-                name,
-                {key: settings[name].get(key, "") for key in differ},
-                num_steps,
-                {total: None if spent is None else float(spent.mean()) for total, spent in totals.items()},
-                values[metrics[0]],
-                _settings.step_size(run.config),
-                values,
-                {(each, *spent): _runs.after(run, each, *spent) for spent in after for each in metrics},
-                {
-                    goal: {cost: _runs.until(run, *goal, cost, rises=rises) for cost in COSTS}
-                    for goal, rises in goals.items()
-                },
-                {
-                    goal: between
-                    for goal, rises in goals.items()
-                    if (between := _runs.rough_crossing(run, *goal, rises=rises))
-                },
-                frozenset(each for each, value in values.items() if np.isnan(value.middle) and _runs.is_finite(run)),
-            )
+        values = {each: _runs.last(run, each) for each in metrics}
+        amounts = [(each, *spent) for spent in after for each in metrics]
+        row = Row(
+            name,
+            {key: settings[name].get(key, "") for key in differ},
+            num_steps,
+            {total: None if spent is None else float(spent.mean()) for total, spent in totals.items()},
+            values[metrics[0]],
+            _settings.step_size(run.config),
+            values,
+            {key: _runs.after(run, *key) for key in amounts},
+            {
+                goal: {cost: _runs.until(run, *goal, cost, rises=rises) for cost in COSTS}
+                for goal, rises in goals.items()
+            },
+            {
+                goal: between
+                for goal, rises in goals.items()
+                if (between := _runs.rough_crossing(run, *goal, rises=rises))
+            },
+            frozenset(each for each, value in values.items() if np.isnan(value.middle) and _runs.is_finite(run)),
+            len(_runs.measured(run, metrics[0])[1]),
+            {key: between for key in amounts if (between := _runs.rough_value(run, *key))},
+            _unfinished(run, metrics),
         )
+        rows.append(row._replace(remarks=tuple(filter(None, [other_problem, *_remarks(row, run)]))))
     return rows
+
+
+def _unfinished(run: StoredRun, metrics: Sequence[str]) -> str | None:
+    if _doubts.early_end(run) is None or _doubts.diverged_at(run) is not None:
+        return None
+    return ", ".join(f"{name} of step {_runs.measured(run, name)[0][-1]}" for name in metrics)
+
+
+def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
+    end = _doubts.early_end(run)
+    yield f"{end}; the table has its {row.unfinished}" if row.unfinished else end
+    for (name, goal), between in row.rough.items():
+        yield crossings.rough_text(f"reached {name} {goal:g}", between)
+    spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}
+    yield from (crossings.rough_text(what, between) for what, between in spent.items())
+    for (name, goal), costs in row.reach.items():
+        if (steps := costs["steps"]) is not None and steps.middle == 0:
+            yield f"has reached {name} {goal:g} before its first step"
 
 
 def table(
@@ -132,7 +160,8 @@ def table(
         name, of, amount = key
         heading = f"{name} after {amount / COSTS[of].unit:g} {COSTS[of].short}"
         plain = f"{name} after {amount:g} {of}"
-        columns.append(Column(heading, [row.after[key] for row in rows], undefined="ended before", plain_heading=plain))
+        reached, rough = [row.after[key] for row in rows], [key in row.rough_after for row in rows]
+        columns.append(Column(heading, reached, undefined="ended before", plain_heading=plain, is_rough=rough))
     for goal in rows[0].reach:
         measured = [of for of in costs if any(row.reach[goal][of] is not None for row in rows)]
         for of in [of for of in measured if of in ("bits", "seconds")] or measured:
@@ -140,6 +169,9 @@ def table(
             spent = [row.reach[goal][of] for row in rows]
             rough = [goal in row.rough for row in rows]
             columns.append(Column(heading, spent, COSTS[of].unit, "–", "not reached", plain, rough))
+    if len({row.num_seeds for row in rows}) > 1:
+        columns.append(Column("seeds", [row.num_seeds for row in rows]))
+    columns.append(Column("unfinished", [row.unfinished or "" for row in rows]))
     filled = [column for column in columns if any(cell not in (None, "") for cell in column.cells)]
     named = {column.plain_heading or column.heading: column for column in filled}
     return [named[arguments.one_of("column", name, named)] for name in only] or filled
@@ -151,6 +183,7 @@ def without_equal(columns: Sequence[Column]) -> list[Column]:
         column
         for column in columns
         if len(column.cells) < 2
+        or column.heading == "unfinished"
         or any(isinstance(cell, Band) for cell in column.cells)
         or any(cell != column.cells[0] for cell in column.cells)
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -44,6 +45,8 @@ COSTS = {
     },
 }
 """Choices for the horizontal axis."""
+_FLAT = 0.01
+"""Relative difference of two measurements up to which a value between them is not rough, however far apart they are."""
 
 
 def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
@@ -129,10 +132,16 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
     return steps[places], values[:, places]
 
 
+def last(run: StoredRun, metric: str) -> Band:
+    """Return a metric's last mean over seeds with its band; NaN if the run diverged, and did not measure it then."""
+    (steps, values), lost = measured(run, metric), _doubts.diverged_at(run)
+    is_outdated = lost is not None and (steps[-1] < lost or run.divergence is not None)
+    return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_mean(values[:, -1])
+
+
 def is_finite(run: StoredRun) -> bool:
-    """Return whether the loss or objective that the run measured last is finite; False if it measured neither."""
-    names = [name for name in map(run.name_of, ("loss", "objective")) if name]
-    return bool(names) and all(np.isfinite(run.history[name][1][:, -1]).all() for name in names)
+    """Return whether the run is known not to have diverged; False if it measured neither loss nor objective."""
+    return any(map(run.name_of, ("loss", "objective"))) and _doubts.diverged_at(run) is None
 
 
 def spent(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray | None:
@@ -153,17 +162,40 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     It is NaN if the run had ended before, ∞ if it had diverged, and None if the cost was not measured.
     """
     steps, values = measured(run, metric)
-    places, ends = spent(run, cost, steps), spent(run, cost, np.array([_doubts.num_steps(run)]))
+    # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
+    end = steps[-1] + (_doubts.early_end(run) is None)
+    places, ends = spent(run, cost, steps), spent(run, cost, np.array([end]))
     if places is None or ends is None:
         return None
     if amount > ends.mean():
-        return Band(*(np.asarray(np.nan),) * 3)
-    is_positive = np.all(values > 0)  # losses fall by a factor rather than by a difference
+        return Band(*(np.asarray(np.nan if _doubts.diverged_at(run) is None else np.inf),) * 3)
+    is_positive = not np.any(values <= 0)  # losses fall by a factor rather than by a difference
     heights = np.log(values) if is_positive else values
     rows = zip(np.broadcast_to(places, values.shape), heights, strict=True)
-    reached = np.array([np.interp(amount, own_places, own_heights) for own_places, own_heights in rows])
+    reached = np.array([_interpolated(amount, own_places, own_heights) for own_places, own_heights in rows])
     reached = np.exp(reached) if is_positive else reached
     return bands.of_mean(reached) if np.isfinite(reached).all() else Band(*(np.asarray(np.inf),) * 3)
+
+
+def _interpolated(place: float, places: np.ndarray, values: np.ndarray) -> float:
+    """Return the value at a place, from the finite measurements: [m], [m] -> []; ∞ if all later ones are not finite."""
+    known_places, known = crossings.finite(places, values)
+    if not known.size or (place > known_places[-1] and not np.isfinite(values[-1])):
+        return np.inf
+    return float(np.interp(place, known_places, known))
+
+
+def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[int, int] | None:
+    """Return the steps of the measurements between which an amount was spent, if they are far apart and differ."""
+    steps, means = crossings.finite(*_doubts.mean_curve(run, metric))
+    places = spent(run, cost, steps)
+    if places is None or np.any(places.mean(axis=0) == amount):
+        return None
+    place = int(np.searchsorted(places.mean(axis=0), amount))
+    if not 0 < place < len(steps) or math.isclose(means[place - 1], means[place], rel_tol=_FLAT):
+        return None
+    between = int(steps[place - 1]), int(steps[place])
+    return between if crossings.are_far_apart(*between) else None
 
 
 def until(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = False) -> Band | None:

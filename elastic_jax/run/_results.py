@@ -109,6 +109,9 @@ class Best(NamedTuple):
     """Upper end of the band."""
     edges: tuple[str, ...]
     """Names of numbers whose best value is the smallest or largest one tried, so that a better one may lie beyond."""
+    ties: tuple[dict[str, Any], ...] = ()
+    """Other points that are not known to be worse, the better ones first: the 95 % band of their difference to this
+    one, seed by seed, reaches 0. With one seed, those with the same value."""
 
 
 class Sweep(NamedTuple):
@@ -177,11 +180,15 @@ class Sweep(NamedTuple):
         edges = []
         for name, value in self.points[place].items():
             tried = [point[name] for point in self.points]
-            has_range = {float} <= set(map(type, tried)) <= {int, float} and len(set(tried)) > 1
+            kinds = set(map(type, tried))  # two integers are usually alternatives, rather than the ends of a range
+            has_range = kinds <= {int, float} and len(set(tried)) > (1 if float in kinds else 2)
             if has_range and value in (min(tried), max(tried)) and value not in self.limits.get(name, ()):
                 edges.append(name)
         value, low, high = map(float, bands.of_mean(last[place]))
-        return Best(self.points[place], value, low, high, tuple(edges))
+        others = [other for other in np.argsort(means, kind="stable") if other != place and np.isfinite(means[other])]
+        excess = bands.of_mean((last[others] - last[place]).T)
+        ties = [other for other, least in zip(others, np.fmin(excess.low, excess.middle), strict=True) if least <= 0]
+        return Best(self.points[place], value, low, high, tuple(edges), tuple(self.points[other] for other in ties))
 
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame like `Result.to_frame`, with one more column for each swept name."""

@@ -204,7 +204,7 @@ def sweep(
         grid, points = wider, _points(build, wider)
         added = [point for point in points if point.texts not in tried]
         start_all(added, f"widening {widening}, program", is_first=False)
-    ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _is_range(pairs)}
+    ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _has_ends(pairs)}
     limits = {name: _limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
     return _merge_results(points, groups, results, seeds)._replace(num_programs=len(compiled), limits=limits)
 
@@ -386,6 +386,11 @@ def _is_range(pairs: Sequence[tuple[Any, Any]]) -> bool:
     return len(pairs) > 1 and _are_numbers(item for pair in pairs for item in pair)
 
 
+def _has_ends(pairs: Sequence[tuple[Any, Any]]) -> bool:
+    """Return whether the values are a range of real numbers, or three or more integers."""
+    return _is_range(pairs) or (len(pairs) > 2 and all(type(item) is int for pair in pairs for item in pair))
+
+
 def _widened(
     build: Build, grid: Grid, best: Point, readers: Mapping[str, Callable[[str], Any]], *, has_diverged: bool
 ) -> Grid:
@@ -423,8 +428,8 @@ def _limits(build: Build, name: str, tried: Sequence[float]) -> tuple[float, ...
     limits = []
     for end, direction in ((min(tried), -1), (max(tried), 1)):
         try:
-            build(**{name: end + direction * 1e-6 * (abs(end) or 1)})
-        except (TypeError, ValueError):
+            build(**{name: end + direction * (1e-6 * (abs(end) or 1) if _are_numbers(tried) else 1)})
+        except Exception:  # the user's `build` may look the number up, and its error must not lose a finished sweep
             limits.append(end)
     return tuple(limits)
 
