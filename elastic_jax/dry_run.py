@@ -241,11 +241,17 @@ def _show(program_needs: list[Need], memory: float, hours: float, *, is_complete
             f"{need.num_steps:,}",
             f"{least}{need.flops:.1e}",
             f"{need.memory_bytes / 1e9:.2f}",
-            f"{least}{need.hours:.2f}",
+            f"{least}{_estimated(need.hours)}",
         )
     table.add_section()
     total = sum(need.flops for need in program_needs)
     least = "" if is_complete else "≥ "
     runs, steps = (sum(map(attrgetter(field), program_needs)) for field in ("num_programs", "num_steps"))
-    table.add_row("all", f"{runs:,}", f"{steps:,}", f"{least}{total:.1e}", f"{memory / 1e9:.2f}", f"{least}{hours:.2f}")
+    total_hours = f"{least}{_estimated(hours)}"
+    table.add_row("all", f"{runs:,}", f"{steps:,}", f"{least}{total:.1e}", f"{memory / 1e9:.2f}", total_hours)
     page().print(table)
+
+
+def _estimated(hours: float) -> str:
+    """Return hours with two significant digits, since they rest on an assumed utilisation."""
+    return f"{hours:.2f}" if hours < 1 else f"{float(f'{hours:.2g}'):,g}"

@@ -63,9 +63,8 @@ def first_lost(steps: np.ndarray, values: np.ndarray) -> float | None:
     return steps[place].item() if place < len(steps) else None
 
 
-def rough_text(what: str, between: tuple[float, float], *, is_run: bool = True) -> str:
+def rough_text(what: str, between: tuple[float, float], remedy: str) -> str:
     """Return the warning for a rough number, to follow a name; `what` is e.g. "reached loss 0.5"."""
-    remedy = "to measure more often, train with a smaller --measure-every" if is_run else "give more points there"
     return (
         f"{what} between its measurements at steps {between[0]:.0f} and {between[1]:.0f}, so ≈ marks an interpolated "
         f"number; {remedy}"

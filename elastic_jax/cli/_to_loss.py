@@ -45,7 +45,7 @@ def _cells(reached: ToLoss) -> tuple[str, str]:
     if reached.between is not None:
         before, after = reached.between
         return (
-            f"≈{_rounded(steps, 2)} ({before:.0f} to {after:.0f})",
+            f"≈{_rounded(max(1, round(reached.steps)), 2)} ({before:.0f} to {after:.0f})",
             f"≈{_rounded(reached.seconds, 2)} ({_rounded(low, 3)} to {_rounded(high, 3)})",
         )
     if reached.band is None:

@@ -124,9 +124,9 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
     end = _doubts.early_end(run)
     yield f"{end}; the table has its {row.unfinished}" if row.unfinished else end
     for (name, goal), between in row.rough.items():
-        yield crossings.rough_text(f"reached {name} {goal:g}", between)
+        yield crossings.rough_text(f"reached {name} {goal:g}", between, _doubts.remedy(run))
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}
-    yield from (crossings.rough_text(what, between) for what, between in spent.items())
+    yield from (crossings.rough_text(what, between, _doubts.remedy(run)) for what, between in spent.items())
     for (name, goal), costs in row.reach.items():
         if (steps := costs["steps"]) is not None and steps.middle == 0:
             yield f"has reached {name} {goal:g} before its first step"

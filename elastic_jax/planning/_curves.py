@@ -172,7 +172,7 @@ class _Course(NamedTuple):
     """float64[S, m]."""
     early_end: str | None
     remarks: tuple[str, ...] = ()
-    is_run: bool = False
+    remedy: str = "give more points of the curve there"
     has_other_problem: bool = False
 
     def means(self) -> np.ndarray:
@@ -200,7 +200,8 @@ def _of_run(run: StoredRun, shared: str | None, other_problem: str | None) -> _C
         others = "all runs are compared" if shared else "it is compared with the objective of others"
         remarks.append(f"has not measured the objective, so {others} by the loss of single batches, which is noisy")
     steps, values = run.history[str(run.name_of(shared or own))]
-    return _Course(steps, values.mean(axis=2), _doubts.early_end(run), tuple(remarks), True, other_problem is not None)
+    end, remedy = _doubts.early_end(run), _doubts.remedy(run)
+    return _Course(steps, values.mean(axis=2), end, tuple(remarks), remedy, other_problem is not None)
 
 
 def _default_goal(courses: Sequence[_Course]) -> float:
@@ -227,7 +228,7 @@ def _reached(goal: float, course: _Course, seconds_per_step: float) -> ToLoss:
         return ToLoss(goal, None, None, reason=course.early_end or lowest, remarks=tuple(remarks))
     between = crossings.rough_bracket(goal, steps, means)
     if between is not None:
-        remarks.append(crossings.rough_text(f"reached a loss of {goal:.4g}", between, is_run=course.is_run))
+        remarks.append(crossings.rough_text(f"reached a loss of {goal:.4g}", between, course.remedy))
     if needed.middle == 0:
         remarks.append(f"starts at a loss of {known[0]:.4g}, and so needs no step; choose a lower loss")
     if course.early_end is not None:

@@ -59,6 +59,14 @@ def _which_seeds(run: StoredRun) -> str:
     return f" in {is_lost.sum()} of {len(is_lost)} seeds" if len(is_lost) > 1 else ""
 
 
+def remedy(run: StoredRun) -> str:
+    """Return how this run could be measured more often."""
+    every = (run.config.get("config") or {}).get("measure_every")
+    if every in (None, 1):  # `train` cannot measure the objective more often than every 10 steps
+        return "to measure more often, give run.run a metric with a smaller `every`"
+    return "to measure more often, train with a smaller --measure-every"
+
+
 def other_problems(runs: Sequence[StoredRun]) -> list[str | None]:
     """Return for each run a warning, to follow its name, if its problem is not that of most runs; otherwise None."""
     usual = max(runs, key=lambda run: sum(_difference(run, other) is None for other in runs), default=None)

@@ -252,7 +252,8 @@ class StoredRun(NamedTuple):
     def along(self, total: str, steps: np.ndarray) -> np.ndarray | None:
         """Return the value of a total before each of these steps: [m] -> float64[S, m]; None if it was not measured.
 
-        Between two measurements it is interpolated linearly.
+        Between two measurements it is interpolated linearly. After the last one of a run that is not finished, it
+        grows at its mean rate so far.
 
         Args:
             total: "total_gradients", "total_bits" or "total_seconds".
@@ -263,7 +264,8 @@ class StoredRun(NamedTuple):
             return None
         measured, values = self.history[name]
         taken = np.append(0, measured + 1)  # row t is the sum of the steps 0, ..., t
-        return np.stack([np.interp(steps, taken, np.append(0.0, row)) for row in values[:, :, 0]])
+        within = np.stack([np.interp(steps, taken, np.append(0.0, row)) for row in values[:, :, 0]])
+        return within * np.maximum(1.0, steps / taken[-1])
 
 
 def record_divergence(folder: Path | None, divergence: Divergence | None) -> None:
