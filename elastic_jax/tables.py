@@ -41,8 +41,8 @@ class Column(NamedTuple):
     plain_heading: str = ""
     """Heading in CSV files, where numbers are not divided by `unit`; default: `heading`."""
     is_rough: Sequence[bool] = ()
-    """Of interpolated numbers: True for each that is written with ≈, two digits and no band. If any is, CSV files end
-    with a column of these marks."""
+    """True for each interpolated number that is written with ≈, two digits and no band. If any is, CSV files end with
+    a column of these marks."""
 
 
 def as_rich(columns: Sequence[Column]) -> Table:
@@ -95,7 +95,11 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
                 flat.append([heading + name, *ends])
         else:
             flat.append([heading, *column.cells])
-    flat += [[f"{c.plain_heading or c.heading} is rough", *c.is_rough] for c in columns if any(c.is_rough)]
+    flat += [
+        [texts.for_spreadsheet(f"{c.plain_heading or c.heading} is rough"), *c.is_rough]
+        for c in columns
+        if any(c.is_rough)
+    ]
     with files.expanded(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
         csv.writer(file).writerows([_in_csv(cell) for cell in line] for line in zip(*flat, strict=True))
 

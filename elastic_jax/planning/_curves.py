@@ -224,7 +224,7 @@ def _reached(goal: float, course: _Course, seconds_per_step: float) -> ToLoss:
         remarks.append(f"is not finite in {num_gaps} of its {len(steps)} measurements, which are left out")
     needed = bands.of_time(partial(crossings.first, goal, steps), course.losses)
     if not np.isfinite(needed.middle):
-        lowest = f"got no lower than {known.min():.6g} by step {known_steps[-1]:.0f}" if len(known) else "has no losses"
+        lowest = f"got no lower than {known.min():.6g} by step {known_steps[-1]:.0f}" if len(known) else "is empty"
         return ToLoss(goal, None, None, reason=course.early_end or lowest, remarks=tuple(remarks))
     between = crossings.rough_bracket(goal, steps, means)
     if between is not None:

@@ -1,4 +1,4 @@
-"""What keeps the measurements of stored runs from being their results: a divergence, an early end, another problem."""
+"""Reasons to doubt the last measurement of a stored run: a divergence, an early end, another problem."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def diverged_at(run: StoredRun) -> int | None:
 
 
 def early_end(run: StoredRun) -> str | None:
-    """Return why a run has no result after its last step, e.g. "diverged at step 12"; None if it has one."""
+    """Return why a run does not have a final result, e.g. "diverged at step 12"; None if it has one."""
     if (step := diverged_at(run)) is not None:
         return f"diverged {'at' if run.divergence else 'by'} step {step}{_which_seeds(run)}"
     taken, planned = num_steps(run), run.config.get("num_steps", 0)
