@@ -164,7 +164,8 @@ class Info(NamedTuple):
 
     workers: Array
     """int32[k]. The active workers; -1 for a slot that is empty in this step, e.g. after a crash. The weight, staleness
-    and bits of an empty slot are 0 and its view is x_t; ignore its gradient, update and loss."""
+    and bits of an empty slot are 0 and its view is x_t; ignore its gradient, update and loss, which are 0 in the
+    library's variants."""
     views: PyTree
     """[k, ...], parameter units. v_t: the parameters at which each worker computed its gradient."""
     grads: PyTree

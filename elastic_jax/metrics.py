@@ -484,7 +484,8 @@ def _noise_cosine(carried: tuple[rounds.Round, noise.Pairs]) -> Array:
 def _matrix_rank(moment: Moment) -> Array:
     """Return exp(-Σ_j p_j log p_j) of the singular values of x_{t+1} - x_t, for each matrix: [m]."""
     info = moment.info
-    change = stacked.add(stacked.weighted_sum(info.weights, stacked.wide(info.updates)), info.shift)
+    updates = stacked.only_rows(info.workers >= 0, stacked.wide(info.updates))
+    change = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
     matrices = [leaf.reshape(-1, leaf.shape[-1]) for leaf in jax.tree.leaves(change) if leaf.ndim > 1]
     values = [jnp.linalg.svd(matrix, compute_uv=False) for matrix in matrices]
     ranks = [jnp.exp(jnp.sum(jax.scipy.special.entr(each / jnp.sum(each)))) for each in values]

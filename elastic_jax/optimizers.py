@@ -16,6 +16,7 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments
+from elastic_jax._methods import stored
 from elastic_jax.base import PyTree, StepSize
 
 
@@ -163,7 +164,7 @@ def evaluation_params(params: PyTree, state: PyTree) -> PyTree:
     These compute gradients at y_t = (1 - β) z_t + β x_t, which is what `global_params` returns. Their rates are proved
     for
 
-        x_t = (y_t - (1 - β) z_t)/β,    z_t: the mean over the workers' optimisers
+        x_t = (y_t - (1 - β) z_t)/β,    z_t: the mean over the optimisers of the workers that are present
 
     Averaging and outer optimisers move y_t but not z_t, unless optimiser states are averaged, too, as by `local_sgd`
     with `opt_states_at_averaging="averaged"`.
@@ -195,10 +196,19 @@ def evaluation_params(params: PyTree, state: PyTree) -> PyTree:
     def of_leaf(leaf: Array, directions: PyTree, beta: Array) -> Array:
         if not isinstance(directions, Array):  # masked: another optimiser updates this leaf
             return leaf
-        z = stacked.worker_mean(directions) if directions.ndim > leaf.ndim else directions
+        z = _mean_of_present(directions, state) if directions.ndim > leaf.ndim else directions
         return ((leaf - (1.0 - beta) * z) / beta).astype(leaf.dtype)
 
     for node in filter(is_schedule_free, jax.tree.leaves(state, is_leaf=is_schedule_free)):
         beta = jnp.ravel(node.b1)[0]
         params = jax.tree.map(lambda leaf, z, beta=beta: of_leaf(leaf, z, beta), params, node.z)
     return params
+
+
+def _mean_of_present(rows: Array, state: PyTree) -> PyTree:
+    """Return the mean of `rows` [n, ...] without the workers that have left or crashed."""
+    is_present = stored.is_present(state)
+    if is_present is None:
+        return stacked.worker_mean(rows)
+    shares = jnp.where(is_present, 1.0, 0.0)
+    return stacked.weighted_sum(shares / jnp.sum(shares), stacked.only_rows(is_present, rows))

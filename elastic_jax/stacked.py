@@ -196,6 +196,11 @@ def where_rows(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
     return jax.tree.map(lambda a, b: jnp.where(is_first.reshape(-1, *[1] * (a.ndim - 1)), a, b), first, second)
 
 
+def only_rows(is_kept: Array, rows: PyTree) -> PyTree:
+    """Replace the rows [k, ...] where `is_kept` bool[k] is False by 0; a weight of 0 would not remove NaN and inf."""
+    return where_rows(is_kept, rows, zeros(rows, is_wide=False))
+
+
 def concatenate(first: PyTree, second: PyTree) -> PyTree:
     """Concatenate the rows of `first` [k, ...] and `second` [l, ...]: -> [k + l, ...]."""
     return jax.tree.map(lambda a, b: jnp.concatenate([a, b]), first, second)

@@ -1,4 +1,4 @@
-"""States of optax's optimisers: their random keys, their schedules, and whether an optimiser can be used here.
+"""States of optax's optimisers: their keys, schedules and hyper-parameters, and whether an optimiser can be used.
 
 Optimisers are written for one run on one machine. Here each worker has its own state; some states are reset during the
 run, and others skip steps. So their random keys must differ, and their schedules must follow the steps of the run.
@@ -6,16 +6,16 @@ run, and others skip steps. So their random keys must differ, and their schedule
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import jax
 import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax._core import products
+from elastic_jax._core import fixed_values, products
 
 PyTree: TypeAlias = Any
 LABEL = 0x6F70
@@ -61,11 +61,15 @@ def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
     Raises:
         TypeError: it does not; the message has the type of its state and its own error.
     """
-    leaves, treedef = jax.tree.flatten(params)
-    kinds = tuple((jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
-    reason = _reason_against(optimizer, treedef, kinds)
+    reason = _reason_against(optimizer, *_kinds(params))
     if reason is not None:
         raise TypeError(reason)
+
+
+def _kinds(params: PyTree) -> tuple[Any, tuple[tuple[Any, Any], ...]]:
+    """Return the structure of `params`, and the shapes and dtypes of its leaves, as the key of a cache."""
+    leaves, treedef = jax.tree.flatten(params)
+    return treedef, tuple((jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
 
 
 @lru_cache(maxsize=64)
@@ -87,6 +91,68 @@ def _reason_against(
     if _shapes(updates) != _shapes(params):
         return f"optimizer ({names}) cannot be used: its updates differ from the gradients in structure or shapes"
     return None
+
+
+class Fixed(NamedTuple):
+    """What an optimiser never changes, whatever its gradients are."""
+
+    updates: tuple[bool, ...]
+    """For each leaf of the parameters, whether it is frozen: all its updates are 0."""
+    state: tuple[bool, ...]
+    """For each leaf of the state, whether it is a hyper-parameter: in a field `hyperparams`, or a constant number."""
+
+
+def fixed(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
+    """Return the frozen leaves of `params` [...] and the hyper-parameters in the state, from the traced optimiser."""
+    return _fixed(optimizer, *_kinds(params))
+
+
+@lru_cache(maxsize=64)
+def _fixed(optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[Any, Any], ...]) -> Fixed:
+    params = jax.tree.unflatten(treedef, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+    init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
+    loss = jax.ShapeDtypeStruct((), jnp.float32)
+    update = jax.make_jaxpr(partial(update_optimizer, optimizer))(params, state, params, loss)
+    unknown, are_named = [None] * len(kinds), _are_named_hyperparams(state)
+    # users may overwrite named hyper-parameters between steps, so a rate of 0 there does not freeze anything
+    first = fixed_values.of_results(init, unknown)
+    values = [None if is_named else value for is_named, value in zip(are_named, first, strict=True)]
+    while True:  # every pass but the last one forgets a value
+        results = fixed_values.of_results(update, [*unknown, *values, *unknown, None])
+        earlier, values = values, list(map(fixed_values.common, values, results[len(kinds) :]))
+        if values == earlier:
+            break
+    of_state = zip(are_named, values, jax.tree.leaves(state), strict=True)
+    return Fixed(
+        updates=tuple(value == 0 for value in results[: len(kinds)]),
+        state=tuple(is_named or (value is not None and not leaf.shape) for is_named, value, leaf in of_state),
+    )
+
+
+def _are_named_hyperparams(states: PyTree) -> tuple[bool, ...]:
+    """Return for each leaf whether it is in a field `hyperparams`, as those of `optax.inject_hyperparams` are."""
+    field = jax.tree_util.GetAttrKey("hyperparams")
+    return tuple(field in path for path, _ in jax.tree.leaves_with_path(states))
+
+
+def split_hyperparams(
+    states: PyTree, optimizer: optax.GradientTransformation | None, params: PyTree
+) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
+    """Return optimiser states, one or stacked, with None for hyper-parameters, and a function that puts them back.
+
+    Without `optimizer` or `params` [...], only those in a field `hyperparams` are found.
+    """
+    leaves, treedef = jax.tree.flatten(states)
+    are_fixed = (
+        _are_named_hyperparams(states) if optimizer is None or params is None else fixed(optimizer, params).state
+    )
+
+    def put_back(others: PyTree) -> PyTree:
+        pairs = zip(leaves, treedef.flatten_up_to(others), strict=True)
+        return jax.tree.unflatten(treedef, [old if new is None else new for old, new in pairs])
+
+    others = [None if is_fixed else leaf for is_fixed, leaf in zip(are_fixed, leaves, strict=True)]
+    return jax.tree.unflatten(treedef, others), put_back
 
 
 class NeedsMissing(optax.GradientTransformationExtraArgs):
@@ -163,15 +229,21 @@ def at_step(
     Schedules are found by the types of optax's states; a named tuple that holds only a count is also a schedule. A
     count next to moments corrects their bias, and is not changed. Within `optax.MultiSteps` schedules count updates;
     the number of gradients for one update is found by trying `optimizer` on `params` [...]. Without `optimizer` they
-    are not changed.
+    are not changed. Hyper-parameters are not counts, even if they are integers.
     """
-    states = opt_states
-    at = partial(at_step, num_steps=num_steps, optimizer=optimizer, params=params)
+    others, put_back = split_hyperparams(opt_states, optimizer, params)
+    return put_back(_at_step(others, num_steps, optimizer, params))
+
+
+def _at_step(
+    states: PyTree, num_steps: Array, optimizer: optax.GradientTransformation | None, params: PyTree
+) -> PyTree:
+    at = partial(_at_step, num_steps=num_steps, optimizer=optimizer, params=params)
     if isinstance(states, optax.MultiStepsState):
         if optimizer is None:
             return states
         num_updates = num_steps // _num_accumulated(optimizer, params)
-        return states._replace(inner_opt_state=at_step(states.inner_opt_state, num_updates, optimizer, params))
+        return states._replace(inner_opt_state=_at_step(states.inner_opt_state, num_updates, optimizer, params))
     parts, treedef = jax.tree.flatten(states, is_leaf=lambda part: part is not states)
     if len(parts) == 1 and parts[0] is states:
         return jnp.full_like(states, num_steps) if _is_count(states) else states

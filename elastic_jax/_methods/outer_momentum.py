@@ -46,7 +46,7 @@ def add(alignment: Alignment, algorithm: Algorithm, state: PyTree, new_state: Py
     old, new = (find(algorithm, each, alignment.pseudo_grad) for each in (state, new_state))
     if old is None or new is None:
         return alignment
-    moved = stacked.weighted_sum(info.weights, stacked.wide(info.updates))
+    moved = stacked.weighted_sum(info.weights, stacked.only_rows(info.workers >= 0, stacked.wide(info.updates)))
     pseudo_grad = stacked.subtract(alignment.pseudo_grad, moved)
 
     is_updated = jax.tree.map(lambda one, other: jnp.any(one != other), old, new)

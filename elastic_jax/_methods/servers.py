@@ -26,6 +26,18 @@ def pulled(grads: PyTree, state: Any, proximal: float | None) -> PyTree:
     return stacked.add(grads, stacked.scale(proximal, stacked.subtract(state.local_params, z)))
 
 
+def average(weights: Array, rows: PyTree, state: Any) -> Params:
+    """Return ȳ = Σ_j q_j y^j: float[c] and [c, ...] -> [...].
+
+    With a server it is z + Σ_j q_j (y^j - z), which is exactly z where no client has moved. A server's Adam would turn
+    a rounding error there into a full step.
+    """
+    if not jax.tree.leaves(state.server_params):
+        return stacked.weighted_sum(weights, rows)
+    changes = stacked.subtract(stacked.wide(rows), stacked.broadcast(state.server_params, len(weights)))
+    return stacked.add(state.server_params, stacked.weighted_sum(weights, changes))
+
+
 def around_round(
     step: Step,
     key: Array,

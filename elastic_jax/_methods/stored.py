@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax.base import Params
@@ -13,8 +14,13 @@ from elastic_jax.base import Params
 _OF_WORKERS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, base.Pushed)))
 
 
+def is_present(state: Any) -> Array | None:
+    """Return which workers have neither left nor crashed, bool[n]; None if the variant's workers never do."""
+    return getattr(getattr(state, "membership", None), "is_present", getattr(state, "is_alive", None))
+
+
 def params(state: Any, global_params: Params, *, axis: int) -> Params:
-    """Return the first worker's parameters [...] if each has its own, else the shared ones.
+    """Return the parameters [...] of the first worker that is present if each has its own, else the shared ones.
 
     Args:
         state: of any variant.
@@ -24,6 +30,9 @@ def params(state: Any, global_params: Params, *, axis: int) -> Params:
     for name in getattr(state, "_fields", ()):
         marks, rows = base.marks(type(state), name), getattr(state, name)
         if marks & _OF_WORKERS and jax.tree.leaves(rows):
+            if (is_there := is_present(state)) is not None:
+                take = jax.vmap(stacked.take_row) if axis else stacked.take_row
+                return take(rows, jnp.argmax(is_there, axis))
             first = jax.tree.map(lambda leaf: jnp.take(leaf, 0, axis), rows)
             if base.mark(base.Pushed) not in marks:
                 return first

@@ -181,10 +181,9 @@ def _contraction_of_powers(size: int, *, num_powers: int) -> float:
 
 # Compressors that send one bit per entry, its sign, and one or two numbers for the magnitude.
 #
-# One bit cannot represent 0, so an entry whose update is exactly 0 moves. This happens to frozen parameters with
-# scope="model", and to rows of an embedding that no example uses. With scope="leaf", a leaf whose updates are all 0
-# does not move. To freeze parameters, leave them out of `params` and let the loss close over them. With error feedback,
-# the error is corrected later.
+# One bit cannot represent 0, so an entry whose update is exactly 0 moves. This happens to rows of an embedding that no
+# example uses, and with scope="model" to whole leaves without a gradient, unless the optimiser freezes them. With error
+# feedback, the error is corrected later.
 
 
 @descriptions.part(name="compressors.scaled_sign")
@@ -192,8 +191,8 @@ def scaled_sign(*, scope: str = "leaf") -> Compressor:
     """Sends signs and one scale: C(w) = (‖w‖₁/d) sign(w), with sign(0) = +1.
 
     ‖w - C(w)‖² = ‖w‖² - ‖w‖₁²/d exactly, so δ >= 1/d, attained by a message with a single non-zero entry.
-    An entry of exactly 0 is sent as +1 times the scale, so parameters without a gradient move. To freeze parameters,
-    leave them out of `params` and let the loss close over them.
+    An entry of exactly 0 is sent as +1 times the scale, so parameters without a gradient move. Leaves that the
+    optimiser freezes do not.
     Bits: d signs and one number.
     Source: Karimireddy, Rebjock, Stich, Jaggi, Error Feedback Fixes SignSGD, 2019, arXiv 1901.09847 (recalled), §3.
 
@@ -214,8 +213,8 @@ def two_means(*, scope: str = "leaf") -> Compressor:
 
     With n₊ entries >= 0 of mean m₊ and n₋ entries < 0 of mean m₋, ‖w - C(w)‖² = ‖w‖² - n₊ m₊² - n₋ m₋² exactly. This is
     never more than with `scaled_sign`, so δ >= 1/d, attained by a message with a single positive entry.
-    An entry of exactly 0 is sent as the mean m₊, so parameters without a gradient move. To freeze parameters, leave
-    them out of `params` and let the loss close over them.
+    An entry of exactly 0 is sent as the mean m₊, so parameters without a gradient move. Leaves that the
+    optimiser freezes do not.
     Bits: d signs and two numbers.
     Source: Seide, Fu, Droppo, Li, Yu, 1-Bit Stochastic Gradient Descent, Interspeech 2014 (recalled), §3.2, with one
     pair of numbers per leaf or model instead of one per column of a matrix.
@@ -238,8 +237,8 @@ def sign_l2(*, scope: str = "leaf") -> Compressor:
     C(w) has the norm of w. ‖w - C(w)‖² = 2 ‖w‖² - 2 ‖w‖₁ ‖w‖₂/√d exactly, up to 2 - 2/√d times ‖w‖² for a single
     non-zero entry. So δ = 2/√d - 1 for d <= 3. With more entries it is not a contraction, and error feedback may
     diverge.
-    An entry of exactly 0 is sent as +1 times the scale, so parameters without a gradient move. To freeze parameters,
-    leave them out of `params` and let the loss close over them.
+    An entry of exactly 0 is sent as +1 times the scale, so parameters without a gradient move. Leaves that the
+    optimiser freezes do not.
     Bits: d signs and one number.
 
     Args:

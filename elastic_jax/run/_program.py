@@ -404,9 +404,14 @@ def probe(program: Program, keys: Array, core: Core, data: PyTree) -> tuple[Arra
     """Return the losses and workers of the next step, without changing the state."""
     info = step(program, keys, core.num_steps, core.state, data)[1]
     if program.mesh is None:
-        return info.losses, info.workers
+        return _losses(info), info.workers
     everywhere = NamedSharding(program.mesh, PartitionSpec())  # because every process reads them
-    return lax.with_sharding_constraint((info.losses, info.workers), everywhere)
+    return lax.with_sharding_constraint((_losses(info), info.workers), everywhere)
+
+
+def _losses(info: Info) -> Array:
+    """Return the losses that tell whether a run has diverged: those of empty slots do not."""
+    return jnp.where(info.workers >= 0, info.losses, jnp.zeros_like(info.losses))
 
 
 def advance(
@@ -529,7 +534,7 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         num_steps=t + 1,
         state=new_state,
         totals=totals,
-        losses=info.losses if program.is_checked else core.losses,
+        losses=_losses(info) if program.is_checked else core.losses,
         workers=info.workers if program.is_checked else core.workers,
         num_failures=core.num_failures + jnp.sum(info.num_failures, dtype=jnp.int32),
     )

@@ -54,7 +54,7 @@ class Result(NamedTuple):
 
     @property
     def stored_params(self) -> Params:
-        """[...] or [S, ...]. The parameters that the first worker stores, or the server: those to save or export.
+        """[...] or [S, ...]. The parameters of the first present worker, or the server: those to save or export.
 
         `params` is x, which with error feedback, local steps or late messages is a virtual iterate that no machine has.
         """

@@ -178,12 +178,7 @@ def worst(*comparisons: Comparison) -> Comparison:
 
 def only_used(workers: Array, rows: PyTree) -> PyTree:
     """Replace the rows of unused slots, whose values are undefined, by 0: [k, ...] -> [k, ...]."""
-
-    def of_leaf(leaf: Array) -> Array:
-        is_used = (workers >= 0).reshape(-1, *[1] * (leaf.ndim - 1))
-        return jnp.where(is_used, leaf, jnp.zeros((), leaf.dtype))
-
-    return jax.tree.map(of_leaf, rows)
+    return stacked.only_rows(workers >= 0, rows)
 
 
 def _has(state: Any, name: str) -> bool:

@@ -40,7 +40,7 @@ from jax import Array, lax
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, options
+from elastic_jax._methods import bounds, frozen, options
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
 
@@ -92,6 +92,7 @@ def init(
     )
 
 
+@frozen.kept_in("params", "downloaded_params")
 def step(
     key: Array,
     state: State,
@@ -178,9 +179,7 @@ def _take_steps(
         views, total, opt_states = job
         slots = done._replace(repeats=done.repeats + number * len(done.workers))
         losses, grads, updates, opt_states = local_step(slots, views, opt_states)
-        moves = (
-            updates if lengths is None else stacked.where_rows(number < lengths, updates, stacked.scale(0.0, updates))
-        )
+        moves = updates if lengths is None else stacked.only_rows(number < lengths, updates)
         return (stacked.add(views, moves), stacked.add(total, moves), opt_states), (views, losses, grads, updates)
 
     job, numbers = (starts, stacked.zeros(starts), opt_states), jnp.arange(most, dtype=jnp.int32)

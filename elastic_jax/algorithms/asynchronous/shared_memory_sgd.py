@@ -37,7 +37,7 @@ from jax import Array
 from elastic_jax import base, compressors, stacked
 from elastic_jax import reads as read_models
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unseen, Unsent
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1, "reads": read_models.whole(0)}
@@ -84,6 +84,7 @@ def init(
     )
 
 
+@frozen.kept_in("params", "writes", "memories")
 def step(
     key: Array,
     state: State,

@@ -35,6 +35,7 @@ from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked, topologies
 from elastic_jax._core import arguments
+from elastic_jax._methods import frozen
 from elastic_jax.base import Algorithm, Begun, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -80,6 +81,7 @@ def init(
     )
 
 
+@frozen.kept_in("local_params", "read_params")
 def step(
     key: Array,
     state: State,
@@ -136,6 +138,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

@@ -41,7 +41,7 @@ from jax import Array
 
 from elastic_jax import base, compressors, mixings, stacked, topologies
 from elastic_jax._core import arguments, descriptions
-from elastic_jax._methods import bounds, communications
+from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {
@@ -95,6 +95,7 @@ def init(
     )
 
 
+@frozen.kept_in("local_params", "estimates")
 def step(
     key: Array,
     state: State,
@@ -147,6 +148,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

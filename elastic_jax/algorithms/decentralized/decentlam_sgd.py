@@ -36,7 +36,7 @@ from jax import Array
 
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, communications
+from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "momentum": 0.0}
@@ -66,6 +66,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("local_params", "velocities")
 def step(
     key: Array,
     state: State,
@@ -115,6 +116,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

@@ -44,7 +44,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, communications, duals, timetables
+from elastic_jax._methods import bounds, communications, duals, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "is_lazy": False, "period": 1}
@@ -77,6 +77,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("local_params", "duals")
 def step(
     key: Array,
     state: State,
@@ -126,6 +127,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

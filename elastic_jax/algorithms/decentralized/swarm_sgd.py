@@ -48,7 +48,7 @@ from jax import Array, lax
 
 from elastic_jax import base, compressors, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, exchanges, meetings, options
+from elastic_jax._methods import bounds, exchanges, frozen, meetings, options
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
@@ -114,6 +114,7 @@ def init(
     )
 
 
+@frozen.kept_in("local_params", "base_params", "last_batches")
 def step(
     key: Array,
     state: State,
@@ -174,6 +175,7 @@ def step(
     return new_state, info if is_active is None else options.without_idle(info, is_active, global_params(state))
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
@@ -295,7 +297,7 @@ def _put(state: State, meeting: meetings.Meetings, own: State) -> State:
 def _moved(own: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any) -> State:
     """Return the rows after x^i = x^i + u^i; workers that have not begun their steps yet stay where they are."""
     if is_active is not None:
-        updates = stacked.where_rows(is_active, updates, stacked.scale(0.0, updates))
+        updates = stacked.only_rows(is_active, updates)
         opt_states = stacked.where_rows(is_active, opt_states, own.opt_states)
     distances = exchanges.moved(own.distances, updates, quantizer=quantizer)
     return own._replace(local_params=stacked.add(own.local_params, updates), opt_states=opt_states, distances=distances)

@@ -33,7 +33,7 @@ from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import timetables
+from elastic_jax._methods import frozen, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -86,6 +86,7 @@ def init(
     )
 
 
+@frozen.kept_in("anchor_params", "local_params")
 def step(
     key: Array,
     state: State,
@@ -147,6 +148,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (z_t + Σ_i x_t^i)/(n + 1)."""
     n = stacked.num_rows(state.local_params)

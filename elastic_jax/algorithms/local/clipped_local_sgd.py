@@ -32,7 +32,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import timetables
+from elastic_jax._methods import frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
@@ -59,6 +59,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("local_params")
 def step(
     key: Array,
     state: State,
@@ -100,6 +101,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i: the result of an averaging now."""
     return stacked.worker_mean(state.local_params)

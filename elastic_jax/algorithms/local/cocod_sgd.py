@@ -33,7 +33,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, timetables
+from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -64,6 +64,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("local_params", "round_params")
 def step(
     key: Array,
     state: State,
@@ -109,6 +110,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

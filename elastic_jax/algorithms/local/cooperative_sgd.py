@@ -32,7 +32,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, timetables
+from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -70,6 +70,7 @@ def init(
     )
 
 
+@frozen.kept_in("auxiliary_params", "local_params")
 def step(
     key: Array,
     state: State,
@@ -123,6 +124,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State, *, num_auxiliary: int) -> Params:
     """x_t = (1/(n + v)) Σ_i x_t^i over all rows."""
     if not num_auxiliary:

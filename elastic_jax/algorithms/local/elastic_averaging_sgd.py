@@ -35,7 +35,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, timetables
+from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -74,6 +74,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("anchor_params", "local_params")
 def step(
     key: Array,
     state: State,
@@ -122,6 +123,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (z_t + Σ_i x_t^i)/(n + 1)."""
     n = stacked.num_rows(state.local_params)

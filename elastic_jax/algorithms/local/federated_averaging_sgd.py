@@ -40,7 +40,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, options, servers, timetables
+from elastic_jax._methods import bounds, frozen, options, servers, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -92,6 +92,7 @@ def init(
     )
 
 
+@frozen.kept_in("local_params", "server_params")
 @options.around(servers.around_round)  # adds `server_optimizer`
 def step(
     key: Array,
@@ -128,7 +129,7 @@ def step(
     y = stacked.add(views, updates)
 
     # communicate, every H steps: x^i = Σ_S q_j y^j, for the participants of the next round
-    x = lax.cond(is_due, lambda: stacked.broadcast(stacked.weighted_sum(weights, y), num_sampled), lambda: y)
+    x = lax.cond(is_due, lambda: stacked.broadcast(servers.average(weights, y, state), num_sampled), lambda: y)
     drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
     bits = jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)), 0.0)
 
@@ -139,6 +140,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State, *, worker_weights: tuple[float, ...]) -> Params:
     """x_t = Σ_{i in S_r} q_i x_t^i."""
     return stacked.weighted_sum(_shares(state.participants, worker_weights), state.local_params)

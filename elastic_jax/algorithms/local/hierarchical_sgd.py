@@ -39,7 +39,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, timetables
+from elastic_jax._methods import averagings, bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
@@ -102,6 +102,7 @@ def init(
     )
 
 
+@frozen.kept_in("outer_params", "group_params", "base_params", "local_params")
 def step(
     key: Array,
     state: State,
@@ -135,7 +136,8 @@ def step(
 
     # communicate, every H₁ steps: z_q = z_q + group(z_q - the mean of y^i in q), and at the end x^i = z_q
     def in_groups(now: State) -> State:
-        deltas = stacked.subtract(now.group_params, _group_means(now.local_params, num_groups))
+        starts = stacked.take_rows(stacked.wide(now.group_params), workers // size)
+        deltas = _group_means(stacked.subtract(starts, now.local_params), num_groups)  # exactly 0 where nothing moved
         moves, new_states = stacked.update_optimizers(group_optimizer, deltas, now.group_opt_states, now.group_params)
         now = now._replace(group_params=stacked.add(now.group_params, moves), group_opt_states=new_states)
         now = lax.cond(is_global, between_groups, lambda same: same, now)
@@ -146,8 +148,7 @@ def step(
         delta = stacked.worker_mean(stacked.subtract(now.base_params, now.group_params))
         move, opt_state = stacked.update_optimizer(outer_optimizer, delta, now.outer_opt_state, now.outer_params)
         w = stacked.add(now.outer_params, move)
-        received = stacked.scale(1.0 - merge, stacked.broadcast(w, num_groups))
-        z = stacked.add(stacked.scale(merge, now.group_params), received)
+        z = averagings.merged(merge, now.group_params, w)
         return now._replace(outer_params=w, outer_opt_state=opt_state, group_params=z, base_params=z)
 
     # apply; the first worker of each group also sends for its group
@@ -165,6 +166,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

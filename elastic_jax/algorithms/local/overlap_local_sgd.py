@@ -36,7 +36,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, timetables
+from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
@@ -72,6 +72,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("anchor_params", "anchor_momentum", "local_params")
 def step(
     key: Array,
     state: State,
@@ -123,6 +124,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State, *, pull: float) -> Params:
     """x_t = (1 - a) (1/n) Σ_i x_t^i + a z_t."""
     mean = stacked.worker_mean(state.local_params)

@@ -35,7 +35,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import duals
+from elastic_jax._methods import duals, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
@@ -68,6 +68,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("local_params", "duals")
 def step(
     key: Array,
     state: State,
@@ -110,6 +111,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

@@ -41,7 +41,7 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, duals, timetables
+from elastic_jax._methods import bounds, duals, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -86,6 +86,7 @@ def init(
     )
 
 
+@frozen.kept_in("local_params", "round_start", "controls", "mean_control")
 def step(
     key: Array,
     state: State,
@@ -145,6 +146,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/c) Σ_{i in S_r} x_t^i."""
     return stacked.worker_mean(state.local_params)

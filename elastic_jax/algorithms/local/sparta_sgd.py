@@ -30,7 +30,7 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds
+from elastic_jax._methods import bounds, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"fraction": 1.0}
@@ -69,6 +69,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("local_params")
 def step(
     key: Array,
     state: State,
@@ -111,6 +112,7 @@ def step(
     )
 
 
+@frozen.read_from("local_params")
 def global_params(state: State) -> Params:
     """x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)

@@ -94,6 +94,7 @@ def step(
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
+    losses, grads, updates = stacked.only_rows(is_alive, (losses, grads, updates))
 
     # communicate: R^i, for surviving i only; H, or A with substitution
     is_dying, reaches = crashes.draw(key_schedule, state.num_steps, is_alive)
@@ -106,13 +107,13 @@ def step(
     if substitute:
         num_missing = jnp.where(is_survivor, jnp.sum(is_alive[None, :] & ~hears, axis=1), 0)
         shares = shares + jnp.diag(num_missing.astype(shares.dtype) / num_workers)
-    weights = jnp.where(is_generated, 1.0 / num_workers, 0.0)
+    weights, used = jnp.where(is_generated, 1.0 / num_workers, 0.0), stacked.only_rows(is_generated, updates)
     new_state = State(
         num_steps=state.num_steps + 1,
-        params=stacked.add(state.params, stacked.weighted_sum(weights, updates)),
+        params=stacked.add(state.params, stacked.weighted_sum(weights, used)),
         is_alive=is_survivor,
-        received_params=stacked.add(state.received_params, stacked.weighted_sum(shares, updates)),
-        opt_states=opt_states,
+        received_params=stacked.add(state.received_params, stacked.weighted_sum(shares, used)),
+        opt_states=stacked.where_rows(is_alive, opt_states, state.opt_states),
     )
     return new_state, base.info(
         workers=jnp.where(is_alive, workers, -1),

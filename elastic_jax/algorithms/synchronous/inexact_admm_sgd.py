@@ -41,6 +41,7 @@ from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
+from elastic_jax._methods import frozen
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] | None = None  # with ρ = λ = 0 it is the optimistic gradient, which uses the previous one
@@ -74,6 +75,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
     )
 
 
+@frozen.kept_in("params", "duals", "second_moments")
 def step(
     key: Array,
     state: State,

@@ -33,7 +33,7 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import communications, worker_optimizers
+from elastic_jax._methods import communications, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 
 SGD_LIMIT: Mapping[str, Any] = {}
@@ -71,6 +71,7 @@ def init(
     )
 
 
+@frozen.kept_in("params", "memories")
 def step(
     key: Array,
     state: State,

@@ -1,0 +1,83 @@
+"""Results of a traced program that are the same whatever its unknown inputs are, found without running it.
+
+Trying a program on some inputs would not show this: an optimiser with a warm-up, or one that unfreezes a layer in step
+1000, also begins with updates of 0. An operation that is not listed here has an unknown result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, jaxprs_in_params
+
+Value: TypeAlias = float | None
+"""The number in all entries of an array; None if they are unknown, or differ."""
+
+_CALLS = frozenset(("jit", "pjit", "closed_call", "custom_jvp_call", "custom_vjp_call"))
+_REARRANGING = frozenset(("broadcast_in_dim", "reshape", "squeeze", "transpose", "copy", "copy_p", "stop_gradient"))
+_ZERO_IF_ANY = frozenset(("mul", "dot_general"))
+_ZERO_IF_ALL = frozenset(("add", "add_any", "sub", "abs", "sign", "sqrt", "square", "tanh", "real", "reduce_sum"))
+_OF_NUMBERS: dict[str, Any] = {"max": max, "min": min, "neg": float.__neg__}
+
+
+def of_results(program: Any, inputs: Sequence[Value]) -> list[Value]:
+    """Return what is known of the results of `program`, from `jax.make_jaxpr`, given what is known of its inputs."""
+    return _of_program(program.jaxpr, inputs, [_of_array(each) for each in program.consts])
+
+
+def common(*values: Value) -> Value:
+    """Return what is known of an array that is one of these."""
+    return values[0] if len(set(values)) == 1 else None
+
+
+def _of_program(program: Jaxpr, inputs: Sequence[Value], captured: Sequence[Value] = ()) -> list[Value]:
+    known = dict(zip(program.invars, inputs, strict=True)) | dict(zip(program.constvars, captured, strict=False))
+
+    def read(variables: Sequence[Any]) -> list[Value]:
+        return [_of_array(each.val) if isinstance(each, Literal) else known.get(each) for each in variables]
+
+    for equation in program.eqns:
+        known.update(zip(equation.outvars, _of_equation(equation, read(equation.invars)), strict=True))
+    return read(program.outvars)
+
+
+def _of_equation(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
+    name, inner = equation.primitive.name, list(jaxprs_in_params(equation.params))
+    if name in _CALLS:
+        return _of_program(inner[0], operands)
+    if name == "cond":
+        return [common(*each) for each in zip(*(_of_program(branch, operands[1:]) for branch in inner), strict=True)]
+    return [_of_operation(name, equation.params, operands)] * len(equation.outvars)
+
+
+def _of_operation(name: str, settings: dict[str, Any], operands: list[Value]) -> Value:
+    first = operands[0] if operands else None
+    if name in _REARRANGING:
+        return first
+    if name == "select_n":
+        return common(*operands[1:]) if first is None else operands[1 + int(first)]
+    if name == "convert_element_type" and first is not None:
+        with np.errstate(all="ignore"):
+            return _of_array(np.asarray(first).astype(settings["new_dtype"]))
+    if name in _OF_NUMBERS and None not in operands:
+        return float(_OF_NUMBERS[name](*operands))
+    is_zero = (
+        (name in _ZERO_IF_ANY and 0 in operands)
+        or (name in _ZERO_IF_ALL and common(*operands) == 0)
+        or (first == 0 and (name == "div" or (name == "integer_pow" and settings["y"] > 0)))
+    )
+    return 0.0 if is_zero else None
+
+
+def _of_array(array: Any) -> Value:
+    if isinstance(array, Tracer) or not getattr(array, "is_fully_addressable", True):
+        return None
+    if isinstance(array, jax.Array) and jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
+        return None
+    entries = np.asarray(array).ravel()
+    return float(entries[0]) if entries.size and np.isrealobj(entries) and np.all(entries == entries[0]) else None

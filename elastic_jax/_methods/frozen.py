@@ -1,0 +1,76 @@
+"""Leaves of the parameters that the workers' optimiser freezes stay as they are, bit for bit.
+
+Updates of 0 are not enough for that. A mean of equal numbers is rounded, an outer optimiser may decay weights, and some
+compressors cannot send 0. If the optimiser does not freeze any leaf, the compiled program is the same as without this.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import optax
+from jax import Array
+
+from elastic_jax import stacked
+from elastic_jax._core import opt_states
+from elastic_jax._methods import options
+from elastic_jax._methods.options import Step
+from elastic_jax.base import Info, Params, PyTree
+
+
+def kept_in(*fields: str) -> Callable[[Step], Step]:
+    """Decorate a `step`: frozen leaves do not change in these fields of the state, which are trees like x, or ()."""
+    return options.around(partial(_around_step, fields))
+
+
+def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Params]]:
+    """Decorate a `global_params`: given `optimizer`, it takes frozen leaves from the first row of this field."""
+
+    def decorate(global_params: Callable[..., Params]) -> Callable[..., Params]:
+        @functools.wraps(global_params)
+        def exact(state: Any, *, optimizer: optax.GradientTransformation | None = None, **given: Any) -> Params:
+            params = global_params(state, **given)
+            are_frozen = () if optimizer is None else _find(optimizer, params)
+            return _chosen(are_frozen, stacked.first(getattr(state, field)), params) if are_frozen else params
+
+        signature, added = inspect.signature(global_params), inspect.signature(exact, follow_wrapped=False)
+        listed = [*signature.parameters.values(), added.parameters["optimizer"]]
+        vars(exact)["__signature__"] = signature.replace(parameters=listed)
+        return exact
+
+    return decorate
+
+
+def _around_step(
+    fields: tuple[str, ...],
+    step: Step,
+    key: Array,
+    state: Any,
+    data: PyTree,
+    *,
+    optimizer: optax.GradientTransformation,
+) -> tuple[Any, Info]:
+    new_state, info = step(key, state, data)
+    if not (are_frozen := _find(optimizer, info.shift)):
+        return new_state, info
+    kept = {name: _chosen(are_frozen, getattr(state, name), getattr(new_state, name)) for name in fields}
+    updates, shift = (_chosen(are_frozen, stacked.zeros(it, is_wide=False), it) for it in (info.updates, info.shift))
+    return new_state._replace(**kept), info._replace(updates=updates, shift=shift)
+
+
+def _find(optimizer: optax.GradientTransformation, params: Params) -> tuple[bool, ...]:
+    """Return for each leaf whether it is frozen; () if none is, or all: a step size of 0 shows how workers mix."""
+    are_frozen = opt_states.fixed(optimizer, params).updates
+    return are_frozen if any(are_frozen) and not all(are_frozen) else ()
+
+
+def _chosen(are_frozen: tuple[bool, ...], frozen: PyTree, others: PyTree) -> PyTree:
+    """Return the frozen leaves of one tree with the other leaves of another; an empty tree stays empty."""
+    leaves, treedef = jax.tree.flatten(others)
+    choices = zip(are_frozen, jax.tree.leaves(frozen), leaves, strict=bool(leaves))
+    return jax.tree.unflatten(treedef, [one if is_frozen else other for is_frozen, one, other in choices])
