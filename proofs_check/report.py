@@ -154,7 +154,7 @@ def outcomes(
     """
     with settings.only(algorithm):  # raise errors about `algorithm` here, and not in another process
         pass
-    num_processes = min(arguments.integer("num_processes", num_processes, low=1), len(ids))
+    num_processes = min(arguments.integer("num_processes", num_processes, low=1, high=math.inf), len(ids))
     one = functools.partial(_one_of_many, ids, is_quick=is_quick, algorithm=algorithm)
     if num_processes <= 1 and algorithm is None:  # a new process also sees changes to the variant's file
         yield from map(one, range(len(ids)))

@@ -21,21 +21,26 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from elastic_jax._core import files
+from elastic_jax._core import files, limits
 from elastic_jax._core.arrays import dtype_of as _dtype
 from elastic_jax._core.arrays import is_source, native, owned
 from elastic_jax._core.jax_internals import Tracer
 
 
-def integer(name: str, value: Any, *, low: int, high: int | None = None) -> int:
-    """Return `value` as an int in [low, high]; raise a `TypeError` or `ValueError` if it is not."""
-    valid = f"an integer >= {low}" if high is None else f"an integer in [{low}, {high}]"
+def integer(name: str, value: Any, *, low: int, high: float | None = None) -> int:
+    """Return `value` as an int in [low, high]; raise a `TypeError` or `ValueError` if it is not.
+
+    Without `high`, it is the limit of this name, `limits.most(name)`: int32 for most. `math.inf` allows any size.
+    """
+    valid = f"an integer >= {low}" if high in (None, math.inf) else f"an integer in [{low}, {high}]"
     value = _as_python(value, 0)
     if isinstance(value, bool) or not isinstance(value, numbers.Integral):
         raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be {valid}")
     number = int(value)
-    if number < low or (high is not None and number > high):
+    if number < low:
         raise ValueError(f"{name} = {value!r} is out of range; it must be {valid}")
+    if number > (most := limits.most(name) if high is None else high):
+        raise ValueError(f"{name} = {value!r} is out of range; it must be an integer in [{low}, {most}]")
     return number
 
 
@@ -54,13 +59,13 @@ def real(
     """
     if isinstance(value, Tracer) and value.ndim == 0 and jnp.issubdtype(value.dtype, jnp.floating):
         return cast(float, value)
-    limits = [
+    ends = [
         ("> {}", above, operator.gt),
         (">= {}", low, operator.ge),
         ("<= {}", high, operator.le),
         ("< {:.6g}", below, operator.lt),
     ]
-    given = [(text.format(limit), limit, is_within) for text, limit, is_within in limits if limit is not None]
+    given = [(text.format(limit), limit, is_within) for text, limit, is_within in ends if limit is not None]
     valid = " and ".join(["a finite number", *(text for text, _, _ in given)])
     value = _as_python(value, 0)
     if isinstance(value, bool) or not isinstance(value, numbers.Real):
@@ -155,7 +160,7 @@ def one_of(
     return value
 
 
-def integers(name: str, value: Any, *, low: int) -> tuple[int, ...]:
+def integers(name: str, value: Any, *, low: int, high: int | None = None) -> tuple[int, ...]:
     """Return a list, tuple or array as a tuple of ints >= low; raise a `TypeError` or `ValueError` if it is not one."""
     if not isinstance(value, np.ndarray | jax.Array) or jnp.issubdtype(value.dtype, np.integer):
         value = _as_python(value, 1)
@@ -163,14 +168,14 @@ def integers(name: str, value: Any, *, low: int) -> tuple[int, ...]:
         raise TypeError(
             f"{name} = {value!r} is a {type(value).__name__}; it must be a list or a tuple of integers >= {low}"
         )
-    return tuple(integer(f"{name}[{place}]", item, low=low) for place, item in enumerate(value))
+    return tuple(integer(f"{name}[{place}]", item, low=low, high=high) for place, item in enumerate(value))
 
 
-def one_or_each(name: str, value: Any, *, num_workers: int | None) -> int | tuple[int, ...]:
-    """Return an integer >= 1, or a tuple with one for each worker; None allows any number of workers."""
+def one_or_each(name: str, value: Any, *, num_workers: int | None, high: int | None = None) -> int | tuple[int, ...]:
+    """Return an integer in [1, high], or a tuple with one for each worker; None allows any number of workers."""
     if not isinstance(value, (list, tuple)):
-        return integer(name, value, low=1)
-    checked = integers(name, value, low=1)
+        return integer(name, value, low=1, high=high)
+    checked = integers(name, value, low=1, high=high)
     if not checked or num_workers not in (None, len(checked)):
         needed = "an integer for each worker" if num_workers is None else f"1, or num_workers = {num_workers}"
         raise ValueError(f"{name} = {checked} has {len(checked)} numbers; it must have {needed}")

@@ -17,7 +17,7 @@ from jax.sharding import Mesh
 from rich.table import Table
 
 from elastic_jax import algorithms, bands, base, clocks, metrics, optimizers, oracles, problems, run
-from elastic_jax._core import arguments, by_name, files, texts
+from elastic_jax._core import arguments, by_name, files, limits, texts
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
@@ -47,8 +47,8 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
     build = algorithms.variant(flags.algorithm).build
     bound = by_name.assignments(flags.set, flag="--set")
     bound, times = times_of(flags, build, bound)
-    num_workers = arguments.integer("--num-workers", flags.num_workers, low=1, high=2**31 - 1)
-    num_steps = arguments.integer("--num-steps", flags.num_steps, low=1)
+    num_workers = arguments.integer("--num-workers", flags.num_workers, low=1)
+    num_steps = arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
     mesh = flags.mesh(num_workers)
 
     if problem is None:
@@ -174,8 +174,12 @@ def measures(problem: base.Problem, every: int, times: Mapping[str, Any] | None 
         "total_gradients": metrics.total_gradients(every),
         "total_bits": metrics.total_bits(every),
         "total_seconds": metrics.total_seconds(every, **(times or {})),
-        "objective": metrics.objective(problem, 10 * every),
+        "objective": metrics.objective(problem, _rarely(every)),
     }
+
+
+def _rarely(every: int) -> int:
+    return min(10 * every, limits.LARGEST)
 
 
 OF_GRADIENTS = (
@@ -205,7 +209,7 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
     return {
         name: getattr(metrics, name)(every, **options.get(name, {}))
         if name in OF_GRADIENTS
-        else getattr(metrics, name)(problem, 10 * every)
+        else getattr(metrics, name)(problem, _rarely(every))
         for name in names
     }
 

@@ -50,8 +50,8 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     """Tune each variant, and compare several; return the record, and status 1 if one of them always diverges."""
     variants = _variants(flags)
     arguments.one_of("--metric", flags.metric, ("objective", "loss"))
-    num_workers = arguments.integer("--num-workers", flags.num_workers, low=1, high=2**31 - 1)
-    arguments.integer("--num-steps", flags.num_steps, low=1)
+    num_workers = arguments.integer("--num-workers", flags.num_workers, low=1)
+    arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
     arguments.integer("--measure-every", flags.measure_every, low=1)
     if flags.final_seeds is not None:
         arguments.integer("--final-seeds", flags.final_seeds, low=1)

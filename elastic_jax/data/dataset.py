@@ -5,6 +5,7 @@ Those files do not mark classes and test examples.
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import warnings
@@ -145,7 +146,7 @@ def find_file(
 
 def check_limit(name: str, limit: Any) -> int | None:
     """Return the largest number of examples to use, >= 1, or None for all."""
-    return None if limit is None else arguments.integer(name, limit, low=1)
+    return None if limit is None else arguments.integer(name, limit, low=1, high=math.inf)
 
 
 def stratified_test(targets: np.ndarray, *, every: int = 5) -> np.ndarray:

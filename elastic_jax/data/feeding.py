@@ -6,6 +6,7 @@ Pass each batch to `step` as `data`. Oracles built with `batch_size=None` give r
 from __future__ import annotations
 
 import itertools
+import math
 import operator
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -63,7 +64,7 @@ def batches(
         labels = examples.train_targets if labels is None and split != "iid" else labels
         examples = (examples.train_inputs, examples.train_targets)
     batch_size = arguments.integer("batch_size", batch_size, low=1)
-    start = arguments.integer("start", start, low=0)
+    start = arguments.integer("start", start, low=0, high=math.inf)
     parts = partition(count(examples), num_workers=num_workers, split=split, labels=labels, alpha=alpha, seed=seed)
     return _Batches(jax.tree.map(np.asarray, examples), parts, batch_size, seed, start)
 

@@ -17,6 +17,7 @@ Departures: no beam search.
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -54,7 +55,7 @@ def greedy(params: Params, sources: Any, *, module: Transformer, max_length: int
     """
     arguments.instance("module", module, Transformer, 'e.g. problem.init.keywords["module"]')
     max_length = arguments.integer("max_length", max_length, low=1)
-    batch_size = arguments.integer("batch_size", batch_size, low=1)
+    batch_size = arguments.integer("batch_size", batch_size, low=1, high=math.inf)
     rows = np.asarray(sources)
     if rows.ndim != 2 or not np.issubdtype(rows.dtype, np.integer):
         raise ValueError(f"sources has shape {list(rows.shape)} and dtype {rows.dtype}; it must be integers [m, s]")

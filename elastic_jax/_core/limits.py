@@ -1,0 +1,121 @@
+"""The largest values of integer arguments, and the memory that a job may ask for.
+
+An argument has the same limit wherever its name is used, unless its check gives another one. Sizes within their limits
+can still have a product that does not fit into memory. Code that allocates such a product calls `check_memory` first.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+LARGEST = 2**31 - 1
+"""The limit of all integers that `LIMITS` does not list. Steps are counted in int32, and no run reaches this one."""
+MOST_IN_STEP = 2**24
+"""Largest number of workers, and of gradients that one step waits for."""
+
+
+class Limit(NamedTuple):
+    """The largest value of some arguments."""
+
+    names: tuple[str, ...]
+    most: float
+    """An integer, or infinity."""
+    reason: str
+
+
+LIMITS = (
+    Limit(("num_workers", "num_awaited", "num_auxiliary"), MOST_IN_STEP, "each has a row in the arrays of a step"),
+    Limit(("width", "widths", "hidden_width", "channels", "widen_factor"), 2**24, "a layer has a product of two"),
+    Limit(("depth", "num_layers"), 10_000, "each layer is compiled separately"),
+    Limit(("num_devices",), 4096, "each virtual device has its own threads"),
+    Limit(
+        ("chunk", "chunk_size", "block_size", "k", "rank", "num_calibration", "max_crashes", "max_lost"),
+        math.inf,
+        "a value above what there is means all of it",
+    ),
+    Limit(("checkpoint_every", "test_every"), math.inf, "a value beyond the end means never"),
+    Limit(("seed", "num_parameters", "buffer_bytes"), math.inf, "nothing of this size is allocated"),
+)
+_MOST = {name: limit.most for limit in LIMITS for name in limit.names}
+
+
+def most(name: str) -> float:
+    """Return the limit of an argument; "--num-workers" has that of "num_workers", and "widths[0]" that of "widths"."""
+    return _MOST.get(name.removeprefix("--").replace("-", "_").partition("[")[0], LARGEST)
+
+
+class Memory(NamedTuple):
+    """The most that can be allocated."""
+
+    num_bytes: float
+    source: str
+    """What sets this limit, in words."""
+
+    def __str__(self) -> str:
+        return f"{as_text(self.num_bytes)} ({self.source})"
+
+
+def of_host() -> Memory:
+    """Return the memory that this process can have at most, even if no other one needs any."""
+    found = [Memory(math.inf, "unknown")]
+    if sys.platform != "win32":
+        import resource  # not on Windows
+
+        if (allowed := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
+            found.append(Memory(allowed, "ulimit -v"))
+        installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        # macOS has no such file: it adds swap space as needed
+        swap = 1024 * _number_in("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
+        found.append(Memory(installed + swap, "memory and swap space of this machine"))
+        found.append(Memory(_number_in("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
+    return min(found)
+
+
+def of_device() -> Memory:
+    """Return the memory of the first device of this process; for a CPU, that of the host."""
+    device = jax.local_devices()[0]
+    if device.platform == "cpu":
+        return of_host()
+    return Memory((device.memory_stats() or {}).get("bytes_limit") or math.inf, f"memory of one {device.device_kind}")
+
+
+def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], *, is_on_device: bool = False) -> None:
+    """Raise a `ValueError` that names the sizes, the memory that they need and the limit, if they need too much.
+
+    Args:
+        num_bytes: a lower bound of the need, so that nothing is refused that fits.
+        what: the things that take the memory.
+        sizes: {argument: value} of those that the need grows with.
+        is_on_device: whether the arrays are JAX's, and not NumPy's.
+    """
+    if num_bytes < _ALWAYS_FITS:
+        return
+    memory = of_device() if is_on_device else of_host()
+    if num_bytes > memory.num_bytes:
+        given = ", ".join(f"{name} = {value}" for name, value in sizes.items())
+        raise ValueError(f"{given}: not enough memory for {what}, at least {as_text(num_bytes)}; the limit is {memory}")
+
+
+_ALWAYS_FITS = 2**26
+"""Bytes below which the system is not asked."""
+
+
+def as_text(num_bytes: float) -> str:
+    """Return a size such as "6.14 GB"."""
+    return f"{num_bytes / 1e9:,.0f} GB" if 1e11 <= num_bytes < 1e18 else f"{num_bytes / 1e9:.3g} GB"
+
+
+def _number_in(file: str, pattern: str, default: float = math.inf) -> float:
+    try:
+        found = re.search(pattern, Path(file).read_text(encoding="ascii"))
+    except OSError:
+        return default
+    return int(found[1]) if found else default
