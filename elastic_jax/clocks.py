@@ -22,7 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import arguments, descriptions, files, traces
+from elastic_jax._core import arguments, descriptions, files, limits, traces
 
 # The type of clocks.
 
@@ -662,7 +662,7 @@ def in_a_row(clock: Clock, number: int | Sequence[int]) -> Clock:
         TypeError, ValueError: naming the argument, its value and its range.
     """
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
-    number = arguments.one_or_each("number", number, num_workers=clock.num_workers)
+    number = arguments.one_or_each("number", number, num_workers=clock.num_workers, high=limits.MOST_IN_STEP)
     if not isinstance(number, int) and len(set(number)) == 1:
         number = number[0]
     if number == 1:
@@ -717,18 +717,26 @@ def steps_by_speed(clock: Clock, *, num_workers: int, most: int) -> tuple[int, .
 
 ROUNDING = 1e-9
 """Tolerance for the quotient of two times, so that e.g. 10 · 0.4 counts as 4 and not as 3."""
+_MOST_UNROLLED = 64
+"""Largest number of draws in a row that are compiled one by one."""
 
 
 def _draw_in_a_row(key: Array, workers: Array, numbers: Array, *, clock: Clock, number: int | tuple[int, ...]) -> Array:
     """Draw the sum of H times for each job, or of H_i."""
+    is_same = isinstance(number, int)
+    own = number if is_same else jnp.asarray(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
+    keys = jax.random.split(key, int(np.max(number)))
+
+    def add(place: int | Array, total: Array) -> Array:
+        seconds = clock.draw(keys[place], workers, numbers * own + place)
+        return total + (seconds if is_same else jnp.where(place < own, seconds, 0.0))
+
     total = jnp.zeros(workers.shape, jnp.float32)
-    if isinstance(number, int):
-        for place, subkey in enumerate(jax.random.split(key, number)):
-            total = total + clock.draw(subkey, workers, numbers * number + place)
-        return total
-    own = jnp.asarray(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
-    for place, subkey in enumerate(jax.random.split(key, max(number))):
-        total = total + jnp.where(place < own, clock.draw(subkey, workers, numbers * own + place), 0.0)
+    if len(keys) > _MOST_UNROLLED:
+        looped: Array = jax.lax.fori_loop(jnp.int32(0), jnp.int32(len(keys)), add, total)
+        return looped
+    for place in range(len(keys)):
+        total = add(place, total)
     return total
 
 

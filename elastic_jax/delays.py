@@ -22,9 +22,9 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, descriptions, files, traces
+from elastic_jax._core import arguments, descriptions, files, limits, traces
 
-LONGEST = 2**31 - 2
+LONGEST = limits.LARGEST - 1
 """The longest delay, steps, that fits into int32."""
 
 
@@ -75,7 +75,7 @@ def geometric(mean: float, *, max_delay: int) -> DelayModel:
     mean = arguments.real("mean", mean, above=0.0)
     max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
     ratio = mean / (1 + mean)
-    return _from_probabilities(ratio ** np.arange(max_delay + 1))
+    return _from_probabilities(ratio ** _up_to(max_delay))
 
 
 @descriptions.part(name="delays.heavy_tailed")
@@ -88,7 +88,7 @@ def heavy_tailed(shape: float, *, max_delay: int) -> DelayModel:
     """
     shape = arguments.real("shape", shape, above=0.0)
     max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
-    return _from_probabilities((1.0 + np.arange(max_delay + 1)) ** -(1.0 + shape))
+    return _from_probabilities((1.0 + _up_to(max_delay)) ** -(1.0 + shape))
 
 
 @descriptions.part(name="delays.alternating")
@@ -163,6 +163,7 @@ def record(model: DelayModel, key: Array, *, num_steps: int, num_workers: int) -
         raise ValueError("model depends on what is sent; without a run only an oblivious one can be recorded")
     num_steps = arguments.integer("num_steps", num_steps, low=1)
     num_workers = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_record(num_steps, 4 * num_workers**2, num_workers=num_workers)
 
     def draw(step: Array) -> Array:
         return model.draw_pairs(base.split_key(base.step_key(key, step)).schedule, step, jnp.zeros(num_workers))
@@ -189,6 +190,11 @@ def check_fits(delays: DelayModel, *, max_delay: int | None, num_workers: int, t
 
 def _oblivious(draw: Callable[[Array, Array, Array], Array], max_delay: int, mean: float) -> DelayModel:
     return DelayModel(draw, partial(_pairs, draw=draw), max_delay, mean)
+
+
+def _up_to(max_delay: int) -> np.ndarray:
+    """Return 0, ..., max_delay, for a table of probabilities; a draw compares its coin with all of them."""
+    return np.arange(arguments.integer("max_delay", max_delay, low=0, high=limits.MOST_IN_STEP) + 1)
 
 
 def _from_probabilities(weights: np.ndarray) -> DelayModel:

@@ -27,7 +27,7 @@ from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import base
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, limits
 from elastic_jax._core.jax_internals import compile_collectives_again, process_allgather
 from elastic_jax.base import PyTree, Stacked, StackedSlots
 
@@ -84,7 +84,7 @@ def make_mesh(num_devices: int | None = None) -> Mesh:
     available = _in_order_of_processes(jax.devices())
     if num_devices is None:
         num_devices = len(available)
-    elif arguments.integer("num_devices", num_devices, low=1) > len(available):
+    elif arguments.integer("num_devices", num_devices, low=1, high=limits.LARGEST) > len(available):
         raise ValueError(
             f"num_devices = {num_devices} is out of range; it must be an integer in [1, {len(available)}], the number "
             f"of available {_name_of_kind(available[0])}"

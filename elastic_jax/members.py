@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base
-from elastic_jax._core import arguments, descriptions, files, texts, traces
+from elastic_jax._core import arguments, descriptions, files, limits, texts, traces
 
 
 class MemberModel(NamedTuple):
@@ -154,6 +154,7 @@ def record(model: MemberModel, key: Array, *, num_steps: int, num_workers: int) 
     arguments.keys("key", key)
     num_workers = check_fits(model, num_workers=arguments.integer("num_workers", num_workers, low=1))
     num_steps = arguments.integer("num_steps", num_steps, low=1)
+    limits.check_record(num_steps, num_workers, num_workers=num_workers)
 
     def one_step(was_present: Array, step: Array) -> tuple[Array, Array]:
         is_present = model.draw(base.split_key(base.step_key(key, step)).schedule, step, was_present)

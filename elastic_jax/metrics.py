@@ -24,7 +24,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import clocks, links, optimizers, stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._methods import curvature as curvatures
 from elastic_jax._methods import noise, outer_momentum, rounds, timing
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
@@ -358,7 +358,7 @@ def curvature(problem: Problem, every: int, *, num_iterations: int = 30) -> Metr
         every: >= 1, steps between two measurements.
         num_iterations: >= 1.
     """
-    number = arguments.integer("num_iterations", num_iterations, low=1, high=2**31 - 1)
+    number = arguments.integer("num_iterations", num_iterations, low=1, high=limits.MOST_IN_STEP)
     return metric(partial(_curvature, problem=_check_problem(problem), num_iterations=number), every)
 
 

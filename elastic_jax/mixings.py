@@ -24,7 +24,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked, topologies
-from elastic_jax._core import arguments, descriptions, nonzeros, products
+from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
 from elastic_jax.base import PyTree
 
 # The type of mixings, and the checks of their matrices.
@@ -291,6 +291,7 @@ def around_ring(num_workers: int) -> Mixing:
 def average(num_workers: int) -> Mixing:
     """Give every worker the mean of all, as an all-reduce does: W = J, p = 1. Each worker sends one message."""
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(1, n, {"num_workers": n})
     matrix = np.full((n, n), 1.0 / n)
     counts = np.full(n, min(1, n - 1), np.int32)
     return Mixing(
@@ -320,6 +321,7 @@ def elastic(num_workers: int, elasticity: float | None = None) -> Mixing:
     (second hand); the spectrum and the best a are from Cooperative SGD, arXiv 1808.07576 (read).
     """
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(1, n + 1, {"num_workers": n})
     a = stable_elasticity(elasticity, num_workers=n)
     matrix = np.diag(np.full(n + 1, 1.0 - a))
     matrix[n, :n] = matrix[:n, n] = a
@@ -371,6 +373,7 @@ def exponential(num_workers: int) -> Mixing:
     NeurIPS 2021, arXiv 2110.13363 (recalled).
     """
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(3, n, {"num_workers": n})
     powers = _powers(n)
     return cycle([(np.eye(n) + sum(_shift(n, power) for power in powers)) / (1 + len(powers))])
 
@@ -382,6 +385,7 @@ def one_peer_exponential(num_workers: int) -> Mixing:
     Source: the same as for `exponential`.
     """
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(3 * len(_powers(n)), n, {"num_workers": n})
     return cycle([(np.eye(n) + _shift(n, power)) / 2 for power in _powers(n)] or [np.eye(n)])
 
 
@@ -398,7 +402,8 @@ def hierarchical(num_groups: int, group_size: int, *, every: int) -> Mixing:
     """
     groups = arguments.integer("num_groups", num_groups, low=1)
     size = arguments.integer("group_size", group_size, low=1)
-    every = arguments.integer("every", every, low=1)
+    every = arguments.integer("every", every, low=1, high=limits.MOST_UNROLLED)
+    limits.check_matrices(3 * every, groups * size, {"num_groups": groups, "group_size": size, "every": every})
     within = np.kron(np.eye(groups), np.full((size, size), 1.0 / size))
     n = groups * size
     return cycle([within] * (every - 1) + [np.full((n, n), 1.0 / n)])
@@ -778,6 +783,7 @@ def measured_contraction(mixing: Mixing, *, key: Array, num_draws: int = 4096) -
     """
     arguments.instance("mixing", mixing, Mixing, "e.g. mixings.constant(topologies.ring(8))")
     num_draws = arguments.integer("num_draws", num_draws, low=1)
+    limits.check_matrices(num_draws * (2 * mixing.block - 1), mixing.num_rows, {"num_draws": num_draws})
     numbers = jnp.arange(2 * mixing.block - 1, dtype=jnp.int32)
     keys = jax.random.split(key, (num_draws, len(numbers)))
     matrices = np.asarray(jax.vmap(jax.vmap(mixing.matrix), (0, None))(keys, numbers), float)

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._methods import timetables
 
 
@@ -34,7 +34,7 @@ class Period(NamedTuple):
     def after(self, num_steps: Array) -> Array:
         """Return the step of the next averaging, int32[], right after one in step `num_steps` int32[], or at 0."""
         length = jnp.floor(jnp.asarray(self.length(num_steps))).astype(jnp.int32)
-        return num_steps + jnp.maximum(length, 1)
+        return num_steps + jnp.clip(length, 1, limits.LARGEST - num_steps)  # the sum must not overflow
 
 
 Periods: TypeAlias = int | tuple[int, ...] | Period
@@ -53,7 +53,7 @@ def post_local(period: int, *, start: int) -> Period:
     (second hand).
     """
     period = arguments.integer("period", period, low=1)
-    start = arguments.integer("start", start, low=0, high=2**31 - 1)
+    start = arguments.integer("start", start, low=0)
     return Period(partial(_post_local, period=period, start=start), period)
 
 
@@ -76,8 +76,15 @@ def averagings(period: int | Period, num_steps: int, *, first_exchange: int | No
         >>> periods.averagings(4, 16, first_exchange=6)
         [6, 10, 14]
     """
-    own = Period(lambda _: period) if isinstance(period, int) else period
-    steps = [timetables.check(first_exchange) or int(own.after(jnp.int32(0)))]
+    num_steps = arguments.integer("num_steps", num_steps, low=0, high=limits.LARGEST - 1)
+    first = timetables.check(first_exchange)
+    own = check(period, num_workers=1)
+    longest = own.longest if isinstance(own, Period) else own
+    if isinstance(longest, int):  # an integer in a list takes 40 bytes
+        limits.check_memory(40 * (num_steps // longest), "the list of steps", {"num_steps": num_steps})
+    if not isinstance(own, Period):
+        return list(range(first or cast(int, own), num_steps + 1, cast(int, own)))
+    steps = [first or int(own.after(jnp.int32(0)))]
     while steps[-1] <= num_steps:
         steps.append(int(own.after(jnp.int32(steps[-1]))))
     return steps[:-1]

@@ -19,7 +19,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.compressors.entrywise import largest as largest_entries
 from elastic_jax.compressors.entrywise import num_kept
 
@@ -133,6 +133,7 @@ def record(model: ReadModel, key: Array, *, num_steps: int, params: PyTree) -> n
     if model.is_adaptive:
         raise ValueError("model depends on what is written; without a run only an oblivious one can be recorded")
     num_steps = arguments.integer("num_steps", num_steps, low=1)
+    limits.check_record(num_steps, model.max_delay * stacked.num_elements(params), max_delay=model.max_delay)
     if not model.max_delay:
         return np.zeros((num_steps, 0, stacked.num_elements(params)), bool)
     writes = stacked.broadcast(params, model.max_delay)

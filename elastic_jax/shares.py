@@ -25,7 +25,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import stacked, topologies
-from elastic_jax._core import arguments, descriptions, products
+from elastic_jax._core import arguments, descriptions, limits, products
 from elastic_jax.base import PyTree
 
 # The type of shares, and the checks of their matrices.
@@ -140,6 +140,8 @@ def spread(shares: Shares, *, delay: int = 0) -> float | None:
     """
     if shares.matrices is None:
         return None
+    sizes = {"delay": delay, "num_workers": shares.num_workers}
+    limits.check_matrices(2 * len(shares.matrices), shares.num_workers * (1 + delay), sizes)
     rounds = np.stack([_with_flights(matrix, delay) for matrix in shares.matrices])
     largest = 0.0
     for phase in range(len(rounds)):
@@ -283,6 +285,7 @@ def of_topology(topology: topologies.Topology) -> Shares:
 def directed_ring(num_workers: int) -> Shares:
     """Worker i pushes half to i + 1 modulo n and keeps half."""
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(2, n, {"num_workers": n})
     return _in_turn((np.eye(n) + _to(n, 1))[None] / 2)
 
 
@@ -294,6 +297,7 @@ def one_peer_exponential(num_workers: int) -> Shares:
     one peer.
     """
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(2 * (n - 1).bit_length(), n, {"num_workers": n})
     distances = [2**power for power in range((n - 1).bit_length())]
     return _in_turn(np.stack([(np.eye(n) + _to(n, distance)) / 2 for distance in distances] or [np.eye(n)]))
 
@@ -302,6 +306,7 @@ def one_peer_exponential(num_workers: int) -> Shares:
 def all_to_all(num_workers: int) -> Shares:
     """Push 1/n to every worker, as an all-reduce does: P = J. Each worker sends one message."""
     n = arguments.integer("num_workers", num_workers, low=1)
+    limits.check_matrices(1, n, {"num_workers": n})
     matrices = np.full((1, n, n), 1.0 / n)
     counts = np.full((1, n), min(1, n - 1), np.int32)
     return Shares(

@@ -23,7 +23,7 @@ import numpy as np
 import optax
 from jax import Array, lax
 
-from elastic_jax._core import arguments, arrays, products
+from elastic_jax._core import arguments, arrays, limits, products
 from elastic_jax._core.opt_states import at_step as at_step
 from elastic_jax._core.opt_states import init_optimizer as init_optimizer
 from elastic_jax._core.opt_states import init_optimizers as init_optimizers
@@ -91,7 +91,7 @@ def scale_layers(factors: Array, rows: PyTree) -> PyTree:
 
 def broadcast(tree: PyTree, num_workers: int) -> PyTree:
     """Repeat one set of parameters for every worker: [...] -> [n, ...]."""
-    num_workers = arguments.integer("num_workers", num_workers, low=1)
+    num_workers = arguments.integer("num_workers", num_workers, low=1, high=limits.LARGEST)  # or slots
     tree = arguments.arrays("tree", tree)
     if (numbers := arrays.in_memory(tree, num_workers)) is None:
         return _broadcast(tree, num_workers)

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._core import arguments, descriptions, nonzeros, products
+from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
 from elastic_jax.base import PyTree
 
 # The type of topologies, and how to make one from your own graph or matrix.
@@ -346,6 +346,8 @@ MOST_DRAWS = 100
 def complete(num_workers: int, *, weights: str = "metropolis") -> Topology:
     """All workers are neighbours, so W = J."""
     n = arguments.integer("num_workers", num_workers, low=1)
+    if n <= nonzeros.MOST_WORKERS:  # above, that limit is the one to name
+        limits.check_matrices(4, n, {"num_workers": n})  # W, and the row, column and weight of each edge
     return from_adjacency(_complete(n), weights=weights, name=f"complete({n})", grid=(n,))
 
 
@@ -361,6 +363,11 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
     """A grid with periodic boundaries; worker r · num_columns + c is at row r and column c."""
     rows = arguments.integer("num_rows", num_rows, low=1)
     columns = arguments.integer("num_columns", num_columns, low=1)
+    if rows * columns > nonzeros.MOST_WORKERS:
+        raise ValueError(
+            f"num_rows = {rows} and num_columns = {columns} are too many workers for a graph; their product must be at "
+            f"most {nonzeros.MOST_WORKERS}"
+        )
     here = np.arange(rows * columns)
     row, column = np.divmod(here, columns)
     adjacency = _between(here, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns])
@@ -412,6 +419,7 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
     rate = arguments.real("rate", rate, low=0.0, high=1.0)
     seed = arguments.integer("seed", seed, low=0)
     nonzeros.empty(n, bool)  # raises an error if there are too many workers
+    limits.check_matrices(1, n, {"num_workers": n})
     generator = np.random.default_rng(seed)
     for _ in range(MOST_DRAWS):
         upper = np.triu(generator.random((n, n)) < rate, 1)

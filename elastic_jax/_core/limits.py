@@ -19,7 +19,13 @@ import jax
 LARGEST = 2**31 - 1
 """The limit of all integers that `LIMITS` does not list. Steps are counted in int32, and no run reaches this one."""
 MOST_IN_STEP = 2**24
-"""Largest number of workers, and of gradients that one step waits for."""
+"""Largest number of workers, and of gradients that one step computes."""
+MOST_UNROLLED = 10_000
+"""Largest number of layers, iterations or matrices that are compiled one by one."""
+MOST_IN_CHAIN = 2**18
+"""Largest number of words of a Markov chain, which draws a permutation of all words for each."""
+MOST_POINTS = 100_000
+"""Largest number of points of a sweep; an algorithm is built for each before the first run."""
 
 
 class Limit(NamedTuple):
@@ -33,8 +39,13 @@ class Limit(NamedTuple):
 
 LIMITS = (
     Limit(("num_workers", "num_awaited", "num_auxiliary"), MOST_IN_STEP, "each has a row in the arrays of a step"),
-    Limit(("width", "widths", "hidden_width", "channels", "widen_factor"), 2**24, "a layer has a product of two"),
-    Limit(("depth", "num_layers"), 10_000, "each layer is compiled separately"),
+    Limit(("delay", "max_delay", "leaf_delays"), LARGEST - 1, "the state has one more slot than that"),
+    Limit(
+        ("width", "widths", "hidden_width", "channels", "widen_factor", "num_heads"),
+        2**24,
+        "a layer has a product of two",
+    ),
+    Limit(("depth", "num_layers"), MOST_UNROLLED, "each layer is compiled separately"),
     Limit(("num_devices",), 4096, "each virtual device has its own threads"),
     Limit(
         ("chunk", "chunk_size", "block_size", "k", "rank", "num_calibration", "max_crashes", "max_lost"),
@@ -96,7 +107,7 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], *, is_on
         sizes: {argument: value} of those that the need grows with.
         is_on_device: whether the arrays are JAX's, and not NumPy's.
     """
-    if num_bytes < _ALWAYS_FITS:
+    if num_bytes < ALWAYS_FITS:
         return
     memory = of_device() if is_on_device else of_host()
     if num_bytes > memory.num_bytes:
@@ -104,7 +115,17 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], *, is_on
         raise ValueError(f"{given}: not enough memory for {what}, at least {as_text(num_bytes)}; the limit is {memory}")
 
 
-_ALWAYS_FITS = 2**26
+def check_matrices(number: int, num_rows: int, sizes: Mapping[str, Any]) -> None:
+    """Raise a `ValueError` if there is no memory for `number` dense float64[num_rows, num_rows]."""
+    check_memory(8 * number * num_rows**2, f"matrices of {num_rows} x {num_rows} numbers", sizes)
+
+
+def check_record(num_steps: int, bytes_per_step: int, **sizes: int) -> None:
+    """Raise a `ValueError` if there is no memory for what a part draws in `num_steps` steps, and their numbers."""
+    check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, is_on_device=True)
+
+
+ALWAYS_FITS = 2**26
 """Bytes below which the system is not asked."""
 
 

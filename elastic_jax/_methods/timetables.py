@@ -11,17 +11,19 @@ from typing import Any
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, limits
 from elastic_jax.base import Communication
 
 
 def check(first_exchange: int | None, name: str = "first_exchange") -> int | None:
     """Return this argument of a `build` after checking it."""
-    return None if first_exchange is None else arguments.integer(name, first_exchange, low=1, high=2**31 - 1)
+    return None if first_exchange is None else arguments.integer(name, first_exchange, low=1)
 
 
 def is_due(num_steps: Any, period: int | Array, first_exchange: int | None) -> Any:
     """Return whether there is an exchange after `num_steps` >= 1 steps; bool[n] for periods int32[n]."""
+    if isinstance(period, int):
+        period = min(period, limits.LARGEST)  # a product of periods may be larger; no run reaches either
     if first_exchange is None:
         return num_steps % period == 0
     return (num_steps >= first_exchange) & ((num_steps - first_exchange) % period == 0)

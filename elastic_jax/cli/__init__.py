@@ -11,6 +11,7 @@ import atexit
 import gc
 import io
 import os
+import re
 import sys
 import traceback
 import warnings
@@ -95,7 +96,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             if command.json is not None and writes:
                 _write(command.json, texts.as_json(result))
     except (ValueError, TypeError, OSError, ImportError, MemoryError, RuntimeError) as error:
-        message = _user_message(error)
+        message = _user_message(error, argv)
         if message is None:
             raise
         _print_error(f"elastic-jax: {message}")
@@ -178,15 +179,29 @@ def _print_error(text: str) -> None:
     print(texts.visible(text), file=sys.stderr)
 
 
-def _user_message(error: BaseException) -> str | None:
+def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
     """Return the line that tells the user what is wrong; None for a bug, whose traceback should be shown."""
     if os.environ.get("ELASTIC_JAX_TRACEBACK"):
         return None
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
+    if isinstance(error, MemoryError) or re.match(r"RESOURCE_EXHAUSTED|INTERNAL.*Out of memory", str(error)):  # XLA's
+        return _out_of_memory(error, argv)
     place = traceback.extract_tb(error.__traceback__)[-1]
     if any(Path(place.filename).is_relative_to(PACKAGES / name) for name in NAMES):
         return str(error)
-    if isinstance(error, MemoryError) or "RESOURCE_EXHAUSTED" in str(error)[:40]:  # of NumPy, and of XLA
-        return f"not enough memory: {str(error).partition(chr(10))[0]}"
     return None
+
+
+def _out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
+    """Return a line with the large numbers of the command, what could not be allocated, and the limit."""
+    from elastic_jax._core import limits
+
+    flag, large = "", []
+    for word in argv:
+        flag = word if word.startswith("--") else flag
+        if re.search(r"(?<![\w.])\d{4}", word):
+            large.append(word if word == flag else f"{flag} {word}")
+    memory = limits.of_host() if isinstance(error, MemoryError) else limits.of_device()
+    cause, reason = f" for {', '.join(large)}" * bool(large), str(error).partition("\n")[0].rstrip(".")
+    return f"not enough memory{cause}{f': {reason}' * bool(reason)}; the limit is {memory}"

@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import algorithms, bands, base, run
-from elastic_jax._core import arguments, by_name, texts
+from elastic_jax._core import arguments, by_name, limits, texts
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
@@ -187,7 +187,11 @@ def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
 def _values(name: str, text: str) -> list[Any] | dict[str, Any]:
     """Parse the values of one argument; values that are parts, such as 'adam(0.1)', are labelled with their text."""
     if bounds := RANGE.fullmatch(text):
-        return list(range(int(bounds[1]), int(bounds[2])))
+        values_in = range(int(bounds[1]), int(bounds[2]))
+        if values_in[limits.MOST_POINTS :]:
+            remedy = "; for more seeds give --num-seeds" * (name == "seed")
+            raise ValueError(f"--over {name}={text} is too long; it can have up to {limits.MOST_POINTS} values{remedy}")
+        return list(values_in)
 
     def read(item: str) -> Any:
         return by_name.assignments([f"{name}={item}"], flag="--over")[name]

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, products
+from elastic_jax._core import arguments, descriptions, limits, products
 from elastic_jax.base import PyTree
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide
 
@@ -33,14 +33,19 @@ def power(rank: int, *, num_iterations: int = 2) -> Compressor:
 
     Args:
         rank: r >= 1.
-        num_iterations: >= 1; more iterations get closer to the best matrix of rank r, and cost 4 a b r operations each.
+        num_iterations: in [1, 10,000]; more get closer to the best matrix of rank r, and cost 4 a b r operations each.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
     """
     rank = arguments.integer("rank", rank, low=1)
+    num_iterations = arguments.integer("num_iterations", num_iterations, low=1, high=limits.MOST_UNROLLED)
     return Compressor(
-        encode=partial(_encode, rank=rank, num_iterations=arguments.integer("num_iterations", num_iterations, low=1)),
+        encode=partial(
+            _encode,
+            rank=rank,
+            num_iterations=num_iterations,
+        ),
         decode=decode_whole,
         bits=partial(num_bits, rank=rank),
         contraction_factor=partial(_kept, rank=rank),

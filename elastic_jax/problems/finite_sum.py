@@ -19,7 +19,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import data
-from elastic_jax._core import arguments, products
+from elastic_jax._core import arguments, limits, products
 from elastic_jax.base import Params, Problem, PyTree, Shards
 from elastic_jax.keys import unrolled
 
@@ -196,6 +196,8 @@ def examples(dataset: Source | None, *, num_examples: int, dim: int, num_classes
     num_examples = arguments.integer("num_examples", num_examples, low=1)
     dim = arguments.integer("dim", dim, low=1)
     random = np.random.default_rng(arguments.integer("seed", seed, low=0))
+    sizes = {"num_examples": num_examples, "dim": dim} | ({"num_classes": num_classes} if num_classes else {})
+    limits.check_memory(12 * num_examples * dim + 8 * (num_examples + dim) * num_classes, "the examples", sizes)
     features = (random.normal(size=(num_examples, dim)) / np.sqrt(dim)).astype(dtype)
     if num_classes == 0:
         targets = features @ random.normal(size=dim) + random.normal(size=num_examples)

@@ -13,13 +13,20 @@ import jax.numpy as jnp
 from flax import linen as nn
 from jax import Array
 
-from elastic_jax import keys
+from elastic_jax import keys, stacked
+from elastic_jax._core import limits
+from elastic_jax._core.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 
 
 def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> Params:
     """Return the initial parameters of `module`, for inputs of these shapes and dtypes."""
-    return _init(keys.unrolled(key, for_init=True), module=module, inputs=inputs)
+    key = keys.unrolled(key, for_init=True)
+    if not isinstance(key, Tracer):  # shapes alone are asked for of models that do not fit
+        num_bytes = stacked.num_bytes(_init.eval_shape(key, module=module, inputs=inputs))  # JAX keeps the trace
+        sizes = {name: value for name, value in vars(module).items() if type(value) in (int, tuple)}
+        limits.check_memory(num_bytes, "the parameters", sizes, is_on_device=True)
+    return _init(key, module=module, inputs=inputs)
 
 
 @partial(jax.jit, static_argnames=("module", "inputs"))

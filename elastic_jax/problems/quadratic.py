@@ -19,7 +19,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, products
+from elastic_jax._core import arguments, descriptions, limits, products
 from elastic_jax.base import Constants, Problem, PyTree
 from elastic_jax.keys import unrolled
 
@@ -73,6 +73,8 @@ def build(
     centre_spread = arguments.real("centre_spread", centre_spread, low=0.0)
     radius = None if radius is None else arguments.real("radius", radius, above=0.0)
     random = np.random.default_rng(arguments.integer("seed", seed, low=0))
+    # the factors, and A and b in their own dtype and in float64
+    limits.check_memory(32 * num_workers * dim, "the curvatures and centres", {"num_workers": num_workers, "dim": dim})
 
     factors = random.uniform(1 - curvature_spread, 1 + curvature_spread, (num_workers, dim))
     # round to the dtype of the gradients, so that the constants are exact for them

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from elastic_jax import data
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, limits
 
 PADDING = 0
 START = 1
@@ -56,11 +56,13 @@ def chain(
         num_test: >= 1, rows.
         seed: >= 0, of the language and its rows.
     """
-    num_words = arguments.integer("num_words", num_words, low=len(SUCCESSORS))
+    num_words = arguments.integer("num_words", num_words, low=len(SUCCESSORS), high=limits.MOST_IN_CHAIN)
     length = arguments.integer("length", length, low=1)
     num_train = arguments.integer("num_train", num_train, low=1)
     num_rows = num_train + arguments.integer("num_test", num_test, low=1)
     rng = np.random.default_rng(arguments.integer("seed", seed, low=0))
+    sizes = {"length": length, "num_train": num_train, "num_test": num_test}
+    limits.check_memory(8 * num_rows * (length + 1), "the rows of tokens", sizes)
     successors = np.stack([rng.permutation(num_words)[: len(SUCCESSORS)] for _ in range(num_words)])
     words = np.empty((num_rows, length + 1), np.int32)
     words[:, 0] = rng.integers(0, num_words, num_rows)
@@ -117,11 +119,13 @@ def _rows(dataset: data.Dataset, name: str) -> np.ndarray:
 def _task(
     name: str, direction: int, num_words: int, max_length: int, num_train: int, num_test: int, seed: int
 ) -> data.Dataset:
-    num_words = arguments.integer("num_words", num_words, low=1)
+    num_words = arguments.integer("num_words", num_words, low=1, high=limits.LARGEST - FIRST_WORD)
     max_length = arguments.integer("max_length", max_length, low=1)
     num_train = arguments.integer("num_train", num_train, low=1)
     num_rows = num_train + arguments.integer("num_test", num_test, low=1)
     rng = np.random.default_rng(arguments.integer("seed", seed, low=0))
+    sizes_given = {"max_length": max_length, "num_train": num_train, "num_test": num_test}
+    limits.check_memory(12 * num_rows * max_length, "the rows of tokens", sizes_given)
     words = rng.integers(FIRST_WORD, FIRST_WORD + num_words, (num_rows, max_length)).astype(np.int32)
     sizes = rng.integers(1, max_length + 1, num_rows)
     sources = np.where(np.arange(max_length) < sizes[:, None], words, PADDING).astype(np.int32)

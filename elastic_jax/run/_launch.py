@@ -18,7 +18,7 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, costs, devices, dry_run, keys, oracles, processes, stacked
-from elastic_jax._core import arguments, convolutions
+from elastic_jax._core import arguments, convolutions, descriptions, limits
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.costs import Cost
 from elastic_jax.metrics import Metric, check_measure
@@ -42,6 +42,8 @@ NOT_BATCHED = ("rbg", "unsafe_rbg")
 """Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
 SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
+LANE_BYTES = 1024
+"""Less than the Python objects of a lane take, whatever its state."""
 
 
 class Options(NamedTuple):
@@ -105,7 +107,8 @@ def launch(
     if described is None:  # a sweep has applied them to its `build`
         _old_rules.announce(options.run_dir, algorithm, rules)
         algorithm = _old_rules.applied(algorithm, rules)
-    layout = _lay_out(algorithm, params, data, points, options)
+    check_memory = partial(_check_memory, described or algorithm, params, options.seeds, len(points))
+    layout = _lay_out(algorithm, params, data, points, options, check_memory)
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
@@ -156,8 +159,15 @@ def _checked(given: Options, algorithm: Algorithm) -> Options:
     return options
 
 
-def _lay_out(algorithm: Algorithm, params: Params, data: Any, points: Sequence[PyTree], options: Options) -> Layout:
-    """Choose the devices, how lanes are computed, and when losses are checked."""
+def _lay_out(
+    algorithm: Algorithm,
+    params: Params,
+    data: Any,
+    points: Sequence[PyTree],
+    options: Options,
+    check_memory: Callable[..., None],
+) -> Layout:
+    """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
     key, mesh, folder, check = keys.unrolled(options.key), options.mesh, options.run_dir, options.check
     state = jax.eval_shape(algorithm.init, _init_key(key), (points[0], params) if points else params)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
@@ -173,6 +183,9 @@ def _lay_out(algorithm: Algorithm, params: Params, data: Any, points: Sequence[P
     oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
 
     num_lanes = None if options.seeds is None and not points else (len(points) or 1) * (options.seeds or 1)
+    lanes = num_lanes or 1
+    state_bytes = lanes * (stacked.num_bytes(state) + _carried_bytes(algorithm, options.metrics, params) + LANE_BYTES)
+    check_memory(state_bytes, "the state", mesh)  # before the step is traced, which takes long for many workers
     strategy = None if num_lanes is None else options.seed_strategy
     if strategy == "auto" and mesh is not None:
         strategy = "loop"
@@ -185,7 +198,41 @@ def _lay_out(algorithm: Algorithm, params: Params, data: Any, points: Sequence[P
     is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
     measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
     program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
-    return Layout(program, feed, key, state, shapes(program, key, state, feed.data), num_lanes, strategy, folder)
+    given = shapes(program, key, state, feed.data)
+    gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
+    check_memory(state_bytes + gradient_bytes, "the state and the gradients of a step", mesh)
+    return Layout(program, feed, key, state, given, num_lanes, strategy, folder)
+
+
+def _carried_bytes(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> int:
+    """Return the bytes that the metrics of one lane carry from step to step."""
+    start = partial(_program.start_of, algorithm=algorithm, params=params)
+    carrying = [metric for metric in metrics.values() if _program.is_carried(metric)]
+    return stacked.num_bytes([jax.eval_shape(partial(start, metric)) for metric in carrying])
+
+
+def _check_memory(
+    described: Algorithm, params: Params, seeds: int | None, num_points: int, need: int, what: str, mesh: Mesh | None
+) -> None:
+    """Raise a `ValueError` that names the sizes of a run if its devices cannot have `need` bytes."""
+    per_device = need // (1 if mesh is None else mesh.size)
+    if per_device < limits.ALWAYS_FITS or dry_run.recorder() is not None:  # a dry run plans for another machine
+        return
+    sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
+    named = _large_arguments(described) | {name: size for name, size in sizes.items() if size}
+    limits.check_memory(per_device, what, named, is_on_device=True)
+
+
+def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
+    """Return the number of workers, and the larger integers among the arguments of `build` and of its parts."""
+    asked = getattr(algorithm.step, "made_by", ("", {}))[1]
+    given = {name: value for name, value in (asked | base.hyper_parameters(algorithm)).items() if name != "oracle"}
+    names: dict[int, str] = {}  # a value is passed on under several names, of which the first is the user's
+    for name, value in given.items():
+        for path, leaf in jax.tree_util.tree_leaves_with_path({name: descriptions.as_record(value)}):
+            if type(leaf) is int and leaf > algorithm.num_workers:
+                names.setdefault(leaf, jax.tree_util.keystr(path, simple=True, separator="."))
+    return {name: value for value, name in list(names.items())[:4]} | {"num_workers": algorithm.num_workers}
 
 
 @contextmanager

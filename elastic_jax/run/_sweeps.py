@@ -9,8 +9,10 @@ from __future__ import annotations
 import ast
 import itertools
 import json
+import math
 import re
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -22,7 +24,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, processes
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _folder, _old_rules
@@ -205,8 +207,8 @@ def sweep(
         added = [point for point in points if point.texts not in tried]
         start_all(added, f"widening {widening}, program", is_first=False)
     ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _has_ends(pairs)}
-    limits = {name: _limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
-    return _merge_results(points, groups, results, seeds)._replace(num_programs=len(compiled), limits=limits)
+    ends = {name: _limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
+    return _merge_results(points, groups, results, seeds)._replace(num_programs=len(compiled), limits=ends)
 
 
 class Point(NamedTuple):
@@ -458,11 +460,12 @@ def labelled_values(over: Any) -> Grid:
         raise ValueError("over = {} is empty; it must be e.g. {'step_size': [0.01, 0.1]}")
     for name, values in given.items():
         is_list = isinstance(values, Sequence | np.ndarray | Array | Mapping) and not isinstance(values, str)
-        if not is_list or not len(values):
+        if not is_list or not _length(values):
             raise ValueError(f"over[{name!r}] = {values!r}; it must be a list of at least one value")
-        texts = [descriptions.as_text(value) for value in values]
-        for text in texts:
-            if texts.count(text) > 1:
+    _check_num_points({name: _length(values) for name, values in given.items()})
+    for name, values in given.items():
+        for text, count in Counter(map(descriptions.as_text, values)).items():
+            if count > 1:
                 raise ValueError(
                     f"over[{name!r}] has {text} twice; values that look the same need labels, {{label: value}}"
                 )
@@ -470,6 +473,20 @@ def labelled_values(over: Any) -> Grid:
         name: list(values.items()) if isinstance(values, Mapping) else [(_plain(value),) * 2 for value in values]
         for name, values in given.items()
     }
+
+
+def _check_num_points(lengths: Mapping[str, int]) -> None:
+    """Raise a `ValueError` if a grid with these numbers of values has too many points."""
+    if math.prod(lengths.values()) > limits.MOST_POINTS:
+        given = " times ".join(f"{length} values of {name}" for name, length in lengths.items())
+        raise ValueError(f"over has {given}; a sweep can have at most {limits.MOST_POINTS} points")
+
+
+def _length(values: Any) -> int:
+    """Return `len(values)`, also of a range that is too long for it."""
+    if isinstance(values, range):
+        return max(0, -((values.start - values.stop) // values.step))
+    return len(values)
 
 
 def _plain(value: Any) -> Any:

@@ -39,7 +39,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, clocks, links, schedules, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, limits
 from elastic_jax._methods import bounds, frozen, options
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
@@ -273,7 +273,7 @@ def build(
     is_plain = outer_optimizer is None
     outer_optimizer = optax.sgd(1.0) if outer_optimizer is None else outer_optimizer
     outer_optimizer = arguments.optimizer("outer_optimizer", outer_optimizer)
-    own_steps = arguments.one_or_each("local_steps", local_steps, num_workers=num_workers)
+    own_steps = arguments.one_or_each("local_steps", local_steps, num_workers=num_workers, high=limits.MOST_IN_STEP)
     staleness_exponent = arguments.real("staleness_exponent", staleness_exponent, low=0.0)
     clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
     job = clocks.in_a_row(clock, own_steps)

@@ -29,7 +29,7 @@ import optax
 from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, limits
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -167,7 +167,7 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    batch_size = arguments.integer("batch_size", batch_size, low=1)
+    batch_size = arguments.integer("batch_size", batch_size, low=1, high=limits.MOST_IN_STEP)
     make = schedules.k_batch_sync if arguments.flag("stops", stops) else schedules.k_batch_fresh
     schedule = make(num_workers, batch_size, clock=clock)
     link = links.check(link)
