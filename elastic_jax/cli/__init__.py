@@ -88,6 +88,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
         _refuse_addresses(command, argv)
+        if isinstance(command, Plan):
+            _refuse_repeated(argv, ("--set", "--runs", "--period"))
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
@@ -147,6 +149,13 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
                 files.check_local(name, typed.get(value, value))
             elif isinstance(value, str) and field.name not in _NOT_PATHS:
                 files.check_local(name, value)
+
+
+def _refuse_repeated(argv: Sequence[str], flags: Sequence[str]) -> None:
+    """Raise a `ValueError` if a flag that takes a list is repeated: the parser would keep only its last values."""
+    for flag in flags:
+        if sum(word.partition("=")[0] == flag for word in argv) > 1:
+            raise ValueError(f"{flag} is given twice; give it once, with all its values")
 
 
 def _check_writable(flag: str, file: Path) -> None:

@@ -16,6 +16,10 @@ from elastic_jax.planning._curves import curves_from_csv as curves_from_csv
 from elastic_jax.planning._curves import loss_curve as loss_curve
 from elastic_jax.planning._curves import periods_of_curves as periods_of_curves
 from elastic_jax.planning._curves import to_loss as to_loss
+from elastic_jax.planning._decision import MOST_STEPS_OF_WORK as MOST_STEPS_OF_WORK
+from elastic_jax.planning._decision import STEPS_OF_WORK as STEPS_OF_WORK
+from elastic_jax.planning._decision import Decision as Decision
+from elastic_jax.planning._decision import decide as decide
 from elastic_jax.planning._figure import draw as draw
 from elastic_jax.planning._horizon import MOST_IN_FLIGHT as MOST_IN_FLIGHT
 from elastic_jax.planning._horizon import MOST_IN_GRAPH as MOST_IN_GRAPH

@@ -6,31 +6,71 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+import numpy as np
+
+from elastic_jax._core import units
 from elastic_jax.links import Link
+from elastic_jax.planning._decision import names_of
 from elastic_jax.planning._rows import BANDWIDTHS, Row
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+SAME = 0.005
+"""Largest difference of two compute shares that are drawn as one curve: about the width of a line."""
+_MARKER_SPACING = 8
+"""Points from one marker of a curve to the next."""
 
-def draw(rows: Sequence[Row], link: Link) -> Figure:
+
+def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) -> Figure:
     """Draw the compute share of each row against the bandwidth; a dotted line marks that of `link`.
+
+    Rows that are equal at all bandwidths share one curve, whose label names them all. The others have their markers at
+    different bandwidths, so that each can be followed where they run together.
 
     Args:
         rows: of `plan`, with `has_shares`.
         link: the one that they were made with.
+        names: one for each row, such as those of runs; default: `Row.label`.
+
+    Raises:
+        ValueError: a row does not have its shares.
     """
     from elastic_jax import figures  # Matplotlib is slow to import
 
     figure, axes = figures.panels(1, 1, height=3.0)
-    axis = axes.flat[0]
-    for number, row in enumerate(rows):
-        assert row.shares is not None
-        label = row.algorithm if row.period == 1 else f"{row.algorithm}, period {row.period}"
-        axis.semilogx(BANDWIDTHS, row.shares, label=label, **figures.CURVES[number % len(figures.CURVES)])
+    axis, curves = axes.flat[0], _merged(rows, names_of(rows, names))
+    for number, (shares, own) in enumerate(curves):
+        axis.semilogx(
+            BANDWIDTHS,
+            shares,
+            label="\n".join(map(figures.plain_text, own)),
+            marker=figures.MARKERS[(number + number // len(figures.COLORS)) % len(figures.MARKERS)],
+            markevery=(number % len(shares), max(_MARKER_SPACING, min(len(curves), len(shares) // 2))),
+            **figures.CURVES[number % len(figures.CURVES)],
+        )
     if math.isfinite(link.bandwidth):
-        axis.axvline(link.bandwidth, color=figures.GREY, linestyle=":")
-    axis.set(xlabel="bandwidth of a worker, bits per second", ylabel="fraction of the time spent computing")
-    axis.set_ylim(0, 1.02)
-    figure.legend(*axis.get_legend_handles_labels(), loc="outside right upper")
+        axis.axvline(link.bandwidth, color=figures.GREY, linestyle=":", zorder=1)
+        place = {"xy": (link.bandwidth, 1.0), "xycoords": axis.get_xaxis_transform(), "ha": "center", "va": "bottom"}
+        axis.annotate(units.as_bandwidth(link.bandwidth), color=figures.GREY, **place)
+    of_whom = "a worker" if link.inner is None else "a group"
+    axis.set(xlabel=f"bandwidth of {of_whom}, bits per second", ylabel="fraction of the time spent computing")
+    axis.set_ylim(-0.02, 1.02)
+    figures.legend(figure, axes, columns=3)
+    if figure.get_figheight() == 3.0:  # unless the layout fixes the height, a long legend must not squeeze the curves
+        figure.set_figheight(2.8 + figure.legends[0].get_window_extent().height / figure.dpi)
     return figure
+
+
+def _merged(rows: Sequence[Row], names: Sequence[str]) -> list[tuple[np.ndarray, list[str]]]:
+    """Return each distinct curve with its names, of which all but the first begin with '='."""
+    curves: list[tuple[np.ndarray, list[str]]] = []
+    for row, name in zip(rows, names, strict=True):
+        if row.shares is None:
+            raise ValueError(f"the row of {name} has no shares; it must be planned with has_shares=True")
+        equal = next((own for shares, own in curves if np.abs(shares - row.shares).max() <= SAME), None)
+        if equal is None:
+            curves.append((row.shares, [name]))
+        else:
+            equal.append(f"= {name}")
+    return curves

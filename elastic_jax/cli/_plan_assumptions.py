@@ -1,0 +1,217 @@
+"""The constants that `elastic-jax plan` has assumed, and warnings where one decides the result or is implausible."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elastic_jax import links, planning
+from elastic_jax._core import units
+from elastic_jax.cli._plan_inputs import Inputs
+from elastic_jax.cli._plan_methods import Methods, takes_period
+from elastic_jax.cli._plan_output import num_parameters
+from elastic_jax.links import Link
+
+if TYPE_CHECKING:
+    from elastic_jax.cli.plan import Plan
+
+DECIDING = 0.25
+"""Fraction of a method's time from which on an assumed constant decides the result."""
+PLAUSIBLE_BANDWIDTHS = (1e6, 1e14)
+"""Bits per second. Below, the number is more likely megabits or gigabits; above, no link is known."""
+PLAUSIBLE_LATENCIES = (1e-8, 0.5)
+"""Seconds, other than 0: light travels three metres in the first, and to a satellite and back within the second."""
+PLAUSIBLE_STEPS = (1e-5, 100.0)
+"""Seconds of a gradient; for a model with fewer than 10⁹ parameters, at most a tenth of the upper end."""
+FEWEST_PARAMETERS = 1000
+"""A smaller number is more likely millions or billions."""
+_OF_ONE_VECTOR = "taken for one vector"
+"""Words of the remark that a method's messages would be far smaller or larger with layers, which is a warning."""
+
+
+class Assumption(NamedTuple):
+    """Something that the prediction rests on, and that no flag or file gave."""
+
+    name: str
+    value: Any
+    text: str
+    """For people: the value, where it comes from, and how to replace it."""
+
+
+def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
+    """Yield all that was assumed."""
+    yield from _of_link(flags, inputs)
+    if flags.step_times is None:
+        text = "all gradients take equally long, so there are no stragglers; --step-times reads measured times"
+        yield Assumption("step_time_spread", 0.0, text)
+    if inputs.bits_per_number == 32:
+        yield Assumption("bits_per_number", 32, "32 bits per number; --bits-per-number 16 sends half precision")
+    if inputs.params is None:
+        yield Assumption("num_layers", 1, "the parameters are one vector; --model gives the layers of a model")
+    if not (inputs.periods or inputs.runs or flags.curves or "period" in inputs.bound):
+        for row in methods.rows:
+            if takes_period(row.algorithm):
+                text = f"period {row.period} for {row.algorithm}, its default; --period gives others"
+                yield Assumption("period", row.period, text)
+    if methods.to_loss is None and inputs.num_steps is None:
+        text = f"{planning.STEPS_OF_WORK:,} gradients of each worker; --num-steps gives the length of your training"
+        yield Assumption("num_steps", planning.STEPS_OF_WORK, text)
+    for remark, names, text in _remarks(methods):
+        if _OF_ONE_VECTOR not in remark:
+            yield Assumption("remark", names, text)
+
+
+def _remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
+    """Yield each remark of the rows once, with the names that it is about, and a line with both."""
+    remarks: dict[str, list[str]] = {}
+    for name, row in zip(methods.names, methods.rows, strict=True):
+        for remark in row.remarks:
+            remarks.setdefault(remark, []).append(name)
+    for remark, names in remarks.items():
+        whose = "each method" if len(names) == len(methods.names) > 1 else "; ".join(names)
+        yield remark, names, f"{whose}: {remark}"
+
+
+def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
+    link, fit = inputs.link, inputs.calibration
+    if not any(math.isfinite(level.bandwidth) for level in _levels(link)):
+        yield Assumption("bandwidth", None, "unlimited bandwidth; --bandwidth or --calibrate gives that of your link")
+    if _has_latency_of_tcp(flags, inputs):
+        text = (
+            f"a latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop, fitted to PyTorch over TCP on four "
+            f"machines; {_how_to_give_latency(flags)}"
+        )
+        yield Assumption("latency", links.EFFECTIVE_LATENCY, text)
+    elif flags.latency is None and not (fit and fit.is_latency_fitted) and not link.latency:
+        yield Assumption("latency", 0.0, f"no latency; {_how_to_give_latency(flags)}")
+    for nominal, reached in _throughputs(link):
+        lost = (
+            f"{1 - reached / nominal:.0%}, as fitted to PyTorch over TCP below 1 Gbit/s,"
+            if reached < nominal
+            else "none"
+        )
+        text = f"{lost} of the throughput of {units.as_bandwidth(nominal)} is lost; --calibrate measures it"
+        yield Assumption("lost_throughput", 1 - reached / nominal, text)
+    if link.takes_time:
+        if _is_ring_assumed(flags, link):
+            hops = f", of {2 * (inputs.num_workers - 1)} hops among all workers" * (link.inner is None)
+            text = f"an all-reduce is a ring{hops}; --link \"link(..., all_reduce='tree')\" gives another"
+            yield Assumption("all_reduce", "ring", text)
+        if fit is not None and fit.num_workers != inputs.num_workers:
+            text = f"the link of the {fit.num_workers} measured workers is also that of {inputs.num_workers}"
+            yield Assumption("measured_workers", fit.num_workers, text)
+        text = "compression takes no time, no other job shares the link, and nothing is sent during a backward pass"
+        yield Assumption("other_seconds", 0.0, text)
+
+
+def _levels(link: Link) -> list[Link]:
+    """Return the links between and inside groups, as they were made."""
+    name, given = getattr(link, "made_by", None) or ("", {})
+    return [*_levels(given["outer"]), *_levels(given["inner"])] if name == "links.groups" else [link]
+
+
+def _over_tcp(link: Link) -> list[tuple[Link, dict[str, Any]]]:
+    """Return the levels that `links.over_tcp` has made, with its arguments."""
+    calls = [(level, getattr(level, "made_by", None) or ("", {})) for level in _levels(link)]
+    return [(level, given) for level, (name, given) in calls if name == "links.over_tcp"]
+
+
+def _throughputs(link: Link) -> list[tuple[float, float]]:
+    """Return the nominal bandwidth of each level over TCP, and the one that is assumed to be reached."""
+    return [(given["bandwidth"], level.bandwidth) for level, given in _over_tcp(link)]
+
+
+def _has_latency_of_tcp(flags: Plan, inputs: Inputs) -> bool:
+    if inputs.calibration is not None:
+        return flags.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
+    return any(given["latency"] is None for _, given in _over_tcp(inputs.link))
+
+
+def _how_to_give_latency(flags: Plan) -> str:
+    return "--latency or --calibrate gives yours" if flags.link is None else "give yours in --link"
+
+
+def _is_ring_assumed(flags: Plan, link: Link) -> bool:
+    return link.all_reduce == "ring" and "all_reduce" not in (flags.link or "")
+
+
+def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+    """Yield the values that are probably in another unit, and the assumptions that decide a result."""
+    yield from _implausible(flags, inputs)
+    if inputs.num_workers > 1:
+        yield from _deciding(flags, inputs, methods)
+        yield from (text for remark, _, text in _remarks(methods) if _OF_ONE_VECTOR in remark)
+
+
+def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+    link, fit, n = inputs.link, inputs.calibration, inputs.num_workers
+    if not link.takes_time and flags.link is None and flags.latency is None:
+        yield "without --bandwidth, --link or --calibrate, messages take no time, whatever a method sends"
+    named = list(zip(methods.names, methods.rows, strict=True))
+    name, row = max(named, key=lambda each: each[1].latency_share)
+    if row.latency_share >= DECIDING:
+        cost = f"{row.latency_share:.0%} of the time of {name}"
+        is_measured = fit is not None and fit.num_workers == n  # then any algorithm gives the measured times
+        # only a ring has as many hops in a round
+        has_ring = row.latency_share * row.seconds_per_step * row.period > 1.5 * (n - 1) * link.latency
+        if _has_latency_of_tcp(flags, inputs):
+            yield (
+                f"the assumed latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop decides the result: latency "
+                f"is {cost}. It was fitted to TCP, and fast networks need microseconds; {_how_to_give_latency(flags)}"
+            )
+        elif _is_ring_assumed(flags, link) and has_ring and not is_measured and n >= 16 and link.inner is None:
+            yield (
+                f"the assumed ring decides the result: the latency of its {2 * (n - 1)} hops is {cost}, and a tree "
+                f"has only {2 * math.ceil(math.log2(n))}"
+            )
+    name, row = max(named, key=lambda each: each[1].bandwidth_share)
+    for nominal, reached in _throughputs(link):
+        if (share := row.bandwidth_share * (1 - reached / nominal)) >= DECIDING:
+            yield (
+                f"the assumed loss of throughput decides the result: it is {share:.0%} of the time of {name}, and "
+                "was fitted to links of 50 Mbit/s and more"
+            )
+    if fit is not None and fit.num_hosts == 1 and n > fit.num_workers:
+        yield (
+            f"{flags.calibrate} was measured inside one machine with {fit.num_workers} ranks; if the {n} workers are "
+            "on several, measure between machines, whose link is usually much slower"
+        )
+
+
+def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
+    """Yield values far from those of real clusters; not those whose unit is written, and so is what was meant."""
+    source = "--link" if flags.link is not None else f"{flags.calibrate}" if flags.calibrate is not None else None
+    nominal = {reached: given for given, reached in _throughputs(inputs.link)}
+    for level in _levels(inputs.link):
+        rate = nominal.get(level.bandwidth, level.bandwidth)
+        if math.isfinite(rate) and not _is_within(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
+            yield (
+                f"{source or '--bandwidth'} gives a bandwidth of {units.as_bandwidth(rate)}, which is implausible; a "
+                "bare number is bits per second, so write the unit, as in 10Gbit"
+            )
+        is_fitted = inputs.calibration is not None and flags.latency is None
+        if level.latency and not is_fitted and not _is_within(level.latency, PLAUSIBLE_LATENCIES, flags.latency):
+            yield (
+                f"{'--latency' if flags.link is None else '--link'} gives a latency of "
+                f"{units.as_seconds(level.latency)} a hop, which is implausible; a bare number is seconds, so write "
+                "the unit, as in 5ms or 5us"
+            )
+    if inputs.link.inner is not None and inputs.link.inner.bandwidth < inputs.link.bandwidth < math.inf:
+        yield "--link is slower inside a group than between groups; the order is groups(inner, outer, group_size)"
+    size = num_parameters(inputs)
+    seconds = float(inputs.clock.means(inputs.num_workers).mean())
+    if not _is_within(
+        seconds, (PLAUSIBLE_STEPS[0], PLAUSIBLE_STEPS[1] / (10 if size < 1e9 else 1)), flags.step_seconds
+    ):
+        remedy = "check the unit in its heading" if flags.step_times else "a bare number is seconds, so write the unit"
+        yield (
+            f"{flags.step_times or '--step-seconds'} gives {units.as_seconds(seconds)} for a gradient of {size:,} "
+            f"parameters, which is implausible; {remedy}, as in {'step_time_ms' if flags.step_times else '250ms'}"
+        )
+    if inputs.num_parameters is not None and size < FEWEST_PARAMETERS:
+        yield f"--num-parameters {size} is implausibly few; millions and billions are written as in 124M and 7B"
+
+
+def _is_within(number: float, ends: tuple[float, float], typed: float | str | None) -> bool:
+    return units.has_unit(typed) or ends[0] <= number < ends[1]

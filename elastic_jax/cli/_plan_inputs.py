@@ -1,0 +1,156 @@
+"""The flags of `elastic-jax plan` as numbers and parts. A flag that would be ignored is an error."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elastic_jax import clocks, comparisons, links, planning
+from elastic_jax._core import arguments, by_name, files, units
+from elastic_jax.base import Params
+from elastic_jax.clocks import Clock
+from elastic_jax.links import Link
+from elastic_jax.run import StoredRun
+
+if TYPE_CHECKING:
+    from elastic_jax.cli.plan import Plan
+
+EXCLUSIVE = (
+    *(("bandwidth", "link"), ("bandwidth", "calibrate"), ("link", "calibrate"), ("latency", "link")),
+    *(("runs", "num_steps"), ("curves", "num_steps")),
+)
+"""Pairs of flags that answer the same question."""
+NOT_SET = {
+    "clock": "give --step-times or --step-seconds",
+    "link": "give --link",
+    "num_workers": "give --num-workers",
+    "oracle": "a plan computes no gradients",
+}
+"""{argument of variants that --set must not have: why, or what to do instead}."""
+
+
+class Inputs(NamedTuple):
+    """What the flags say, checked and without units."""
+
+    num_workers: int
+    num_parameters: int | None
+    params: Params | None
+    clock: Clock
+    link: Link
+    bound: dict[str, Any]
+    bits_per_number: int
+    buffer_bytes: int
+    calibration: links.Calibration | None
+    variants: list[str]
+    periods: list[int]
+    runs: dict[str, StoredRun]
+    compute_share: float | None
+    num_steps: int | None
+
+    def settings(self) -> dict[str, Any]:
+        """Return the arguments that `planning.plan` and its relatives share."""
+        names = ("num_workers", "num_parameters", "params", "clock", "link", "bound", "bits_per_number", "buffer_bytes")
+        return {name: getattr(self, name) for name in names}
+
+
+def read(flags: Plan) -> Inputs:
+    """Check the flags against each other, and read the files that they name.
+
+    Raises:
+        TypeError, ValueError: naming the flag that is missing, wrong or without effect.
+    """
+    variants = list(dict.fromkeys(name.strip() for name in flags.algorithm.split(",") if name.strip()))
+    _check_together(flags, variants)
+    _count("--num-workers", flags.num_workers, high=planning.MOST_WORKERS)
+    runs = comparisons.read(flags.runs) if flags.runs else {}
+    clock = _clock(flags)
+    of_runs = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
+    num_workers = next((n for n in (flags.num_workers, clock.num_workers, *of_runs) if n is not None), None)
+    link, calibration = _link(flags, num_workers)
+    if num_workers is None and calibration is None:
+        raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
+    buffer_bytes = arguments.integer("--buffer-bytes", units.num_bytes("--buffer-bytes", flags.buffer_bytes), low=0)
+    if buffer_bytes and math.isinf(link.bandwidth) and link.inner is None:
+        raise ValueError("--buffer-bytes has no effect on a link with unlimited bandwidth; give --bandwidth, too")
+    share = units.share("--compute-share", flags.compute_share)
+    return Inputs(
+        num_workers=calibration.num_workers if num_workers is None and calibration else num_workers or 0,
+        num_parameters=_count("--num-parameters", flags.num_parameters, high=planning.MOST_PARAMETERS),
+        params=None if flags.model is None else planning.shapes_of(flags.model),
+        clock=clock,
+        link=link,
+        bound=_bound(flags),
+        bits_per_number=flags.bits_per_number,
+        buffer_bytes=buffer_bytes,
+        calibration=calibration,
+        variants=variants,
+        periods=_periods(flags.period),
+        runs=runs,
+        compute_share=None if share is None else arguments.real("--compute-share", share, above=0.0, below=1.0),
+        num_steps=_count("--num-steps", flags.num_steps, high=planning.MOST_STEPS_OF_WORK),
+    )
+
+
+def _check_together(flags: Plan, variants: list[str]) -> None:
+    if (flags.num_parameters is None) == (flags.model is None):
+        raise ValueError("give the size of the model: either --num-parameters or --model")
+    if (flags.step_times is None) == (flags.step_seconds is None):
+        raise ValueError("give the time of a gradient: either --step-times FILE or --step-seconds SECONDS")
+    if bool(variants or flags.curves) == bool(flags.runs):
+        raise ValueError("give the methods to compare: either --algorithm, --curves or --runs")
+    for pair in EXCLUSIVE:
+        if all(getattr(flags, name) not in (None, ()) for name in pair):
+            one, other = (f"--{name.replace('_', '-')}" for name in pair)
+            raise ValueError(f"{one} and {other} are both given; give one of them")
+    if flags.loss is not None and not (flags.runs or flags.curves):
+        raise ValueError("--loss has no effect without the losses of the methods; give --runs or --curves, too")
+
+
+def _clock(flags: Plan) -> Clock:
+    if flags.step_times is not None:
+        return clocks.from_csv(flags.step_times, num_workers=flags.num_workers)
+    seconds = units.seconds("--step-seconds", flags.step_seconds)
+    return clocks.constant(arguments.real("--step-seconds", seconds, above=0.0))
+
+
+def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
+    latency = units.seconds("--latency", flags.latency)
+    latency = None if latency is None else arguments.real("--latency", latency, low=0.0)
+    if flags.calibrate is not None:
+        calibration = links.calibrate(flags.calibrate, num_workers=num_workers, latency=latency)
+        return calibration.link, calibration
+    if flags.bandwidth is not None:
+        bandwidth = arguments.real("--bandwidth", units.bandwidth("--bandwidth", flags.bandwidth), above=0.0)
+        return links.over_tcp(bandwidth, latency), None
+    if flags.link is None:
+        return links.link(latency or 0.0), None
+    given = by_name.assignments([f"link={flags.link}"], flag="--link")["link"]
+    return arguments.instance("--link", given, Link, "e.g. 'link(5us, 10Gbit)'"), None
+
+
+def _bound(flags: Plan) -> dict[str, Any]:
+    names = [text.partition("=")[0] for text in flags.set]
+    for name in names:
+        if name in NOT_SET:
+            raise ValueError(f"--set {name}=... has no effect on a plan; {NOT_SET[name]}")
+        if names.count(name) > 1:
+            raise ValueError(f"--set has {files.brief(name)} twice; it must have each name once")
+    if "period" in names and (flags.period or flags.curves):
+        other = "--period" if flags.period else "--curves"
+        raise ValueError(f"--set period=... and {other} both give periods; choose them with --period alone")
+    return by_name.assignments(flags.set, flag="--set")
+
+
+def _count(flag: str, value: int | str | None, *, high: int) -> int | None:
+    return None if value is None else arguments.integer(flag, units.count(flag, value), low=1, high=high)
+
+
+def _periods(text: str) -> list[int]:
+    parts = [part.strip() for part in text.split(",") if part.strip()]
+    try:
+        periods = [units.count("--period", part) for part in parts]
+    except ValueError:
+        periods = []
+    if text and (not periods or any(len(part) == 3 and part[0] == "0" for part in parts)):  # as in 1,000 or 1,024
+        raise ValueError(f"--period {files.brief(text)} cannot be read; it must be whole numbers, e.g. 1,8,32")
+    return list(dict.fromkeys(periods))

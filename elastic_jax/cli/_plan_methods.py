@@ -1,0 +1,121 @@
+"""The methods that `elastic-jax plan` compares, and their predictions."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elastic_jax import algorithms, planning
+from elastic_jax._core import arguments
+from elastic_jax.cli._plan_inputs import Inputs
+from elastic_jax.planning import Row, SmallestPeriod, ToLoss
+from elastic_jax.planning._decision import names_of
+from elastic_jax.planning._rows import broadcasts_buffers
+
+if TYPE_CHECKING:
+    from elastic_jax.cli.plan import Plan
+
+
+class Methods(NamedTuple):
+    """The predictions; each list has one entry for each method."""
+
+    rows: list[Row]
+    names: list[str]
+    """Distinct: those of the runs, or the labels of the rows."""
+    to_loss: list[ToLoss] | None
+    """None without runs and curves."""
+    smallest: list[SmallestPeriod | None]
+    """None for a method that does not take a period, and for all without --compute-share."""
+
+
+def predict(flags: Plan, inputs: Inputs) -> Methods:
+    """Simulate the methods that the flags choose.
+
+    Raises:
+        ValueError: a flag has no effect on any of them.
+    """
+    if inputs.runs:
+        return _of_runs(flags, inputs)
+    periods = dict.fromkeys(inputs.variants, inputs.periods) if flags.curves is None else _of_curves(flags, inputs)
+    _check_used(inputs, list(periods))
+    if flags.curves is None and inputs.periods not in ([], [1]) and not any(map(takes_period, periods)):
+        raise ValueError(f"--period has no effect, since none of {', '.join(periods)} takes a period")
+    with_period = {name: own for name, own in periods.items() if takes_period(name)}
+    rows = planning.plan(list(periods), periods=with_period, has_shares=True, **inputs.settings())
+    curves = None if flags.curves is None else planning.curves_from_csv(flags.curves, rows)
+    to_loss = None if curves is None else planning.to_loss(rows, curves, flags.loss)
+    share = inputs.compute_share
+    smallest = {name: planning.period_for(share, name, **_settings_of(name, inputs)) for name in with_period if share}
+    return Methods(rows, names_of(rows), to_loss, [smallest.get(row.algorithm) for row in rows])
+
+
+def takes_period(variant: str) -> bool:
+    """Return whether a variant has the argument `period`."""
+    return "period" in arguments_of(variant)
+
+
+def arguments_of(variant: str) -> list[str]:
+    """Return the names of the arguments of a variant's `build`."""
+    return list(inspect.signature(algorithms.variant(variant).build).parameters)
+
+
+def _of_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
+    """Return {variant: periods}, without the variants whose curves all have other periods than --period."""
+    assert flags.curves is not None
+    present = planning.periods_of_curves(flags.curves, inputs.variants)
+    chosen = {name: [each for each in own if each in (inputs.periods or own)] for name, own in present.items()}
+    missing = [
+        (" or ".join(present), each) for each in inputs.periods if not any(each in own for own in chosen.values())
+    ]
+    if inputs.periods:  # a variant that is named must not be dropped
+        missing += [(name, inputs.periods[0]) for name in inputs.variants if takes_period(name) and not chosen[name]]
+    for names, period in missing:
+        raise ValueError(
+            f"{flags.curves} does not have a curve for {names} with period {period}, which --period asks for"
+        )
+    return {name: own for name, own in chosen.items() if own or not present[name] or not takes_period(name)}
+
+
+def _of_runs(flags: Plan, inputs: Inputs) -> Methods:
+    with warnings.catch_warnings(action="ignore", category=planning.UnusedInputWarning):  # it is an error below
+        planned = planning.plan_runs(list(inputs.runs.values()), has_shares=True, **inputs.settings())
+    rows = dict(zip(inputs.runs, planned, strict=True))
+    if inputs.periods:
+        present = sorted({row.period for row in rows.values()})
+        if missing := [period for period in inputs.periods if period not in present]:
+            raise ValueError(
+                f"--period {missing[0]} selects none of --runs, whose periods are {present}; the steps to a loss "
+                "depend on the period, so train a run with this one"
+            )
+        rows = {
+            name: row for name, row in rows.items() if row.period in inputs.periods or not takes_period(row.algorithm)
+        }
+    _check_used(inputs, [row.algorithm for row in rows.values()])
+    smallest = [
+        planning.period_for_run(inputs.compute_share, inputs.runs[name], **_settings_of(row.algorithm, inputs))
+        if inputs.compute_share is not None and takes_period(row.algorithm)
+        else None
+        for name, row in rows.items()
+    ]
+    to_loss = planning.to_loss(list(rows.values()), [inputs.runs[name] for name in rows], flags.loss)
+    return Methods(list(rows.values()), list(rows), to_loss, smallest)
+
+
+def _check_used(inputs: Inputs, variants: Sequence[str]) -> None:
+    """Raise a `ValueError` for an input that none of the variants uses."""
+    listed = ", ".join(dict.fromkeys(variants))
+    known = {argument for variant in variants for argument in arguments_of(variant)}
+    for argument in inputs.bound:
+        arguments.one_of("--set: argument of these variants", argument, sorted(known))
+    if inputs.compute_share is not None and "period" not in known:
+        raise ValueError(f"--compute-share searches for a period, but none of {listed} takes one")
+    if inputs.buffer_bytes and not any(map(broadcasts_buffers, variants)):
+        raise ValueError(f"--buffer-bytes has no effect, since none of {listed} is a synchronous variant")
+
+
+def _settings_of(variant: str, inputs: Inputs) -> dict[str, Any]:
+    """Return the settings without those that are meant for other variants."""
+    bound = {name: value for name, value in inputs.bound.items() if name in arguments_of(variant)}
+    return {**inputs.settings(), "bound": bound, "buffer_bytes": inputs.buffer_bytes * broadcasts_buffers(variant)}

@@ -1,0 +1,131 @@
+"""What `elastic-jax plan` prints of its inputs and predictions, and the same for JSON."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from rich.table import Table
+
+from elastic_jax import links, stacked
+from elastic_jax._core import units
+from elastic_jax.cli._plan_inputs import Inputs
+from elastic_jax.cli._plan_methods import Methods
+from elastic_jax.links import Link
+from elastic_jax.planning import SmallestPeriod
+
+if TYPE_CHECKING:
+    from elastic_jax.cli.plan import Plan
+
+_MOST_LISTED = 16
+"""Largest number of workers whose step times are all printed."""
+
+
+def what_was_read(flags: Plan, inputs: Inputs) -> Iterator[str]:
+    """Yield lines on the workers, the model and the link, in which a wrong unit shows."""
+    means = inputs.clock.means(inputs.num_workers) if flags.step_times is not None else inputs.clock.means(1)
+    workers = f"{inputs.num_workers} worker{'s' * (inputs.num_workers != 1)}"
+    if flags.step_times is None:
+        yield f"{workers}, step time {units.as_seconds(means[0])}"
+    else:
+        scale, unit = (1e3, "ms") if means.max() < 10 else (1.0, "s")
+        if len(means) <= _MOST_LISTED:
+            times = ", ".join(f"{scale * mean:.4g}" for mean in means)
+        else:
+            times = f"from {scale * means.min():.4g} to {scale * means.max():.4g}"
+        yield f"{workers}, mean step times {times} {unit}"
+    yield f"{num_parameters(inputs):,} parameters; link: {_described(inputs.link)}"
+    if inputs.calibration is not None:
+        yield f"{flags.calibrate}: {_fit(inputs.calibration)}"
+
+
+def num_parameters(inputs: Inputs) -> int:
+    """Return the size of the model, however it was given."""
+    return inputs.num_parameters or stacked.num_elements(inputs.params)
+
+
+def _described(link: Link) -> str:
+    rate = units.as_bandwidth(link.bandwidth) if math.isfinite(link.bandwidth) else "unlimited bandwidth"
+    own = f"{rate}, {units.as_seconds(link.latency)} a hop"
+    return (
+        own if link.inner is None else f"{own} between groups of {link.group_size}, and inside {_described(link.inner)}"
+    )
+
+
+def _fit(calibration: links.Calibration) -> str:
+    sizes, errors = calibration.num_bytes, abs(calibration.errors)
+    between = f"between {calibration.num_workers} workers"
+    if sizes.min() == sizes.max():
+        return f"all-reduces of one size, {units.as_bytes(sizes[0])}, {between}; the fit cannot be checked at others"
+    measured = f"{len(sizes)} all-reduces of {units.as_bytes(sizes.min())} to {units.as_bytes(sizes.max())} {between}"
+    if len(sizes) == 2 and calibration.is_latency_fitted and errors.max() < 1e-6:
+        return f"{measured}; two sizes always fit, so a third is needed to check the link"
+    return (
+        f"{measured}; the fit is off by {np.median(errors):.1%} in the median, and by at most {errors.max():.1%}, at "
+        f"{units.as_bytes(sizes[errors.argmax()])}"
+    )
+
+
+def table(methods: Methods, inputs: Inputs) -> Table:
+    """Return the table of predictions, with only the digits that the simulation has determined."""
+    has_rounds = any(row.seconds_per_round != row.seconds_per_step for row in methods.rows)
+    has_runs, share = bool(inputs.runs), inputs.compute_share
+    caption = "sent: by each worker in a step, on average"
+    made = Table(*["run"] * has_runs, "method", "period", "seconds per step", caption=caption)
+    headings = ["for a gradient of each worker"] * has_rounds + ["computing", "lost to stragglers", "Mbit sent"]
+    for heading in headings if share is None else [*headings, f"period for {100 * share:g}% computing"]:
+        made.add_column(heading, justify="right")
+    for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True):
+        error = row.standard_error / row.seconds_per_step
+        made.add_row(
+            *[name] * has_runs,
+            row.algorithm,
+            str(row.period),
+            units.rounded(row.seconds_per_step, row.standard_error),
+            *[units.rounded(row.seconds_per_round, error * row.seconds_per_round)] * has_rounds,
+            _percent(row.compute_share, error * row.compute_share),
+            _percent(row.straggler_share, error * (1 - row.straggler_share)),
+            units.rounded(row.bits_per_step / 1e6),
+            *["–" if smallest is None else str(smallest.period or "none")] * (share is not None),
+        )
+    return made
+
+
+def _percent(share: float, error: float) -> str:
+    return f"{share:.0%}" if error >= 0.01 else f"{share:.1%}"
+
+
+def missing_periods(methods: Methods) -> list[str]:
+    """Return a line for each "none" in the table, with its reason."""
+    lines = (
+        f"period none for {name if methods.to_loss and name != row.label else row.algorithm}: {smallest.reason}"
+        for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True)
+        if smallest is not None and smallest.period is None
+    )
+    return list(dict.fromkeys(lines))
+
+
+def record(methods: Methods, inputs: Inputs) -> dict[str, Any]:
+    """Return the inputs and the predictions as plain data."""
+    rows, periods = [], {}
+    for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True):
+        found = smallest or SmallestPeriod(None, None)
+        fields = {field: value for field, value in row._asdict().items() if field != "shares"}
+        rows.append({"name": name, **fields, "smallest_period": found.period, "why_no_period": found.reason})
+        if smallest is not None:
+            periods.setdefault(row.algorithm, smallest.period)
+    link, fit = inputs.link, inputs.calibration
+    return {
+        "num_workers": inputs.num_workers,
+        "num_parameters": num_parameters(inputs),
+        "rows": rows,
+        "to_loss": [
+            {"name": name, **each._asdict()} for name, each in zip(methods.names, methods.to_loss or (), strict=False)
+        ],
+        "smallest_periods": periods,
+        "link": {"latency": link.latency, "bandwidth": link.bandwidth if math.isfinite(link.bandwidth) else None},
+        "calibration": fit
+        and {"num_workers": fit.num_workers, "bytes": fit.num_bytes.tolist(), "errors": fit.errors.tolist()},
+    }

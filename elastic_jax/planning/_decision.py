@@ -1,0 +1,172 @@
+"""The answer of a plan: which method is the fastest, how long it takes, and what limits it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from elastic_jax._core import arguments, units
+from elastic_jax.planning._curves import ToLoss
+from elastic_jax.planning._rows import Row
+
+STEPS_OF_WORK = 100_000
+"""Gradients of each worker for which methods are compared, unless the number or a loss is given."""
+MOST_STEPS_OF_WORK = 10**15
+"""Largest such number."""
+TIE = 0.001
+"""Relative difference of two times up to which they count as equal, in addition to twice its standard error."""
+LIMITING = 0.2
+"""Fraction of the time that something must cost to be named as the limit, instead of computing."""
+_MOST_NAMED = 3
+"""Largest number of methods that a sentence lists."""
+
+
+class Decision(NamedTuple):
+    """The fastest method; `str` gives the sentence."""
+
+    fastest: str | None
+    """Its name; None if no method reaches the loss."""
+    ties: tuple[str, ...]
+    """Names of the methods that are not known to be slower."""
+    seconds: float | None
+    """Simulated seconds to the loss, or for `num_steps`."""
+    num_steps: int | None
+    """Gradients of each worker for which the methods were compared; None if they were compared by a loss."""
+    is_rough: bool
+    """True if the loss was reached between two measurements that are far apart."""
+    limit: str | None
+    """What costs it the most time, if that is at least `LIMITING`: the bandwidth of the "link", its "latency", or
+    "stragglers". Otherwise "computing", or "waiting" if workers compute for less than half of the time."""
+    worker: int | None
+    """The straggler, if `limit` is "stragglers" and one worker causes most of the loss."""
+    sentence: str
+    """All this in words."""
+
+    def __str__(self) -> str:
+        return self.sentence
+
+
+def decide(
+    rows: Sequence[Row],
+    to_loss: Sequence[ToLoss] | None = None,
+    *,
+    num_steps: int | None = None,
+    names: Sequence[str] | None = None,
+) -> Decision:
+    """Return the fastest method, to a loss or for the same number of gradients.
+
+    Without a loss, methods are compared by `Row.seconds_per_round`, since a step of an asynchronous method is only one
+    gradient. Whether these gradients lead to the same loss is then unknown.
+
+    Args:
+        rows: of `plan` or `plan_run`, at least one.
+        to_loss: of `to_loss`, one for each row.
+        num_steps: >= 1, gradients of each worker, instead of `to_loss`; default `STEPS_OF_WORK`.
+        names: one for each row, such as those of runs; default: `Row.label`.
+
+    Raises:
+        TypeError, ValueError: there is no row, the lengths differ, or both `to_loss` and `num_steps` are given.
+    """
+    if not rows or (to_loss is not None and len(to_loss) != len(rows)):
+        raise ValueError(f"rows has {len(rows)} rows; it must have at least one, and as many as to_loss")
+    if to_loss is not None and num_steps is not None:
+        raise ValueError("to_loss and num_steps are both given; give one of them")
+    labels = names_of(rows, names)
+    if to_loss is None:
+        num_steps = STEPS_OF_WORK if num_steps is None else num_steps
+        num_steps = arguments.integer("num_steps", num_steps, low=1, high=MOST_STEPS_OF_WORK)
+        times = [_time(row, num_steps * row.seconds_per_round) for row in rows]
+        work = f"for {num_steps:,} gradient{'s' * (num_steps > 1)} of each worker"
+    else:
+        times = [_time(row, each.seconds, each.range_of_seconds()) for row, each in zip(rows, to_loss, strict=True)]
+        work = f"to a loss of {to_loss[0].loss:.4g}"
+        if reason := _why_none(to_loss, labels):
+            return Decision(None, (), None, None, False, None, None, f"None is the fastest {work}: {reason}.")
+    best, *others = sorted(range(len(rows)), key=lambda place: times[place].seconds)
+    ties = tuple(labels[place] for place in others if times[best].is_tied_with(times[place]))
+    is_rough = to_loss is not None and to_loss[best].between is not None
+    limit, cause = _limit(rows[best])
+    if not others:
+        verdict = f"{labels[best]} takes {times[best].as_text(is_rough=is_rough)} {work}"
+    else:
+        verdict = f"The fastest is {labels[best]}, with {times[best].as_text(is_rough=is_rough)} {work}"
+    tied = f", tied with {_listed(ties, '; ')}" if ties else ""
+    worker = rows[best].slowest_worker if limit == "stragglers" else None
+    sentence = f"{verdict}{tied}; it is limited by {cause}."
+    return Decision(labels[best], ties, times[best].seconds, num_steps, is_rough, limit, worker, sentence)
+
+
+def names_of(rows: Sequence[Row], names: Sequence[str] | None = None) -> list[str]:
+    """Return a distinct name for each row: of `names`, or its label; those that are repeated get a number."""
+    given = [row.label or row.algorithm for row in rows] if names is None else list(names)
+    if len(given) != len(rows):
+        raise ValueError(f"names has {len(given)} names; it must have one for each of the {len(rows)} rows")
+    return [
+        name if given.count(name) == 1 else f"{name} ({given[: place + 1].count(name)})"
+        for place, name in enumerate(given)
+    ]
+
+
+class _Time(NamedTuple):
+    """Seconds, with the standard error of the simulation and the range that the loss curve leaves open."""
+
+    seconds: float
+    error: float
+    low: float
+    high: float
+
+    def is_tied_with(self, slower: _Time) -> bool:
+        return slower.low <= self.high * (1 + TIE) + 2 * math.hypot(self.error, slower.error)
+
+    def as_text(self, *, is_rough: bool) -> str:
+        """Return the time in days or hours, and a short one also in minutes or seconds."""
+        scale, unit = (86400, "day") if self.seconds >= 2 * 86400 else (3600, "hour")
+        error, most = max(self.error, 0.0 if is_rough else (self.high - self.low) / 4), 2 if is_rough else 3
+
+        def counted(scale: int, unit: str) -> str:
+            number = units.rounded(self.seconds / scale, error / scale, most=most)
+            return f"{number} {unit}{'s' * (number != '1')}"
+
+        notes = [counted(60, "minute") if self.seconds >= 120 else counted(1, "second")] * (self.seconds < 3600)
+        if is_rough:
+            low, high = (units.rounded(end / scale, most=2) for end in (self.low, self.high))
+            notes.append(f"rough: between {low} and {high} {unit}s")
+        return f"{'≈' * is_rough}{counted(scale, unit)}" + f" ({'; '.join(notes)})" * bool(notes)
+
+
+def _time(row: Row, seconds: float | None, ends: tuple[float, float] | None = None) -> _Time:
+    if seconds is None:
+        return _Time(math.inf, 0.0, math.inf, math.inf)
+    return _Time(seconds, seconds * row.standard_error / row.seconds_per_step, *(ends or (seconds, seconds)))
+
+
+def _why_none(to_loss: Sequence[ToLoss], names: Sequence[str]) -> str | None:
+    """Return why the times to a loss do not tell which method is the fastest; None if they do."""
+    if all(each.seconds is None for each in to_loss):
+        reasons = [f"{name} {each.reason or 'does not reach it'}" for name, each in zip(names, to_loss, strict=True)]
+        return f"no method reaches it ({_listed(reasons, '; ')})"
+    if all(each.steps == 0 for each in to_loss):
+        return "all methods start at or below it, and need no step"
+    return None
+
+
+def _limit(row: Row) -> tuple[str, str]:
+    """Return `Decision.limit`, and the same in words."""
+    slow = "stragglers" if row.slowest_worker is None else f"rank {row.slowest_worker}"
+    share, limit, cause, remedy = max(
+        (row.bandwidth_share, "link", "the link", "unlimited bandwidth"),
+        (row.latency_share, "latency", "the latency", "messages without it"),
+        (row.straggler_share, "stragglers", slow, "equal step times"),
+    )
+    if share >= LIMITING:
+        return limit, f"{cause} ({remedy} would save {share:.0%} of the time)"
+    if row.compute_share < 0.5:
+        return "waiting", f"waiting (workers compute for {row.compute_share:.0%} of the time)"
+    then = f", and then by {cause} ({share:.0%})" if share >= LIMITING / 4 else ""
+    return "computing", f"computing ({row.compute_share:.0%} of the time){then}"
+
+
+def _listed(names: Sequence[str], separator: str) -> str:
+    more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
+    return separator.join(names[:_MOST_NAMED]) + more
