@@ -99,7 +99,7 @@ def place(tmp_path_factory):
         patch.setattr(report, "outcomes", begin)
         patch.setattr(checks, "outcome", begin)
         patch.setattr(attack, "worst", begin)
-        patch.setattr(planning._rows, "_simulate", begin)
+        patch.setattr(planning._simulation, "simulate", begin)
         patch.setattr(
             search, "settings", lambda kind: ["shared_memory_sgd"] * (kind == "gradients")
         )  # those of all take long
