@@ -261,7 +261,7 @@ def save(figure: Figure, path: Path) -> None:
 def save_twice(figure: Figure, path: Path | str) -> list[Path]:
     """Save the figure as PNG and PDF, and return both paths in this order; `path` may end in either suffix, or none.
 
-    The folder is created if it does not exist. Characters that the font lacks are taken from other fonts.
+    The folder is created if it does not exist. Characters missing from the font are taken from other fonts.
 
     Raises:
         ValueError: the path is an address, such as gs://bucket/loss.

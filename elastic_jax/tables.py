@@ -68,7 +68,7 @@ def as_markdown(columns: Sequence[Column]) -> str:
 def as_latex(columns: Sequence[Column]) -> str:
     r"""Return a `tabular` of the package booktabs, to be read with `\input`.
 
-    Text is shown as it is. A character that the document's fonts lack is shown by its number, with a warning.
+    Text is shown as it is. A character missing from the document's fonts is shown by its number, with a warning.
     """
     kinds = "".join("r" if _has_numbers(column) else "l" for column in columns)
     exponents = list(map(_common_exponent, columns))

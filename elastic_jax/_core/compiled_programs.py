@@ -69,7 +69,7 @@ def ready(parent: Path) -> Path:
     """Return the folder in `parent` for this machine's processor, after removing broken entries and limiting its size.
 
     Each kind of processor has its own folder, since clusters share home directories, and a program may use instructions
-    that other processors do not have. Only the user has access to it, and its path has no symbolic links.
+    that other processors do not have. Only the user has access to it, and links in its path are resolved.
 
     Raises:
         UnsafeFolderError: another user could change it.
@@ -92,7 +92,7 @@ def _private(path: Path) -> Path:
     for place in (*reversed(path.parents), path):
         if os.path.lexists(place):
             _check_safe(place, is_cache=False)
-    # from the top, so that nothing is created in a folder of somebody else
+    # from the top, so that nothing is created in another user's folder
     for place in (*reversed(folder.parents), folder):
         if not place.is_dir():
             place.mkdir(mode=0o700, exist_ok=True)
@@ -101,7 +101,7 @@ def _private(path: Path) -> Path:
         if not (place.stat().st_mode & stat.S_IWUSR and os.access(place, os.W_OK)):  # root has access despite the mode
             raise PermissionError(f"{place} is read-only")
     for place in (folder.parent, folder) if folder == path else (folder,):  # a link may lead into any folder
-        if place.stat().st_mode & 0o077:  # earlier versions let everybody read
+        if place.stat().st_mode & 0o077:  # earlier versions let all users read
             place.chmod(0o700)
     return folder
 

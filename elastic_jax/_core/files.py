@@ -33,7 +33,7 @@ _SCHEME = re.compile(
     r"|lakefs|hf|wandb|https?|s?ftps?|ssh|scp|rsync|smb|nfs|davs?|file):",
     re.IGNORECASE,
 )
-"""What `pathlib` leaves of it: the name of a folder. Only known schemes count, since a name may end in a colon."""
+"""The folder name that `pathlib` makes of it. Only known schemes count, since a name may end in a colon."""
 _MOUNT = (
     "mount the storage as a folder (with gcsfuse, mount-s3 or rclone mount; e.g. gcsfuse BUCKET /mnt/bucket) "
     "and give a path in it, or work in a local folder and copy the files"

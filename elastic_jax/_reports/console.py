@@ -30,7 +30,7 @@ PAGE = 160
 class Console(rich.console.Console):
     """A console that shows every string as it is, also in the cells, headings and captions of tables.
 
-    Strings may have users' labels and paths in them, so [b] is no markup, :b: is no emoji, control characters are
+    Strings may have users' labels and paths in them, so [b] and :b: are not markup and emoji, control characters are
     escaped, and a word that is too long for its cell continues in the next line. Styles come from `style=` or a `Text`.
     """
 

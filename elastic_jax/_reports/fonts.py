@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 NOT_IN_CMR10 = re.compile(r"[^A-Za-z0-9 \n\"!#%&'()*+,\-./:;=?@\[\]]")
-"""Characters that Computer Modern lacks, or in whose place it has another one, such as ¡ for <."""
+"""Characters that Computer Modern does not have, or in whose place it has another one, such as ¡ for <."""
 _SERIF = "STIXGeneral"
 _BUNDLED = ("DejaVu Sans", _SERIF)
 _NOT_UNICODE = re.compile(r"cm[a-z]+10|Last ?Resort|STIX(NonUni|Size)|.*Emoji", re.IGNORECASE)

@@ -55,7 +55,7 @@ _SCRIPTS = {"<super>": "\\textsuperscript", "<sub>": "\\textsubscript"}
 _LIGATURE = re.compile(r"(?<=-)(?=[-—])|(?<=,)(?=,)|(?<=[!?])(?=‘)")
 """Places between characters that TeX would merge, as it makes a dash of --."""
 
-_OTHER = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #2 in UTF-8; its number if the document lacks it
+_OTHER = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #2 in UTF-8; its number if it is missing
   \ifdefined\Umathchar \iffontchar\font"#1 \symbol{"#1}\else[U+#1]\fi
   \else\ifcsname u8:\pdfunescapehex{#2}\endcsname \csname u8:\pdfunescapehex{#2}\endcsname\else[U+#1]\fi\fi}%
 """
@@ -83,7 +83,7 @@ def with_definitions(code: str) -> str:
         return code
     warnings.warn(
         f"the table has the characters {''.join(chr(int(number, 16)) for number in numbers)}; LaTeX shows those that "
-        f"the document's fonts lack by their numbers, such as [U+{next(iter(numbers))}]. Use other labels, or a font "
+        f"are not in its fonts by their numbers, such as [U+{next(iter(numbers))}]. Use other labels, or a font "
         "that has them",
         UserWarning,
         stacklevel=3,
@@ -100,7 +100,7 @@ def _letter(letter: str) -> str:
     """Return the code of a character with the accents that follow it."""
     if letter in _KNOWN:
         return _KNOWN[letter]
-    base, *accents = unicodedata.normalize("NFD", letter)
+    base, *accents = list(unicodedata.normalize("NFD", letter))
     if base.isascii() and base.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
         return f"\\{_ACCENTS[accents[0]]}{{{base}}}"
     return "".join(

@@ -79,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     from elastic_jax._core import compiled_programs  # imported late, so that --help stays fast
 
     warnings.formatwarning = _format_warning
-    if isinstance(sys.stdout, io.TextIOWrapper):  # its encoding may lack letters, as that of a pipe on Windows does
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode all letters
         sys.stdout.reconfigure(errors="backslashreplace")
     # Only process 0 would write to the cache, and GPU jobs are reported to hang if only some processes find a program.
     if not (isinstance(command, Distributed) and command.is_multiprocess()):

@@ -53,8 +53,8 @@ _SAVING = threading.Lock()
 """Held while orbax begins to save, because two checkpoints that begin at once in one process can wait forever."""
 
 _NOT_LITERAL = re.compile(r"[\[*?\\\ud800-\udfff]|\.__lock$")
-"""What orbax misreads in a path. It searches with the path as a pattern, so in runs/[ours] it would not find what it
-has written, and leave unreadable checkpoints; TensorStore changes backslashes, and needs UTF-8."""
+"""Parts of a path that orbax misreads. It searches with the path as a pattern, so in runs/[ours] it would not find its
+own files, and leave unreadable checkpoints; TensorStore changes backslashes, and needs UTF-8."""
 
 
 class Checkpoints:
