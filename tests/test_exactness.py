@@ -178,12 +178,13 @@ def test_another_problem_is_noticed_by_its_objective_at_the_same_parameters():
     assert [row.remarks for row in usual] == [(), ()]
 
 
-def test_methods_are_not_ranked_within_their_brackets_and_bands():
+def test_seconds_have_the_range_of_their_band_or_bracket():
     spread = stored(FALLING * [[0.9], [1.0], [1.1]])
     slower, slowest = stored(1.05 * FALLING), stored(2.5 * FALLING)
     reached = planned(spread, slower, slowest, loss=5.0)
     assert reached[0].band[0] < reached[0].steps < reached[1].steps < reached[0].band[1] < reached[2].steps
-    assert "a is not known to be faster than b:" in printed(*reached)
+    assert reached[0].range_of_seconds() == pytest.approx(0.5 * np.array(reached[0].band))
+    assert planned(stored(FALLING, 100), loss=5.0)[0].range_of_seconds() == pytest.approx((0, 50))
     assert "warning" not in printed(*reached[1:])
 
 

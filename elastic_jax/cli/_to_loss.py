@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 from rich.console import Group
 from rich.text import Text
 
 from elastic_jax import tables
 from elastic_jax._core import texts
-from elastic_jax.planning._curves import ToLoss, as_fast
+
+if TYPE_CHECKING:
+    from elastic_jax.planning import ToLoss
 
 
 def report(to_loss: Mapping[str, ToLoss]) -> Group:
@@ -31,9 +34,6 @@ def _remarks(to_loss: Mapping[str, ToLoss]) -> Iterator[tuple[str, str]]:
         if reached.reason is not None:
             yield name, f"did not reach the loss: it {reached.reason}"
         yield from ((name, remark) for remark in reached.remarks)
-    fastest, *others = as_fast(to_loss) or [""]
-    if others:
-        yield fastest, f"is not known to be faster than {', '.join(others)}: the ranges of their seconds overlap"
 
 
 def _cells(reached: ToLoss) -> tuple[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
@@ -126,13 +126,6 @@ class ToLoss(NamedTuple):
             return math.inf, math.inf
         low, high = self.between or self.band or (self.steps, self.steps)
         return (low / self.steps * self.seconds, high / self.steps * self.seconds) if self.steps else (0.0, 0.0)
-
-
-def as_fast(to_loss: Mapping[str, ToLoss]) -> list[str]:
-    """Return the name with the least seconds, and then those whose `range_of_seconds` overlaps with its range."""
-    reached = sorted((each.seconds, name) for name, each in to_loss.items() if each.seconds is not None)
-    ranges = {name: to_loss[name].range_of_seconds() for _, name in reached}
-    return [name for name, (low, _) in ranges.items() if low <= ranges[reached[0][1]][1]]
 
 
 def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: float | None = None) -> list[ToLoss]:

@@ -55,7 +55,7 @@ def _which_seeds(run: StoredRun) -> str:
     if (divergence := run.divergence) is not None:  # all seeds stop with the first, so the others are not known
         return "" if divergence.seed is None else f" in seed {divergence.seed}"
     last = [run.history[name][1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
-    is_lost = ~np.isfinite(last).all(axis=0)
+    is_lost = np.atleast_1d(~np.isfinite(last).all(axis=0))
     return f" in {is_lost.sum()} of {len(is_lost)} seeds" if len(is_lost) > 1 else ""
 
 
