@@ -34,6 +34,8 @@ from elastic_jax.base import PyTree, Stacked, StackedSlots
 AXIS = "workers"
 """Name of the only mesh axis."""
 
+_DEVICE_BYTES = 24 * 2**20
+"""Address space for each virtual device: two threads with stacks of 8 MiB, and a margin for the rest of XLA."""
 _WORKER_AXES = {base.mark(Stacked): 0, base.mark(StackedSlots): 1}
 
 
@@ -47,6 +49,8 @@ def request_cpu_devices(num_devices: int) -> None:
         RuntimeError: JAX has already started with another number.
     """
     num_devices = arguments.integer("num_devices", num_devices, low=1)
+    # XLA aborts if it cannot start a thread
+    limits.check_memory(_DEVICE_BYTES * num_devices, "their threads", {"num_devices": num_devices}, limits.of_addresses)
     try:
         jax.config.update("jax_num_cpu_devices", num_devices)
     except RuntimeError as error:

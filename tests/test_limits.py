@@ -33,18 +33,21 @@ from elastic_jax import (
     mixings,
     optimizers,
     periods,
+    planning,
     problems,
     reads,
     run,
     schedules,
     stability,
     stacked,
+    topologies,
 )
-from elastic_jax._core import by_name, limits, usual_names
+from elastic_jax._core import by_name, limits, nonzeros, usual_names
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._methods import timing
 from elastic_jax.cli import _runs
 from elastic_jax.cli.flags import Distributed
+from elastic_jax.planning import _horizon, _rows
 from elastic_jax.problems import finite_sum, normalization, sequences
 from elastic_jax.run import _launch
 
@@ -218,7 +221,7 @@ def test_sizes_of_problems(case, monkeypatch):
 
 @pytest.mark.parametrize(
     ("problem", "name", "value"),
-    some([("mlp", "widths", (10**7,)), ("resnet", "width", 10**7), ("transformer", "hidden_width", 10**7)]),
+    some([("mlp", "widths", (10**7,)), ("resnet", "width", 10**6), ("transformer", "hidden_width", 10**7)]),
 )
 def test_a_model_that_is_too_large_has_shapes_but_no_parameters(problem, name, value):
     init = PROBLEMS[problem](num_workers=2, **{name: value}).init
@@ -380,4 +383,36 @@ def test_what_no_estimate_foresaw_is_one_line_with_the_large_numbers(error, monk
 def test_the_memory_of_the_host_is_at_most_its_address_space(monkeypatch):
     assert 10**9 < OF_HOST().num_bytes < math.inf
     monkeypatch.setattr("resource.getrlimit", lambda _: (10**8, -1))
-    assert str(OF_HOST()) == "0.1 GB (ulimit -v)"
+    assert str(OF_HOST()) == "0 GB (what is left of the 0.1 GB of ulimit -v)"
+    refuses("num_devices = 100: not enough memory for their threads", devices.request_cpu_devices, 100)
+    refuses("num_workers = 10000: not enough memory for the mixing matrix", topologies.ring, 10_000)
+
+
+@pytest.mark.slow
+def test_train_refuses_a_large_model_before_it_draws_the_parameters(capsys):
+    model = ["--problem", "mlp", "--problem-set", "widths=[1000000]"]
+    assert exit_status("train", "--algorithm", "local_sgd", *model) == 2
+    assert re.match(r"elastic-jax: widths.0 = 1000000, .* the parameters and the state", capsys.readouterr().err)
+
+
+def test_the_page_states_the_limits_of_the_code():
+    page = (HOME.parent / "docs" / "limits.md").read_text().partition("\n## Sizes\n")[2].partition("\n#")[0]
+    stated = dict(re.findall(r"^\| (.*?) \| ([\d,]+|none) \|", page, re.MULTILINE))
+    named = {", ".join(f"`{name}`" for name in names): most for names, most in limits.LIMITS.items()}
+    others = {
+        "any other integer, such as a period": limits.LARGEST,
+        "`num_steps`": run.INIT - 1,
+        "gradients of a worker in one step; delays drawn from a table": limits.MOST_IN_STEP,
+        "workers of a graph": nonzeros.MOST_WORKERS,
+        "iterations of `compressors.power`; `every` of `mixings.hierarchical`": limits.MOST_UNROLLED,
+        "words of `sequences.chain`": limits.MOST_IN_CHAIN,
+        "points of a sweep": limits.MOST_POINTS,
+        "steps times workers in a log of members": members.LONGEST,
+        "`plan`: parameters": _rows.MOST_PARAMETERS,
+        "`plan`: workers": planning.MOST_WORKERS,
+        "`plan`: workers that wait for single messages, as in gossip": _horizon.MOST_IN_GRAPH,
+        "`plan`: steps of a period, a cycle of periods or a warm-up": planning.MOST_PERIOD,
+        "`plan`: these steps times the workers, or their pairs": _horizon.MOST_WORK,
+        "`plan`: workers times the steps that a message is on its way": _horizon.MOST_IN_FLIGHT,
+    }
+    assert stated == {what: "none" if most == math.inf else f"{most:,}" for what, most in (named | others).items()}

@@ -10,7 +10,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,36 +26,21 @@ MOST_IN_CHAIN = 2**18
 """Largest number of words of a Markov chain, which draws a permutation of all words for each."""
 MOST_POINTS = 100_000
 """Largest number of points of a sweep; an algorithm is built for each before the first run."""
-
-
-class Limit(NamedTuple):
-    """The largest value of some arguments."""
-
-    names: tuple[str, ...]
-    most: float
-    """An integer, or infinity."""
-    reason: str
-
-
-LIMITS = (
-    Limit(("num_workers", "num_awaited", "num_auxiliary"), MOST_IN_STEP, "each has a row in the arrays of a step"),
-    Limit(("delay", "max_delay", "leaf_delays"), LARGEST - 1, "the state has one more slot than that"),
-    Limit(
-        ("width", "widths", "hidden_width", "channels", "widen_factor", "num_heads"),
-        2**24,
-        "a layer has a product of two",
-    ),
-    Limit(("depth", "num_layers"), MOST_UNROLLED, "each layer is compiled separately"),
-    Limit(("num_devices",), 4096, "each virtual device has its own threads"),
-    Limit(
-        ("chunk", "chunk_size", "block_size", "k", "rank", "num_calibration", "max_crashes", "max_lost"),
-        math.inf,
-        "a value above what there is means all of it",
-    ),
-    Limit(("checkpoint_every", "test_every"), math.inf, "a value beyond the end means never"),
-    Limit(("seed", "num_parameters", "buffer_bytes"), math.inf, "nothing of this size is allocated"),
-)
-_MOST = {name: limit.most for limit in LIMITS for name in limit.names}
+ALWAYS_FITS = 2**26
+"""Bytes below which the system is not asked for its memory."""
+LIMITS: Mapping[tuple[str, ...], float] = {
+    ("delay", "max_delay", "leaf_delays"): LARGEST - 1,  # the state has one more slot
+    ("num_workers", "num_awaited", "num_auxiliary"): MOST_IN_STEP,
+    ("widths", "hidden_width"): 2**24,
+    ("width", "channels", "widen_factor", "num_heads"): 2**20,  # a layer has its square
+    ("depth", "num_layers"): MOST_UNROLLED,
+    ("num_devices",): 4096,  # each virtual device has its own threads
+    # more than there is means all of it
+    ("chunk", "chunk_size", "block_size", "k", "rank", "num_calibration", "max_lost"): math.inf,
+    ("seed", "checkpoint_every", "test_every"): math.inf,
+}
+"""{names of arguments: their largest value}."""
+_MOST = {name: most for names, most in LIMITS.items() for name in names}
 
 
 def most(name: str) -> float:
@@ -74,14 +59,21 @@ class Memory(NamedTuple):
         return f"{as_text(self.num_bytes)} ({self.source})"
 
 
-def of_host() -> Memory:
-    """Return the memory that this process can have at most, even if no other one needs any."""
-    found = [Memory(math.inf, "unknown")]
+def of_addresses() -> Memory:
+    """Return the address space that this process has left. Unlike memory, arrays take it before they are written."""
     if sys.platform != "win32":
         import resource  # not on Windows
 
         if (allowed := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
-            found.append(Memory(allowed, "ulimit -v"))
+            used = 1024 * _number_in("/proc/self/status", r"VmSize:\s*(\d+)", default=0)
+            return Memory(max(0, allowed - used), f"what is left of the {as_text(allowed)} of ulimit -v")
+    return Memory(math.inf, "unknown")
+
+
+def of_host() -> Memory:
+    """Return the memory that this process can have at most, even if no other one needs any."""
+    found = [of_addresses()]
+    if sys.platform != "win32":
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         # macOS has no such file: it adds swap space as needed
         swap = 1024 * _number_in("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
@@ -98,19 +90,16 @@ def of_device() -> Memory:
     return Memory((device.memory_stats() or {}).get("bytes_limit") or math.inf, f"memory of one {device.device_kind}")
 
 
-def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], *, is_on_device: bool = False) -> None:
+def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Callable[[], Memory] | None = None) -> None:
     """Raise a `ValueError` that names the sizes, the memory that they need and the limit, if they need too much.
 
     Args:
         num_bytes: a lower bound of the need, so that nothing is refused that fits.
         what: the things that take the memory.
         sizes: {argument: value} of those that the need grows with.
-        is_on_device: whether the arrays are JAX's, and not NumPy's.
+        of: `of_device` for arrays of JAX; by default they are NumPy's, `of_host`.
     """
-    if num_bytes < ALWAYS_FITS:
-        return
-    memory = of_device() if is_on_device else of_host()
-    if num_bytes > memory.num_bytes:
+    if num_bytes >= ALWAYS_FITS and num_bytes > (memory := (of or of_host)()).num_bytes:
         given = ", ".join(f"{name} = {value}" for name, value in sizes.items())
         raise ValueError(f"{given}: not enough memory for {what}, at least {as_text(num_bytes)}; the limit is {memory}")
 
@@ -122,11 +111,7 @@ def check_matrices(number: int, num_rows: int, sizes: Mapping[str, Any]) -> None
 
 def check_record(num_steps: int, bytes_per_step: int, **sizes: int) -> None:
     """Raise a `ValueError` if there is no memory for what a part draws in `num_steps` steps, and their numbers."""
-    check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, is_on_device=True)
-
-
-ALWAYS_FITS = 2**26
-"""Bytes below which the system is not asked."""
+    check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, of_device)
 
 
 def as_text(num_bytes: float) -> str:

@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from elastic_jax._core import limits
+
 WHOLE = 256
 """Largest number of workers for which matrices are decomposed densely, which takes milliseconds."""
 MOST_WORKERS = 1 << 15
@@ -45,13 +47,14 @@ def empty(num_workers: int, dtype: Any) -> np.ndarray:
     """Return zeros [n, n], which take no memory until they are written to.
 
     Raises:
-        ValueError: there are more workers than a graph can have.
+        ValueError: there are more workers than a graph can have, or than its mixing matrix has room for.
     """
     if num_workers > MOST_WORKERS:
         raise ValueError(
             f"num_workers = {num_workers} is too many for a graph; it can have {MOST_WORKERS}, since its mixing matrix "
             "is one array"
         )
+    limits.check_memory(8 * num_workers**2, "the mixing matrix", {"num_workers": num_workers}, limits.of_addresses)
     return np.zeros((num_workers, num_workers), dtype)
 
 

@@ -24,7 +24,7 @@ from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
-from elastic_jax.run import _folder
+from elastic_jax.run import _folder, _launch
 
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
@@ -62,6 +62,8 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
         **({} if flags.step_size is None else {"step_size": flags.step_size}),
     )
     every = arguments.integer("--measure-every", flags.measure_every, low=1)
+    if mesh is None:
+        _launch.check_state(algorithm, problem.init)
     params, key = begin(flags, problem)
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
     measured = measures(problem, every, times) | further_measures(flags.measure, problem, every)

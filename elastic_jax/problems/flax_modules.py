@@ -25,7 +25,7 @@ def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, .
     if not isinstance(key, Tracer):  # shapes alone are asked for of models that do not fit
         num_bytes = stacked.num_bytes(_init.eval_shape(key, module=module, inputs=inputs))  # JAX keeps the trace
         sizes = {name: value for name, value in vars(module).items() if type(value) in (int, tuple)}
-        limits.check_memory(num_bytes, "the parameters", sizes, is_on_device=True)
+        limits.check_memory(num_bytes, "the parameters", sizes, limits.of_device)
     return _init(key, module=module, inputs=inputs)
 
 

@@ -204,6 +204,14 @@ def _lay_out(
     return Layout(program, feed, key, state, given, num_lanes, strategy, folder)
 
 
+def check_state(algorithm: Algorithm, init: Callable[[Array], Params]) -> None:
+    """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
+    params = jax.eval_shape(init, key := jax.random.key(0))
+    if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
+        need = stacked.num_bytes((params, jax.eval_shape(algorithm.init, key, params)))
+        _check_memory(algorithm, params, None, 0, need, "the parameters and the state", None)
+
+
 def _carried_bytes(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> int:
     """Return the bytes that the metrics of one lane carry from step to step."""
     start = partial(_program.start_of, algorithm=algorithm, params=params)
@@ -220,19 +228,21 @@ def _check_memory(
         return
     sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
     named = _large_arguments(described) | {name: size for name, size in sizes.items() if size}
-    limits.check_memory(per_device, what, named, is_on_device=True)
+    limits.check_memory(per_device, what, named, limits.of_device)
 
 
 def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
-    """Return the number of workers, and the larger integers among the arguments of `build` and of its parts."""
+    """Return the number of workers, and the larger integers among the arguments of `build`, its parts and problem."""
     asked = getattr(algorithm.step, "made_by", ("", {}))[1]
     given = {name: value for name, value in (asked | base.hyper_parameters(algorithm)).items() if name != "oracle"}
+    of_problem = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
+    given |= {name: value for name, value in of_problem.items() if name not in (*given, "seed")}
     names: dict[int, str] = {}  # a value is passed on under several names, of which the first is the user's
     for name, value in given.items():
         for path, leaf in jax.tree_util.tree_leaves_with_path({name: descriptions.as_record(value)}):
             if type(leaf) is int and leaf > algorithm.num_workers:
                 names.setdefault(leaf, jax.tree_util.keystr(path, simple=True, separator="."))
-    return {name: value for value, name in list(names.items())[:4]} | {"num_workers": algorithm.num_workers}
+    return {names[value]: value for value in sorted(names, reverse=True)[:3]} | {"num_workers": algorithm.num_workers}
 
 
 @contextmanager

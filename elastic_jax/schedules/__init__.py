@@ -796,7 +796,7 @@ def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: 
     arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
     num_rounds = arguments.integer("num_rounds", num_rounds, low=1)
     sizes = {"num_rounds": num_rounds, "num_awaited": schedule.num_awaited}
-    limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, is_on_device=True)
+    limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, limits.of_device)
     seconds = arguments.real("message_seconds", message_seconds, low=0.0)
 
     def advance(state: PyTree, t: Array) -> tuple[PyTree, Round]:
