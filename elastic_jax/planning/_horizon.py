@@ -35,8 +35,8 @@ class Horizon(NamedTuple):
     """After which its messages repeat."""
     rare: int
     """Mean distance of its rarest random event, such as a worker that leaves; 0 without any."""
-    width: int
-    """Not steps: number of workers, or of pairs of them, that each step looks at."""
+    work: int
+    """Not steps: the rough cost of simulating one step, to which a worker adds 1."""
 
 
 def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
@@ -56,7 +56,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     rare = [1 / value for _, own, value in numbers if own in _CHANCES and value > 0]
     rare += [value for _, own, value in numbers if own.endswith("period") and isinstance(value, float)]
     cycles = {**periods, **traces, " and ".join(periods) + " together" if periods else "its mixing": how.cycle}
-    if timing.own_times(algorithm) is not None:  # workers arrive in turn
+    if has_own_times := timing.own_times(algorithm) in ("clock", "schedule"):  # workers arrive in turn
         cycles["num_workers"] = n // math.gcd(n, num_active)
     width = n * n if how.waits is not None else n
     most = min(MOST_PERIOD, MOST_WORK // width)
@@ -73,7 +73,8 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     cycle = 1
     for steps in sorted(cycles.values(), reverse=True):
         cycle = together(cycle, steps)
-    return Horizon(max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(rare, default=0)), width)
+    work = 4 + n // 32 if has_own_times else 24 + n + (width - n) // 8
+    return Horizon(max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(rare, default=0)), work)
 
 
 def together(first: int, second: int) -> int:

@@ -31,8 +31,8 @@ MIN_ROUNDS = 16
 """Smallest number of averagings that means are taken over, unless they are very far apart."""
 TOLERANCE = 0.002
 """Standard error of the seconds per step, as a fraction of them, at which a simulation ends."""
-_WORK, _WORK_OF_STEP = 4 * 10**7, 24
-"""Work after which a simulation ends, in steps of one worker: a few seconds. And that of a step without workers."""
+_WORK = 15 * 10**6
+"""`Horizon.work` after which a simulation ends: a few seconds."""
 _WORK_OF_LOG = 16
 """Multiple of that work which one pass through recorded times may take."""
 
@@ -113,7 +113,7 @@ def simulate(
         ValueError: the time depends on the gradients.
     """
     clock, remarks = cases[0].clock, []
-    affordable = int(effort * _WORK) // (_WORK_OF_STEP + horizon.width)
+    affordable = int(effort * _WORK) // horizon.work
     of_log = math.ceil(clock.num_recorded * steps_per_gradient)
     if of_log > effort * _WORK_OF_LOG * affordable:
         sampled = partial(_in_stretches, length=max(64, horizon.cycle), of_log=clock.num_recorded)
@@ -127,11 +127,11 @@ def simulate(
     if MIN_ROUNDS * horizon.rare > affordable:
         remarks.append(f"An event that happens once in {horizon.rare} steps is too rare for this simulation.")
     with jax.enable_x64(True), jax.default_device(_cpu()):  # sums of many steps need float64
-        take, has_losses = _compiled(name, make(cases[0]), cases, shapes)
+        take, has_losses = _compiled(name, algorithm := make(cases[0]), cases, shapes)
         take(horizon.start + max(2 * horizon.cycle, unsettled))
         batches = [take(batch), take(batch)]
         most = max(2, affordable // batch)
-        while len(batches) < most and not _is_exact(batches, TOLERANCE / effort, is_alone=horizon.width == 1):
+        while len(batches) < most and not _is_exact(batches, TOLERANCE / effort, is_alone=algorithm.num_workers == 1):
             batches += [take(batch) for _ in range(min(len(batches), most - len(batches)))]
     if has_losses:
         remarks.append("Its time depends on its losses, which were held constant; a run in which they fall differs.")
