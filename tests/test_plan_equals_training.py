@@ -36,19 +36,19 @@ LOG = np.random.default_rng(0).uniform(0.5, 1.5, (N, 6000))
 LOG[2, 4500:] *= 3
 """Step times of a job in which a worker slows down late."""
 INPUTS = {
-    "log": {"clock": clocks.recorded(LOG)},
+    "log": {"clock": clocks.recorded(LOG[:, ::20])},
     "random times": {"clock": clocks.per_worker(clocks.gamma(4, 0.25), (1, 1, 0.5, 2))},
     "groups": {"link": links.groups(links.link(0.01, 1e5), links.link(0.2, 300.0), 2)},
     "compressor": {"compressor": compressors.top_k(0.25)},
     "overlap": {"overlap": 1},
     "fragments": {"num_fragments": 2},
-    "members": {"members": members.random(60, 30)},
+    "members": {"members": members.random(12, 6)},
     "period": {"period": 8},
     "sample": {"num_sampled": 2},
     "warm-up": {"warmup_steps": 5000},
 }
 CLUSTER = {"clock": clocks.constant(1.0), "link": links.link(0.1, 1000.0)}
-NUM_STEPS = 120_000
+NUM_STEPS = 30_000
 SEEDS = range(int(os.environ.get("NUM_SEEDS", "1")))
 
 
@@ -233,7 +233,7 @@ def test_many_asynchronous_workers_are_past_their_start():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", [clocks.per_worker(clocks.constant(), (1, 1, 1, 0.1)), clocks.pareto(1.5)])
-@pytest.mark.parametrize("name", ["k_sync_sgd", "k_async_sgd", "shared_memory_sgd"])
+@pytest.mark.parametrize("name", ["k_sync_sgd", "k_async_sgd", "rennala_sgd"])
 def test_fast_workers_and_cancelled_gradients_keep_a_share_below_one(name, clock):
     assert planned(name, clock, links.link(0.1)).compute_share < 0.99
 

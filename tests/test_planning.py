@@ -1,6 +1,5 @@
 """The planner: predictions without training, against measured runs and closed forms."""
 
-import inspect
 import json
 import re
 
@@ -134,15 +133,10 @@ def test_a_time_that_depends_on_gradients_is_refused():
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_no_method_is_faster_than_its_workers_compute(name):
     """In any round of n gradients; messages and waiting only add to it."""
-    build = inspect.signature(algorithms.variant(name).build).parameters
-    if "schedule" in build and "clock" not in build:
-        with pytest.raises(ValueError, match=r"has its clock in schedule="):
-            one(name)
-        return
     alone = one(name, num_parameters=100, clock=clocks.constant(1.0))
     linked = one(name, num_parameters=100, clock=clocks.constant(1.0), link=links.link(0.25))
     assert alone.seconds_per_round >= 0.999
-    assert 0 < alone.compute_share <= 1.001
+    assert 0 < alone.compute_share <= 1
     assert linked.seconds_per_round >= alone.seconds_per_round
 
 

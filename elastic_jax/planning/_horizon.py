@@ -46,8 +46,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
         ValueError: it is past a limit of this module.
     """
     n, how = algorithm.num_workers, algorithm.communication
-    bound = {**base.hyper_parameters(algorithm), **getattr(algorithm.step, "made_by", ("", {}))[1]}
-    numbers = list(_numbers(bound))
+    numbers = list(_numbers({**base.hyper_parameters(algorithm), **call_of(algorithm.step)}))
     if how.waits is not None and n > MOST_IN_GRAPH:
         raise ValueError(f"num_workers = {n} is out of range for {name}; a plan takes at most {MOST_IN_GRAPH}")
     periods = {label: value for label, own, value in numbers if own.endswith("period") and isinstance(value, int)}
@@ -75,6 +74,11 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
         cycle = together(cycle, steps)
     work = 4 + n // 32 if has_own_times else 24 + n + (width - n) // 8
     return Horizon(max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(rare, default=0)), work)
+
+
+def call_of(part: Any) -> Mapping[str, Any]:
+    """Return the arguments with which a part of the library was made; none for anything else."""
+    return (getattr(part, "made_by", None) or ("", {}))[1]
 
 
 def together(first: int, second: int) -> int:

@@ -10,17 +10,19 @@ from typing import Any, NamedTuple
 
 import jax
 
-from elastic_jax import algorithms, base, stacked
+from elastic_jax import algorithms, base, links
 from elastic_jax._core import arguments, by_name, descriptions
 from elastic_jax._methods import timing
 from elastic_jax.base import Algorithm, Params
 from elastic_jax.clocks import Clock
 from elastic_jax.periods import Period
-from elastic_jax.planning._horizon import MOST_PERIOD
+from elastic_jax.planning import _simulation
+from elastic_jax.planning._horizon import MOST_PERIOD, call_of
 from elastic_jax.planning._simulation import Case, oracle
 
 REPLACED = ("oracle", "num_workers", "clock", "link")
 """Arguments of a variant that a plan gives itself."""
+_MOST_VECTORS = 1024
 _MATRIX = 4096
 """Side of a typical layer of a large model."""
 
@@ -43,27 +45,23 @@ class Method(NamedTuple):
 
     def make(self, case: Case) -> Algorithm:
         """Build it; if it has its own times, with the clock and the link of this cluster."""
-        given = {name: value for name, value in case._asdict().items() if self.takes(name)}
-        given |= {"oracle": oracle, "num_workers": self.num_workers}
-        algorithm: Algorithm = by_name.call(self.build, self.bound, what=self.name, **given)
+        algorithm = self._build(case)
         holder = timing.own_times(algorithm)
-        if holder is None or "clock" in given:
+        if holder is None or self.takes("clock"):
             return algorithm
-        part = base.hyper_parameters(algorithm)[holder]
+        part = base.hyper_parameters(self._build(case._replace(link=links.link())))[holder]  # a link would alter it
         if not self.takes(holder) or call_of(part).get("clock", "recorded") is not None:
             raise ValueError(
                 f"{self.name} has its clock in {holder}=, which a plan cannot replace; leave that clock out, or "
                 "measure the time in a run, with metrics.total_seconds"
             )
-        algorithm = by_name.call(
-            self.build, {**self.bound, holder: with_clock(part, case.clock)}, what=self.name, **given
-        )
+        return self._replace(bound={**self.bound, holder: with_clock(part, case.clock)})._build(case)
+
+    def _build(self, case: Case) -> Algorithm:
+        given = {name: value for name, value in case._asdict().items() if self.takes(name)}
+        given |= {"oracle": oracle, "num_workers": self.num_workers}
+        algorithm: Algorithm = by_name.call(self.build, self.bound, what=self.name, **given)
         return algorithm
-
-
-def call_of(part: Any) -> Mapping[str, Any]:
-    """Return the arguments with which a part of the library was made; none for anything else."""
-    return (getattr(part, "made_by", None) or ("", {}))[1]
 
 
 def with_clock(part: Any, clock: Clock | None) -> Any:
@@ -140,8 +138,24 @@ def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Para
                 f"times the bits of {_MATRIX} × {_MATRIX} matrices. Give the model itself."
             )
     number = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1
-    if not 1 < number <= stacked.num_elements(vector):
-        return vector, tuple(remarks)
-    sizes = [(vector.size + place) // number for place in range(number)]
-    remarks.append(f"Its {number} fragments were taken to be of equal size.")
-    return [jax.ShapeDtypeStruct((size,), vector.dtype) for size in sizes], tuple(remarks)
+    if 1 < number <= min(vector.size, _MOST_VECTORS):
+        remarks.append(f"Its {number} fragments were taken to be of equal size.")
+    else:
+        number = 1
+    try:
+        if vector.size > 2**30:
+            _simulation.num_active(algorithm, _split(vector, number))
+    except OverflowError:  # indices of a compressor are int32
+        number *= -(-vector.size // (number * 2**30))
+        if number > _MOST_VECTORS:
+            raise ValueError(
+                f"num_parameters = {vector.size} is out of range for these messages; it must be at most "
+                f"{_MOST_VECTORS * 2**30}"
+            ) from None
+        remarks.append(f"The model was cut into {number} vectors, since one is too long for its compressor.")
+    return _split(vector, number), tuple(remarks)
+
+
+def _split(vector: jax.ShapeDtypeStruct, number: int) -> Params:
+    parts = [jax.ShapeDtypeStruct(((vector.size + place) // number,), vector.dtype) for place in range(number)]
+    return parts if number > 1 else vector

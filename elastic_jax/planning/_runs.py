@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from elastic_jax import algorithms, base
 from elastic_jax._core import by_name, descriptions
 from elastic_jax._methods import cuts
-from elastic_jax.planning import _methods, _rows, _simulation
+from elastic_jax.planning import _horizon, _methods, _rows, _simulation
 from elastic_jax.planning._periods import SmallestPeriod, period_for
 from elastic_jax.planning._rows import Row, plan
 
@@ -118,7 +118,7 @@ def _for_model(own: dict[str, Any], params: Any) -> dict[str, Any]:
 
 
 def _without_clock(part: Any) -> Any:
-    return part if _methods.call_of(part).get("clock") is None else _methods.with_clock(part, None)
+    return part if _horizon.call_of(part).get("clock") is None else _methods.with_clock(part, None)
 
 
 def _recorded_arguments(
@@ -144,6 +144,11 @@ def _from_record(name: str, value: Any) -> dict[str, Any]:
     """Return arguments from the record of one: plain data, or a part such as {"part": "compressors.top_k", ...}."""
     if not isinstance(value, dict):
         return {name: value}
+    if name == "schedule" and "rule" in value.get("init", {}):  # with a link, only what it has bound is recorded
+        start = value["init"]
+        value = {"part": start["rule"], "num_jobs": start["num_jobs"]} | {
+            size: value[size] for size in ("num_workers", "num_awaited")
+        }
     if name == "leaf_delays":
         return {name: value.get("delay")}
     if name == "fragments":  # their number is recorded, too

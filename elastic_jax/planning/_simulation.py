@@ -84,7 +84,8 @@ _DATA = np.float32(1), np.float32(0)
 def num_active(algorithm: Algorithm, shapes: Params) -> int:
     """Return the number of slots for gradients in a step."""
     key = jax.random.key(0)
-    info = jax.eval_shape(lambda params: algorithm.step(key, algorithm.init(key, params), _DATA)[1], shapes)
+    with jax.enable_x64(True):
+        info = jax.eval_shape(lambda params: algorithm.step(key, algorithm.init(key, params), _DATA)[1], shapes)
     return len(info.workers)
 
 
