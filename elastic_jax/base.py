@@ -445,7 +445,11 @@ def module_of(algorithm: Algorithm) -> ModuleType:
 
 def oracle_of(algorithm: Algorithm) -> Oracle | None:
     """Return the oracle that `build` was given; None if the step does not have one."""
-    oracle = getattr(algorithm.step, "keywords", {}).get("oracle")
+    return unchecked(getattr(algorithm.step, "keywords", {}).get("oracle"))
+
+
+def unchecked(oracle: Oracle | None) -> Oracle | None:
+    """Return the oracle that `check_oracle` was given; any other is returned as it is."""
     return oracle.keywords["oracle"] if isinstance(oracle, partial) and oracle.func is _checked else oracle
 
 

@@ -1,7 +1,7 @@
 """Deadlines: how many layers each worker's back-propagation has reached when a round ends.
 
 Back-propagation computes a gradient layer by layer, beginning with the last layer. Layers are the leaves of the
-parameters, in their order. A worker that has not reached the first layer at the deadline has only the gradient of the
+parameters, in `leaf_order`. A worker that has not reached the first layer at the deadline has only the gradient of the
 last ones. Workers are independent of each other and of the samples: depths are drawn from the key of the schedule.
 """
 
@@ -126,7 +126,7 @@ somebody = prob_any_reaches
 
 
 def reached(depths: Array, num_layers: int) -> Array:
-    """Return bool[n, L]: whether a layer, in the order of the parameters, is among the last `depths` int32[n] ones."""
+    """Return bool[n, L]: whether a layer, from the first to the last, is among the last `depths` int32[n] ones."""
     return jnp.arange(num_layers, dtype=jnp.int32)[None] >= num_layers - depths[:, None]
 
 

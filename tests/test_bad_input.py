@@ -281,6 +281,9 @@ CHECKS_AND_SHAPES = {
     metrics.check_measure,
     oracles.batch_size,  # takes any oracle
     oracles.chosen_strategy,
+    oracles.check_loss,
+    oracles.leaf_ranks,
+    normalization.of_batch,  # takes any function of any tree
     supervised.compile_evaluation,  # takes any problem
     # what `build` has checked already
     finite_sum.examples,
@@ -319,7 +322,7 @@ def test_public_functions_reject(function, others, name, values, data):
 
 def public_functions():
     """Yield the functions of oracles, devices, run and metrics, and those of problems that have an "Args:" section."""
-    names = [f"problems.{found.name}" for found in pkgutil.iter_modules(problems.__path__)]
+    names = [f"problems.{found.name}" for found in pkgutil.iter_modules(problems.__path__) if found.name[0] != "_"]
     for name in ["oracles", "devices", "run", "metrics", "stability", *names]:
         module = importlib.import_module(f"elastic_jax.{name}")
         for attribute, function in vars(module).items():

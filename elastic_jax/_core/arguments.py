@@ -387,7 +387,12 @@ def float_params(name: str, params: Any) -> Any:
     for path, leaf in leaves:
         if _dtype(leaf) == np.longdouble or not jnp.issubdtype(_dtype(leaf), jnp.floating):
             where = name + jax.tree_util.keystr(path)
-            raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array")
+            is_random = "rng" in where.lower() or jnp.issubdtype(_dtype(leaf), jax.dtypes.prng_key)
+            hint = (
+                ". Keep the state of random numbers out of the parameters, and pass takes_key=True for a loss with "
+                "dropout: see 'Dropout and batch normalisation' in docs/start.md"
+            )
+            raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array{hint * is_random}")
     params = jax.tree.map(native, params)
     return jax.tree.map(lambda leaf: owned(leaf, jax.dtypes.canonicalize_dtype(_dtype(leaf))), params)
 

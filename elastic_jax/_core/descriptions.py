@@ -116,8 +116,12 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
 def _function(function: Any) -> dict[str, Any]:
     name = getattr(function, "__qualname__", type(function).__qualname__)
     is_private = name.startswith("_") or "<" in name
-    is_ours = getattr(function, "__module__", "").partition(".")[0] == LIBRARY
-    return {} if is_ours and is_private else {"function": name}
+    return {} if is_ours(function) and is_private else {"function": name}
+
+
+def is_ours(function: Any) -> bool:
+    """Return whether a function, with or without bound arguments, is one of this library."""
+    return str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0] == LIBRARY
 
 
 def checksum(leaf: Any) -> str:

@@ -144,6 +144,12 @@ def random_function(equation: JaxprEqn) -> str | None:
     return equation.params.get("name") if is_own else None
 
 
+def callers(equation: JaxprEqn, package: str) -> set[str]:
+    """Return the names of a package's functions that were running when an equation was traced."""
+    frames = getattr(equation.source_info.traceback, "frames", ())
+    return {frame.function_name for frame in frames if re.search(rf"[/\\]{package}[/\\]", frame.file_name)}
+
+
 def without_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
     """Return a program with the same arguments, and only the equations that its results need."""
     program, _ = dce_jaxpr(closed.jaxpr, [True] * len(closed.out_avals), instantiate=True)

@@ -6,9 +6,11 @@ Stages are numbered from 0, and the last of S is not late: τ = S - 1 - stage. P
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -16,7 +18,8 @@ import jax
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax.base import Params, PyTree
+from elastic_jax._methods import layers
+from elastic_jax.base import Oracle, Params, PyTree
 
 LeafDelays: TypeAlias = Callable[[Params], PyTree]
 """Maps parameters [...] to a tree of ints with the same structure: τ of each leaf, in steps."""
@@ -24,12 +27,14 @@ LeafDelays: TypeAlias = Callable[[Params], PyTree]
 NUM_STAGES = 4
 
 
-def leaf_delays(delays: Any, num_stages: Any, leaf_stages: Any) -> LeafDelays:
-    """Check the arguments of a variant with these names, of which `delays` excludes the other two."""
+def leaf_delays(delays: Any, num_stages: Any, leaf_stages: Any, leaf_order: Any, oracle: Oracle) -> LeafDelays:
+    """Check the arguments of a variant with these names, of which `delays` excludes the next two."""
+    arguments.one_of("leaf_order", leaf_order, layers.ORDERS)
     if delays is None:
         num_stages = NUM_STAGES if num_stages is None else arguments.integer("num_stages", num_stages, low=1)
-        stage_of = None if leaf_stages is None else of_path("leaf_stages", leaf_stages)
-        return partial(_of_stages, num_stages=num_stages, stage_of=stage_of)
+        if leaf_stages is None:
+            return partial(_of_layers, num_stages=num_stages, leaf_order=leaf_order, oracle=oracle)
+        return partial(_of_stages, num_stages=num_stages, stage_of=of_path("leaf_stages", leaf_stages))
     for name, value in (("num_stages", num_stages), ("leaf_stages", leaf_stages)):
         if value is not None:
             raise ValueError(f"{name} = {value!r} and leaf_delays= are both given; give one of them")
@@ -65,6 +70,16 @@ def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[
                 raise ValueError(
                     f"{name} = {parts!r}: {part!r} is not in any path; paths are {paths[0]!r} to {paths[-1]!r}"
                 )
+        for path in paths:
+            part = next((part for part in parts if part in path), "")
+            if part[-1:].isdigit() and not re.search(rf"{re.escape(part)}(?!\d)", path):
+                warnings.warn(
+                    f"{name} = {parts!r}: {part!r} also counts for {path!r}, since it is a part of that path; to "
+                    f"mean only this number, write {part + '/'!r}",
+                    UserWarning,
+                    stacklevel=1,
+                )
+                break
     return [function(path) for path in paths]
 
 
@@ -94,29 +109,80 @@ def _of_paths(params: Params, *, delay_of: Callable[[str], int]) -> PyTree:
     return treedef.unflatten(_numbers("leaf_delays", delay_of, paths))
 
 
-def _of_stages(params: Params, *, num_stages: int, stage_of: Callable[[str], int] | None) -> PyTree:
+def _of_stages(params: Params, *, num_stages: int, stage_of: Callable[[str], int]) -> PyTree:
     paths, treedef = leaf_paths(params)
-    if stage_of is None:
-        stages = _equal_stages(paths, [np.shape(leaf) for leaf in jax.tree.leaves(params)], num_stages)
-    else:
-        stages = _numbers("leaf_stages", stage_of, paths, high=num_stages - 1)
+    stages = _numbers("leaf_stages", stage_of, paths, high=num_stages - 1)
     return treedef.unflatten([num_stages - 1 - stage for stage in stages])
 
 
-def _equal_stages(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) -> list[int]:
+def _of_layers(params: Params, *, num_stages: int, leaf_order: str, oracle: Oracle) -> PyTree:
+    """Return the delays of stages of about equal size, along the forward pass or by names."""
+    (paths, treedef), keys = leaf_paths(params), layers.paths(params)
+    shapes = [np.shape(leaf) for leaf in jax.tree.leaves(params)]
+    ranks = layers.ranks(oracle, params) if leaf_order == "forward" else None
+    stages = _by_names(paths, shapes, num_stages) if ranks is None else _by_ranks(keys, shapes, num_stages, ranks)
+    if leaf_order == "forward":
+        _warn_of_guess(keys, stages, ranks or [0] * len(keys))
+    return treedef.unflatten([num_stages - 1 - stage for stage in stages])
+
+
+def _by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, ranks: Sequence[int]) -> list[int]:
+    """Cut the leaves in the order of their ranks. A bias is in the stage of the kernel or scale before it."""
+    order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], _first_number(layers.text(keys[leaf]))))
+    owners = {order[0]: order[0]}
+    for before, leaf in itertools.pairwise(order):
+        is_bias = len(shapes[leaf]) < len(shapes[before]) or layers.text(keys[leaf][-1:]) == "bias"
+        owners[leaf] = owners[before] if is_bias and keys[leaf][:-1] == keys[before][:-1] else leaf
+    # within a layer as in the tree, so that names which are in the right order give the same stages
+    places = np.argsort(order)
+    stages = _equal_stages(sorted(order, key=lambda leaf: (places[owners[leaf]], leaf)), shapes, num_stages)
+    return [int(stages[owners[leaf]]) for leaf in range(len(keys))]
+
+
+def _warn_of_guess(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> None:
+    """Warn if nothing but their names has put two leaves into different stages."""
+    order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], stages[leaf]))
+    if any(
+        ranks[one] == ranks[other] and stages[one] != stages[other] and layers.is_by_name(keys[one], keys[other])
+        for one, other in itertools.pairwise(order)
+    ):
+        modules = [layers.text(path[:-1] or path) for path in keys]
+        if len(set(modules)) == 1:
+            modules = list(map(layers.text, keys))
+        names = {stage: [modules[leaf] for leaf in order if stages[leaf] == stage] for stage in stages}
+        listed = "; ".join(f"stage {stage}: {layers.shown(names[stage])}" for stage in sorted(names))
+        warnings.warn(
+            f"{layers.GUESSED}, since the forward pass cannot be read from the oracle: {listed}. Give leaf_stages, "
+            "or leaf_order='names' if this is right",
+            UserWarning,
+            stacklevel=1,
+        )
+
+
+def _first_number(path: str) -> int:
+    return int(number[0]) if (number := re.search(r"\d+", path)) else -1
+
+
+def _equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> np.ndarray:
+    """Return the stage of each leaf, if the leaves are cut in this order into stages of about equal size."""
+    sizes = np.array([math.prod(shape) for shape in shapes])
+    ends = np.cumsum(sizes[order])
+    middles = ends - sizes[order] / 2
+    stages = np.zeros(len(shapes), int)
+    stages[order] = np.minimum(num_stages * middles // max(ends[-1], 1), num_stages - 1)
+    return stages
+
+
+def _by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) -> list[int]:
     """Sort leaves by the first number in their paths, and cut them into stages with about equal numbers of entries.
 
     A bias, which comes before its kernel in the tree, is then moved to the stage of the kernel.
     """
-    layers = [int(number[0]) if (number := re.search(r"\d+", path)) else -1 for path in paths]
-    order, sizes = np.argsort(layers, kind="stable"), np.array([math.prod(shape) for shape in shapes])
-    ends = np.cumsum(sizes[order])
-    middles = ends - sizes[order] / 2
-    stages = np.zeros(len(paths), int)
-    stages[order] = np.minimum(num_stages * middles // max(ends[-1], 1), num_stages - 1)
+    numbers = [_first_number(path) for path in paths]
+    stages = _equal_stages(np.argsort(numbers, kind="stable"), shapes, num_stages)
     kernels: dict[tuple[int, str], int] = {}
     for place in reversed(range(len(paths))):
-        module = layers[place], paths[place].rpartition("/")[0]
+        module = numbers[place], paths[place].rpartition("/")[0]
         if len(shapes[place]) > 1:
             kernels[module] = stages[place]
         stages[place] = kernels.get(module, stages[place])

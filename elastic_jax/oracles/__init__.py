@@ -25,12 +25,13 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from elastic_jax import devices, stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Oracle, Params, PyTree
-from elastic_jax.oracles import batches, one_worker, strategies
+from elastic_jax.oracles import batches, forward_pass, one_worker, strategies
+from elastic_jax.oracles.one_worker import Weighted as Weighted
 
 
 @descriptions.part(name="oracles.from_loss")
 def from_loss(
-    loss: Callable[..., Array],
+    loss: Callable[..., Array | Weighted],
     *,
     batch_size: int | None = None,
     takes_key: bool = False,
@@ -42,7 +43,7 @@ def from_loss(
 
     Args:
         loss: `loss(params, batch) -> float[]`, or `loss(params, batch, key)` with `takes_key`, for one worker: params
-            are [...], without a worker axis.
+            are [...], without a worker axis. It may return a `Weighted`.
         batch_size: examples in a worker's mini-batch, drawn uniformly with replacement from its shard. The `data` of a
             step is then a `base.Shards`, and `batch` has examples [batch_size, ...]. None: `batch` is the worker's row
             of `data`, whose leaves are [n, ...].
@@ -72,7 +73,7 @@ def from_loss(
         [[-1.0], [-3.0]]
     """
     arguments.function("loss", loss, "(params, batch) -> float[]")
-    return _build(partial(one_worker.from_loss, loss=loss), batch_size, takes_key, strategy, chunk, mesh)
+    return _build(one_worker.OfLoss(one_worker.from_loss, loss=loss), batch_size, takes_key, strategy, chunk, mesh)
 
 
 @descriptions.part(name="oracles.from_value_and_grad")
@@ -145,6 +146,64 @@ def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
     if _is_ours(oracle):
         num_workers = arguments.integer("num_workers", num_workers, low=1)
         batches.check(data, batch_size=oracle.keywords["batch_size"], num_workers=num_workers)
+
+
+def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
+    """Check how the loss of an oracle from `from_loss` treats dropout and running statistics; it is only traced.
+
+    Args:
+        oracle: any; others are not checked, nor are those of `supervised.build`, which has checked them.
+        params: [...]; only shapes and dtypes matter.
+        data: the data of the step; again, only shapes and dtypes matter.
+
+    Raises:
+        ValueError: flax's dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
+    """
+    of_loss = _of_loss(oracle)
+    if of_loss is None or of_loss.batch is not None or descriptions.is_ours(of_loss.keywords["loss"]):
+        return
+    if traced := _traced(oracle, params, data):
+        forward_pass.check_state(traced, params, _batch(oracle, data), stacklevel=2)
+
+
+def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, ...] | None:
+    """Return a number for each leaf of the parameters that grows along the forward pass; None if it is unknown.
+
+    A leaf has the number of the first operation of the loss that combines it with the batch. The loss is only traced.
+
+    Args:
+        oracle: any; only one from `from_loss` shows its forward pass.
+        params: [...]; only shapes and dtypes matter.
+        data: the data of the step; an oracle of `supervised.build` does not need them.
+    """
+    of_loss = _of_loss(oracle)
+    if of_loss is None or (data is None and of_loss.batch is None):
+        return None
+    shapes = jax.eval_shape(lambda tree: tree, params)
+    asked = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree_util.tree_leaves_with_path(shapes)]
+    if of_loss.ranks[0] != asked:
+        traced = _traced(oracle, shapes, data)
+        of_loss.ranks = asked, traced and forward_pass.ranks(traced)
+    return of_loss.ranks[1]
+
+
+def _of_loss(oracle: Any) -> one_worker.OfLoss | None:
+    function = oracle.keywords["value_and_grad"] if _is_ours(oracle) else None
+    return function if isinstance(function, one_worker.OfLoss) else None
+
+
+def _batch(oracle: Any, data: PyTree) -> PyTree:
+    """Return the shapes of one worker's batch."""
+    known, size = oracle.keywords["value_and_grad"].batch, oracle.keywords["batch_size"]
+    if known is not None:
+        return known
+    rows, first, leading = (data, 1, ()) if size is None else (getattr(data, "examples", ()), 2, (size,))
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((*leading, *leaf.shape[first:]), leaf.dtype), rows)
+
+
+def _traced(oracle: Any, params: Params, data: PyTree) -> forward_pass.Pass | None:
+    loss = oracle.keywords["value_and_grad"].keywords["loss"]
+    return forward_pass.trace(loss, params, _batch(oracle, data), takes_key=oracle.keywords["takes_key"])
 
 
 def batch_size(oracle: Oracle) -> int | None:

@@ -7,19 +7,53 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax import Array
+from jax import Array, lax
 
 from elastic_jax._core import arguments
-from elastic_jax.base import Params
+from elastic_jax.base import Params, PyTree
+from elastic_jax.oracles import forward_pass
+
+_RECIPES = {
+    "InvalidRngError": forward_pass.DROPOUT,
+    "ModifyScopeVariableError": forward_pass.STATISTICS,
+    "ScopeCollectionNotFound": forward_pass.STATISTICS,
+    "TraceContextError": f"Merge the model in the loss, with nnx.merge(..., copy=True). {forward_pass.DROPOUT}",
+}
+"""{error of flax about the state of a layer: what to do here}."""
 
 
-def from_loss(params: Params, *batch: Any, loss: Callable[..., Array]) -> tuple[Array, Params]:
+class Weighted(NamedTuple):
+    """A weighted mean, with the sum of its weights: the result of a loss over unmasked tokens, or with class weights.
+
+    The weight says how much a batch counts beside others when the loss on all data is measured. It does not scale the
+    gradient, except that a batch of weight 0 has the loss 0 and the gradient 0, even if its value is 0/0.
+    """
+
+    value: Array
+    """float[]: Σ_j w_j loss_j / Σ_j w_j. In a `supervised.Measure`, [b]: that of each example."""
+    weight: Array
+    """Of the same shape, >= 0: Σ_j w_j, such as the number of unmasked tokens."""
+
+
+class OfLoss(partial[tuple[Array, Params]]):
+    """`from_loss` with its loss, and what is known about that. Records of runs show only the loss."""
+
+    batch: PyTree = None
+    """The shapes of a batch, if the problem has told them; it has then checked the loss, too."""
+    ranks: tuple[Any, tuple[int, ...] | None] = (None, None)
+    """The paths and shapes of the last parameters that were asked about, and their `forward_pass.ranks`."""
+
+
+def from_loss(params: Params, *batch: Any, loss: Callable[..., Any]) -> tuple[Array, Params]:
     """Return the loss and gradient of `loss(params, *batch) -> float[]`; `batch` may be followed by a key."""
-    return jax.value_and_grad(partial(_loss, loss))(params, *batch)
+    (value, is_empty), grad = jax.value_and_grad(partial(_loss, loss), has_aux=True)(params, *batch)
+    if is_empty is None:
+        return value, grad
+    return jax.tree.map(lambda leaf: lax.select(is_empty, jnp.zeros_like(leaf), leaf), (value, grad))
 
 
 def from_value_and_grad(params: Params, *batch: Any, value_and_grad: Callable[..., Any]) -> tuple[Array, Params]:
@@ -38,8 +72,20 @@ def from_grad(params: Params, *batch: Any, grad: Callable[..., Params]) -> tuple
     return jnp.where(is_finite, jnp.zeros((), dtype), jnp.full((), jnp.nan, dtype)), gradient
 
 
-def _loss(loss: Callable[..., Array], params: Params, *batch: Any) -> Array:
-    return arguments.floats("loss(params, batch)", _call("loss", loss, params, *batch), ())
+def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array, Array | None]:
+    """Return the loss, and whether its weight is 0; None if it has none."""
+    result = _call("loss", loss, params, *batch)
+    if isinstance(result, Weighted):
+        if jnp.shape(result.weight) != ():
+            raise TypeError(f"the loss has the weight {arguments.describe(result.weight)}; it must be one number")
+        return arguments.floats("loss(params, batch).value", result.value, ()), jnp.asarray(result.weight) == 0
+    if isinstance(result, tuple):
+        raise TypeError(
+            f"loss(params, batch) = {arguments.describe(result)}; it must be a floating-point array of shape (), or "
+            "oracles.Weighted(mean, weight) for a mean over unmasked tokens. It cannot return a new state, such as "
+            "batch_stats: see 'Dropout and batch normalisation' in docs/start.md"
+        )
+    return arguments.floats("loss(params, batch)", result, ()), None
 
 
 def _call(name: str, function: Callable[..., Any], params: Params, *batch: Any) -> Any:
@@ -52,3 +98,7 @@ def _call(name: str, function: Callable[..., Any], params: Params, *batch: Any) 
         raise TypeError(
             f"{name} = {function!r} cannot take params = {arguments.describe(params)} with batch = {given}: {cause}"
         ) from error
+    except Exception as error:
+        if recipe := _RECIPES.get(type(error).__name__):
+            raise TypeError(f"{name} = {function!r} fails in flax: {error}\n{recipe}") from error
+        raise

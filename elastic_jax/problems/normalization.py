@@ -17,6 +17,7 @@ normalisation).
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -63,11 +64,11 @@ def batch_statistics(module: nn.Module, params: Params, batches: Array) -> PyTre
         The collection "batch_stats" of `module`: means [c] and variances [c].
     """
 
-    def of_batch(batch: Array) -> PyTree:
+    def of_one(batch: Array) -> PyTree:
         _, updated = flax_modules.apply(module, {"params": params}, batch, mutable=["batch_stats"])
         return updated["batch_stats"]
 
-    rows = traverse_util.flatten_dict(lax.map(of_batch, batches))
+    rows = traverse_util.flatten_dict(lax.map(of_one, batches))
     moments = {}
     for path, row in rows.items():
         if path[-1] == "mean":
@@ -75,6 +76,24 @@ def batch_statistics(module: nn.Module, params: Params, batches: Array) -> PyTre
             moments[path] = stacked.worker_mean(row)
             moments[var] = stacked.worker_mean(rows[var] + (row - moments[path][None]) ** 2)
     return traverse_util.unflatten_dict(moments)
+
+
+def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
+    """Return the statistics of one batch, from layers that keep running averages with any momentum m < 1.
+
+    An update gives m s + (1 - m) s_B, which is solved for s_B from the updates of s = 0 and of s = 1.
+
+    Args:
+        update: `update(statistics) -> statistics`, one pass over the batch in training mode.
+        statistics: any values of them, such as the collection "batch_stats" or the `nnx.BatchStat`s of a new model.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> print(of_batch(lambda mean: 0.75 * mean + 0.25 * 5.0, jnp.zeros(())))
+        5.0
+    """
+    of_zeros, of_ones = (update(jax.tree.map(fill, statistics)) for fill in (jnp.zeros_like, jnp.ones_like))
+    return jax.tree.map(lambda low, high: low / (1 - (high - low)), of_zeros, of_ones)
 
 
 def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:

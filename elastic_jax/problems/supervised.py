@@ -1,10 +1,11 @@
 """Build a `base.Problem` for supervised learning from a loss, a starting point and examples.
 
-    f(x) = (1/n) Σ_i f_i(x),    f_i(x) = (1/m_i) Σ_j loss(x, ξ_ij)
+    f(x) = (1/n) Σ_i f_i(x),    f_i(x) = Σ_j w_ij loss(x, ξ_ij) / Σ_j w_ij
 
-over the m_i examples ξ_ij of worker i. The stochastic gradient of worker i is that of the mean loss over a mini-batch,
-drawn with replacement from its examples. It is an unbiased estimate of ∇f_i if the loss of an example does not depend
-on the others in its batch. `objective` sums over all examples in blocks, which bounds its memory.
+over the examples ξ_ij of worker i. Their weights w_ij are 1, unless the loss returns a `Weighted`, such as a mean over
+tokens with their number. The stochastic gradient of worker i is that of the mean loss over a mini-batch, drawn with
+replacement from its examples. It is an unbiased estimate of ∇f_i if the weights are equal, and the loss of an example
+does not depend on the others in its batch. `objective` sums over all examples in blocks, which bounds its memory.
 
 Use it to train your own model: write `init` and `loss`, and pass them to `build`. The model need not be a flax module.
 """
@@ -12,6 +13,7 @@ Use it to train your own model: write `init` and `loss`, and pass them to `build
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -25,9 +27,15 @@ from elastic_jax import base, data, oracles
 from elastic_jax._core import arguments, arrays, convolutions, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
+from elastic_jax.oracles import Weighted as Weighted
+from elastic_jax.oracles import forward_pass
+from elastic_jax.problems import _means
 
-Measure = Callable[[Any, PyTree], Mapping[str, Array]]
-"""`measure(params, batch) -> {name: float[b]}`: values of each example of a batch, including "loss"."""
+Measure = Callable[[Any, PyTree], Mapping[str, Array | Weighted]]
+"""`measure(params, batch) -> {name: float[b]}`: values of each example of a batch, including "loss".
+
+A value that is a mean over the tokens of each example is a `Weighted` of float[b] and their numbers [b].
+"""
 
 
 def objective(
@@ -39,7 +47,10 @@ def objective(
     calibration: PyTree = (),
     block_size: int = 256,
 ) -> Array:
-    """Return f(params), float[]: the mean over workers of the mean loss over each worker's examples."""
+    """Return f(params), float[]: the mean over workers of the mean loss over each worker's examples.
+
+    Workers whose examples all have the weight 0 are left out.
+    """
     return _objective(params, shards, calibration, measure=measure, prepare=prepare, block_size=block_size)
 
 
@@ -74,7 +85,7 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
 def build(
     *,
     init: Callable[[Array], Params],
-    loss: Callable[..., Array],
+    loss: Callable[..., Array | Weighted],
     num_workers: int,
     dataset: data.Dataset | None = None,
     examples: PyTree = None,
@@ -100,7 +111,8 @@ def build(
     Args:
         init: `init(key) -> params`, the starting point.
         loss: `loss(params, batch) -> float[]`, the mean loss over a batch (leaves [b, ...]); with
-            `takes_key`, `loss(params, batch, key)`. Pure and differentiable.
+            `takes_key`, `loss(params, batch, key)`. Pure and differentiable. If it is a mean over unmasked tokens,
+            or has class weights, it returns `Weighted(mean, sum of the weights)`.
         num_workers: n >= 1.
         dataset: a data set whose training pairs (inputs, targets) are the examples, whose test pairs are the held-out
             examples, and whose training targets are the labels.
@@ -127,7 +139,12 @@ def build(
         mesh: devices to spread the workers over, see `oracles.from_loss`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: naming the argument, its value and its range; flax's dropout has a fixed key; or the
+            parameters hold running statistics that the loss ignores.
+
+    Warns:
+        UserWarning: the objective would not be what the loss gives on all data. To find out, the loss is traced, and
+            computed on a few pairs of examples.
 
     Example:
         A line through eight points, by two workers, in three lines:
@@ -183,7 +200,7 @@ def build(
             "takes_key = True needs measure=, because a random loss does not have an exact value: pass "
             "measure(params, batch) -> {'loss': float[b]}"
         )
-    measure = partial(_losses_alone, loss=loss) if measure is None else measure
+    own_measure, measure = measure, measure or partial(_losses_alone, loss=loss)
     examples = on_host("examples", examples)
     if batch_size is not None:
         batch_size = data.check_batch_size(batch_size, splits.count(examples), num_workers)
@@ -202,10 +219,16 @@ def build(
         held_out = partial(
             evaluate, examples=on_device("test_examples", test_examples), measure=test_measure or measure, **bound
         )
+    oracle: Any = oracles.from_loss(
+        loss, batch_size=batch_size, takes_key=takes_key, strategy=strategy, chunk=chunk, mesh=mesh
+    )
+    size = batch_size or 2
+    batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), shards.examples)
+    oracle.keywords["value_and_grad"].batch = batch
+    if not descriptions.is_ours(loss):  # tests check the library's own, which saves the time here
+        _check(init, loss, batch, examples, takes_key=takes_key, measure=own_measure, is_prepared=prepare is not None)
     return base.Problem(
-        oracle=oracles.from_loss(
-            loss, batch_size=batch_size, takes_key=takes_key, strategy=strategy, chunk=chunk, mesh=mesh
-        ),
+        oracle=oracle,
         init=init,
         data=shards,
         objective=partial(objective, measure=measure, **bound),
@@ -213,6 +236,43 @@ def build(
         constants=constants,
         num_workers=num_workers,
     )
+
+
+def _check(
+    init: Callable[[Array], Params],
+    loss: Callable[..., Any],
+    batch: PyTree,
+    examples: PyTree,
+    *,
+    takes_key: bool,
+    measure: Measure | None,
+    is_prepared: bool,
+) -> None:
+    """Check a user's loss for what would silently give wrong numbers; the first step reports one that fails."""
+    try:
+        shapes = jax.eval_shape(init, jax.eval_shape(jax.random.key, 0))
+    except Exception:  # it may draw with NumPy, or read a file
+        try:
+            shapes = jax.eval_shape(partial(jax.tree.map, jnp.asarray), init(jax.random.key(0)))
+        except Exception:
+            return
+    if not all(jnp.issubdtype(leaf.dtype, jnp.floating) for leaf in jax.tree.leaves(shapes)):
+        return  # the algorithm's `init` refuses them
+    traced = forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
+    if traced is None:
+        return
+    forward_pass.check_state(traced, shapes, batch, stacklevel=4)
+    measured = None if measure is None or is_prepared else forward_pass.trace(measure, shapes, batch)
+    fault = None
+    if measured and forward_pass.normalises_by_batch(traced) and not forward_pass.normalises_by_batch(measured):
+        fault = f"measure uses running statistics that training never updates. {forward_pass.STATISTICS}"
+    elif measured and isinstance(traced.result, Weighted) and not isinstance(measured.result.get("loss"), Weighted):
+        fault = "the loss gives its weight, but measure does not: return {'loss': Weighted(float[b], weights [b])}"
+    elif not takes_key and not is_prepared:
+        is_single = jax.tree.leaves(batch)[0].shape[0] == 1
+        fault = _means.fault(loss, traced, shapes, examples, measure=measure, is_sum_meant=is_single)
+    if fault is not None:
+        warnings.warn(fault, UserWarning, stacklevel=4)
 
 
 def on_host(name: str, examples: PyTree) -> PyTree:
@@ -246,8 +306,12 @@ def _objective(
     block_size: int,
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
+    measure = partial(_differentiable, measure=measure)
     losses = _values(prepared, shards.examples, measure=measure, block_size=block_size)["loss"]
-    is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
+    is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
+    if isinstance(losses, Weighted):
+        of_workers = _means.of_values(losses, is_real)
+        return jnp.mean(of_workers.value, where=of_workers.weight != 0)
     totals = jnp.sum(jnp.where(is_real, losses, 0), axis=1)
     return jnp.mean(totals / shards.sizes.astype(totals.dtype))
 
@@ -259,32 +323,66 @@ def _evaluate(
     prepared = params if prepare is None else prepare(params, calibration)
     rows = jax.tree.map(lambda leaf: leaf[None], examples)
     values = _values(prepared, rows, measure=measure, block_size=block_size)
-    return {f"test_{name}": jnp.mean(value) for name, value in values.items()}
+    return {f"test_{name}": _mean(value) for name, value in values.items()}
 
 
-def _values(prepared: Any, rows: PyTree, *, measure: Measure, block_size: int) -> dict[str, Array]:
+def _mean(values: Array | Weighted) -> Array:
+    """Return the mean of [1, m]; NaN if all weights are 0."""
+    if not isinstance(values, Weighted):
+        return jnp.mean(values)
+    mean = _means.of_values(values)
+    return jnp.mean(mean.value, where=mean.weight != 0)
+
+
+def _values(prepared: Any, rows: PyTree, *, measure: Measure, block_size: int) -> dict[str, Any]:
     """Return the values of `measure` for all examples in `rows` [n, m, ...], block by block: {name: float[n, m]}."""
     n, m = jax.tree.leaves(rows)[0].shape[:2]
     width = max(1, min(m, block_size // n))
 
-    def of_block(start: Array) -> dict[str, Array]:
+    def of_block(start: Array) -> dict[str, Any]:
         # the last block repeats the last column; the extra values are cut off below
         columns = jnp.minimum(start + jnp.arange(width, dtype=jnp.int32), m - 1)
         block = jax.tree.map(
             lambda leaf: leaf.at[:, columns].get(mode="promise_in_bounds").reshape(-1, *leaf.shape[2:]), rows
         )
         # in a loop on a CPU, convolutions that are not channels-last would be slow
-        values = convolutions.canonicalize(measure)(prepared, block)
-        return {name: value.reshape(n, width) for name, value in values.items()}
+        values = _checked(convolutions.canonicalize(measure)(prepared, block), n * width)
+        return jax.tree.map(lambda value: value.reshape(n, width), values)
 
     blocks = lax.map(of_block, jnp.arange(0, m, width, dtype=jnp.int32))
-    return {name: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m] for name, value in blocks.items()}
+    values: dict[str, Any] = jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
+    return values
 
 
-def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Array]) -> dict[str, Array]:
+def _checked(values: Mapping[str, Any], size: int) -> dict[str, Any]:
+    for name, value in values.items():
+        if isinstance(value, Weighted) and not jnp.shape(value.value) == jnp.shape(value.weight) == (size,):
+            raise TypeError(
+                f"{name!r} is measured as {arguments.describe(value)}; it must have one value and one weight for each "
+                f"of the {size} examples"
+            )
+    return dict(values)
+
+
+def _differentiable(prepared: Any, block: PyTree, *, measure: Measure) -> dict[str, Any]:
+    """Return {"loss": ...} of a block, such that the 0/0 of an example of weight 0 does not reach gradients of f."""
+    size = len(jax.tree.leaves(block)[0])
+    loss = _checked(measure(prepared, block), size)["loss"]
+    if not isinstance(loss, Weighted):
+        return {"loss": loss}
+    # measure again with another example in place of each empty one; of the first time, XLA computes only the weights
+    is_full = loss.weight != 0
+    rows = jnp.where(is_full, jnp.arange(size, dtype=jnp.int32), jnp.argmax(is_full).astype(jnp.int32))
+    if all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(prepared)):
+        prepared = jax.tree.map(lambda leaf: lax.select(is_full.any(), leaf, lax.stop_gradient(leaf)), prepared)
+    again: Any = measure(prepared, jax.tree.map(lambda leaf: leaf[rows], block))["loss"]
+    return {"loss": Weighted(again.value, lax.stop_gradient(loss.weight))}
+
+
+def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any]) -> dict[str, Any]:
     """Return the loss of each example as a separate batch."""
 
-    def of_one(example: PyTree) -> Array:
+    def of_one(example: PyTree) -> Any:
         return loss(params, jax.tree.map(lambda leaf: leaf[None], example))
 
     return {"loss": jax.vmap(of_one)(batch)}

@@ -104,16 +104,16 @@ def launch(
     options = _checked(Options(**keywords), algorithm)
     params = arguments.float_params("params", params)
     rules = _old_rules.of_folder(options.run_dir, described or algorithm)
-    if described is None:  # a sweep has applied them to its `build`
-        _old_rules.announce(options.run_dir, algorithm, rules)
-        algorithm = _old_rules.applied(algorithm, rules)
-    check_memory = partial(_check_memory, described or algorithm, params, options.seeds, len(points))
-    layout = _lay_out(algorithm, params, data, points, options, check_memory)
+    ruled = algorithm if described else _old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
+    check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
+    layout = _lay_out(ruled, params, data, points, options, check_memory)
+    if described is None:
+        _old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
         return plan(recorder, program, given, key, state, params, feed.data, **sizes)
-    with _opened(layout, described or algorithm, params, options, rules) as checkpoints:
+    with _opened(layout, described or ruled, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options)
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
@@ -181,6 +181,7 @@ def _lay_out(
             "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"
         )
     oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
+    oracles.check_loss(base.oracle_of(algorithm), params, feed.data)
 
     num_lanes = None if options.seeds is None and not points else (len(points) or 1) * (options.seeds or 1)
     lanes = num_lanes or 1

@@ -12,9 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import jax
+from jax import Array
+
 from elastic_jax import base
 from elastic_jax._core import descriptions
-from elastic_jax.base import Algorithm
+from elastic_jax.base import Algorithm, Params
 from elastic_jax.run import _folder
 
 
@@ -26,27 +29,52 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     stored = _folder.read_config(folder / _folder.CONFIG) if corrected else None
     if stored is None:
         return {}
-    arguments, kept = stored["run"].get("arguments", {}), stored["run"].get(_folder.OLD_RULES, {})
+    record, kept = stored["run"], stored["run"].get(_folder.OLD_RULES, {})
+    arguments = {*record.get("arguments", {}), *record.get("asked", {}).get("arguments", {})}
     return {name: value for name, value in corrected.items() if name not in arguments or name in kept}
 
 
 def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
-    """Return the algorithm with these arguments of its step."""
+    """Return the algorithm with these arguments, wherever its functions have them bound."""
     if not rules:
         return algorithm
-    bound: Any = algorithm.step
-    step, call = partial(bound.func, **{**bound.keywords, **rules}), getattr(bound, "made_by", None)
-    return algorithm._replace(step=step if call is None else descriptions.remember(step, *call))
+    init, step, bound = (_bound(each, rules) for each in (algorithm.init, algorithm.step, algorithm.consistency_bound))
+    if call := getattr(algorithm.step, "made_by", None):
+        step = descriptions.remember(step, call[0], {name: rules.get(name, old) for name, old in call[1].items()})
+    return algorithm._replace(init=init, step=step, consistency_bound=bound)
 
 
-def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any]) -> None:
-    """Warn if the rules of the stored run are not those of `algorithm`."""
-    bound = base.hyper_parameters(algorithm)
+def _bound(function: Any, rules: Mapping[str, Any]) -> Any:
+    """Return a `partial` with these arguments, also in the functions bound to it; any other value as it is."""
+    if not isinstance(function, partial):
+        return function
+    old = {name: value for name, value in function.keywords.items() if name != "oracle"}  # which is the user's
+    new = {name: rules[name] if name in rules else _bound(value, rules) for name, value in old.items()}
+    is_same = all(new[name] is old[name] for name in old)
+    return function if is_same else partial(function.func, *function.args, **{**function.keywords, **new})
+
+
+def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any) -> None:
+    """Warn if the rules of the stored run are not those of `algorithm`, unless both give the same program."""
+    bound = base.hyper_parameters(algorithm) | getattr(algorithm.step, "made_by", ("", {}))[1]
     for name, value in rules.items():
-        if bound[name] != value:
+        if bound[name] != value and not _are_same(algorithm, applied(algorithm, {name: value}), params, data):
             warnings.warn(
                 f"{folder} was begun by an earlier version, and continues by its old rule, {name}={value!r}; for "
                 f"the corrected one, {name}={bound[name]!r}, start a run in another folder",
                 UserWarning,
                 stacklevel=4,
             )
+
+
+def _are_same(one: Algorithm, other: Algorithm, params: Params, data: Any) -> bool:
+    def first_step(algorithm: Algorithm, key: Array, params: Params, data: Any) -> Any:
+        return algorithm.step(key, algorithm.init(key, params), data)
+
+    try:
+        programs = {
+            _folder.of_function(partial(first_step, each), jax.random.key(0), params, data) for each in (one, other)
+        }
+    except (TypeError, ValueError):  # such as the data of a loader, which cannot be traced
+        return False
+    return len(programs) == 1

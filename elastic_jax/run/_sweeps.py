@@ -128,7 +128,7 @@ def sweep(
     points = _points(build, grid)
     first_folder = None if run_dir is None else run_dir / "0"
     if rules := _old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
-        _old_rules.announce(first_folder, points[0].algorithm, rules)
+        _old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
         build = partial(_by_old_rules, build, rules)
         points = _points(build, grid)
     params = arguments.float_params("params", params)

@@ -52,6 +52,7 @@ def relaxations() -> tuple[Relaxation, ...]:
     """Return all relaxations in the order of the figure."""
     drop, top, stop = drops.random(0.2), compressors.top_k(0.05), barriers.own_norm_squared(0.5)
     delay, sign = delays.uniform(4), compressors.scaled_sign()
+    scheduler = {"barrier": stop, "leaf_order": "names"}  # the bounds hold for every order in which layers arrive
     return (
         Relaxation(
             "shared_memory", "shared memory, τ = 8", "shared_memory_sgd", {"reads": reads.ages(8)}, is_single_step=True
@@ -70,12 +71,12 @@ def relaxations() -> tuple[Relaxation, ...]:
         Relaxation(
             "sign", "scaled sign, error feedback", "synchronous_sgd", {"compressor": sign, "error_feedback": True}
         ),
-        Relaxation("norm_bounded", "scheduler, norm-bounded", "elastic_scheduling_sgd", {"barrier": stop}),
+        Relaxation("norm_bounded", "scheduler, norm-bounded", "elastic_scheduling_sgd", scheduler),
         Relaxation(
             "variance_bounded",
             "scheduler, variance-bounded",
             "elastic_scheduling_sgd",
-            {"barrier": stop, "substitute": True},
+            {**scheduler, "substitute": True},
             needs_variance=True,
         ),
         Relaxation("lost", "drops lost, q = 0.2", "lossy_sgd", {"drops": drop, "piggyback": False}, grows=True),

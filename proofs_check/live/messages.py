@@ -13,6 +13,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._methods import layers
 from elastic_jax.base import PyTree
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Comparison, Step
@@ -101,7 +102,7 @@ def late(step: Step) -> Comparison:
 
     Which ones are late is computed again by the barrier, from the key of the step.
     """
-    is_late = ~step.barrier.received(step.schedule_key, step.num_steps, step.info.updates)
+    is_late = ~layers.received(step.barrier, step.schedule_key, step.num_steps, step.info.updates, step.layer_order)
     missing = (_missing_updates if step.barrier.over == "workers" else _late_layers)(step, is_late)
     difference = jax.tree.map(lambda x, rows: x[None] - rows, step.new_params, step.new_state.received_params)
     errors = stacked.subtract(difference, missing)

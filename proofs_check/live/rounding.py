@@ -23,6 +23,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import base, stacked
+from elastic_jax._methods import layers
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
 
@@ -71,6 +72,12 @@ class Step(NamedTuple):
         if name in self.declared:
             return self.declared[name]
         raise AttributeError(name)
+
+    def layer_order(self) -> list[int]:
+        """Return the numbers of the leaves from the first layer to the last; without `leaf_order`, as in the tree."""
+        return layers.order(
+            self.declared.get("oracle"), self.params, self.data, self.declared.get("leaf_order", "names")
+        )
 
     @property
     def schedule_key(self) -> Array:
@@ -142,7 +149,8 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
         limits = jnp.finfo(leaf.dtype)
         relative = (ALLOWANCE + 2 * num_terms) * float(limits.eps)
         allowed.append(relative * size + drift + 1e3 * float(limits.tiny))
-    ratios = [residual / limit for residual, limit in zip(residuals, allowed, strict=True)]
+    # the limit of a float64 leaf that is 0, as in a layer that no worker reached, is 0 in float32
+    ratios = [jnp.where(residual == 0, 0, residual / limit) for residual, limit in zip(residuals, allowed, strict=True)]
     is_measured = jnp.isfinite(_greatest(sizes)) & ~((_greatest(sizes) == 0) & (_greatest(residuals) == 0))
     return Comparison(_greatest(ratios), is_measured)
 

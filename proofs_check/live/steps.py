@@ -121,10 +121,11 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
     # back-propagation starts at the last layer, so that a worker of depth d reaches the last d layers
     layers = jnp.arange(num_layers, dtype=jnp.int32)
     is_reached = layers[None] + depths[:, None] >= num_layers
-    factors = is_reached.astype(jnp.float32)
+    factors = is_reached.astype(float)  # float64 if the parameters can be
     if chances is not None:
-        counts = jnp.maximum(jnp.sum(is_reached, axis=0), 1).astype(jnp.float32)
-        factors = factors * (n / counts * jnp.asarray(1 / (1 - np.prod(1 - chances, axis=0)), jnp.float32))[None]
+        counts = jnp.maximum(jnp.sum(is_reached, axis=0), 1).astype(float)
+        factors = factors * (n / counts * jnp.asarray(1 / (1 - np.prod(1 - chances, axis=0)), float))[None]
+    factors = factors[:, np.argsort(step.layer_order())]
     expected = stacked.scale_layers(factors, stacked.scale(-step.step_size, info.grads))
     return rounding.worst(
         rounding.close(_relative_to(step, info.updates), stacked.subtract(info.updates, expected)),

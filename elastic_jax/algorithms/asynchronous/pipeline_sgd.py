@@ -47,6 +47,9 @@ from elastic_jax.base import (
 
 SGD_LIMIT: Mapping[str, Any] = {"leaf_delays": 0}
 
+CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
+"""Runs that were stored without this argument took the order of the layers from their names."""
+
 
 class State(NamedTuple):
     """State of pipeline SGD. Bytes: 4 + P + late_P + P * (prediction > 0) + n * O."""
@@ -162,6 +165,7 @@ def build(
     leaf_delays: int | Mapping[str, int] | Callable[[str], int] | None = None,
     num_stages: int | None = None,
     leaf_stages: Mapping[str, int] | Callable[[str], int] | None = None,
+    leaf_order: str = "forward",
     prediction: float = 0.0,
     compensation: compensations.Compensation | None = None,
     own_optimizers: bool = False,
@@ -181,9 +185,11 @@ def build(
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
         leaf_delays: τ_ℓ >= 0, steps: a number for all leaves, or a function or mapping of paths.
         num_stages: S >= 1, default 4; a leaf of stage 0, ..., S - 1 is S - 1 - stage steps late.
-        leaf_stages: a function or mapping of paths to stages. By default, leaves are sorted by the first number in
-            their paths, those without a number first, and cut into stages of about equal size. A bias stays with its
-            kernel.
+        leaf_stages: a function or mapping of paths to stages. By default, the leaves are cut in `leaf_order` into
+            stages of about equal size. A bias stays with its kernel.
+        leaf_order: "forward": as the loss uses the leaves, which is known for the library's models and for all of
+            `supervised.build`. With other oracles it is guessed as for "names", and a warning shows the guess.
+            "names": by the first number in their paths, those without a number first.
         prediction: p >= 0. Views are extrapolated by p τ_ℓ of their last steps: 0 is off, 1 predicts x_t. This helps
             optimisers with momentum, and makes plain SGD less stable.
         compensation: correction of late gradients before the optimiser, from `compensations`; default none.
@@ -213,7 +219,7 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    delays = stages.leaf_delays(leaf_delays, num_stages, leaf_stages)
+    delays = stages.leaf_delays(leaf_delays, num_stages, leaf_stages, leaf_order, oracle)
     max_wait = stages.constant_delay(delays)
     algorithm = base.bind(
         (init, step, global_params, consistency_bound),
@@ -226,7 +232,12 @@ def build(
         step_size=size,
         update_rule=compensations.update_rule(compensation),
         communication=base.Communication(max_wait=max_wait, reads_old=max_wait > 0),
-        asked={"leaf_delays": leaf_delays, "num_stages": num_stages, "leaf_stages": leaf_stages},
+        asked={
+            "leaf_delays": leaf_delays,
+            "num_stages": num_stages,
+            "leaf_stages": leaf_stages,
+            "leaf_order": leaf_order,
+        },
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers, worker_optimizers.STALE)
 

@@ -35,10 +35,13 @@ from jax import Array
 from elastic_jax import barriers as barrier_models
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import worker_optimizers
+from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
+
+CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
+"""Runs that were stored without this argument took the order of the layers from their names."""
 
 
 class State(NamedTuple):
@@ -79,6 +82,7 @@ def step(
     barrier: barrier_models.Barrier,
     substitute: bool,
     num_workers: int,
+    leaf_order: str = "forward",
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     key_schedule, key_samples, _ = base.split_key(key)
@@ -92,7 +96,8 @@ def step(
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
 
     # communicate: R^i, and the sum of the late updates
-    is_late = ~barrier.received(key_schedule, state.num_steps, updates)
+    order = partial(layers.order, oracle, state.params, data, leaf_order)
+    is_late = ~layers.received(barrier, key_schedule, state.num_steps, updates, order)
     late = (_late_workers if barrier.over == "workers" else _late_layers)(is_late, updates, substitute=substitute)
 
     # apply: x = x + (1/n) Σ u^j, y^i = x - (1/n) Σ of the late updates
@@ -175,6 +180,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     barrier: barrier_models.Barrier | None = None,
     substitute: bool = False,
+    leaf_order: str = "forward",
     own_optimizers: bool = False,
 ) -> Algorithm:
     """Elastic scheduling SGD with n workers.
@@ -188,6 +194,8 @@ def build(
         barrier: what a worker waits for, from `barriers`; default half of the messages, in any order and with any
             norms. The rules of the paper as recalled and of its code are `own_norm_squared` and `own_norm_sum`.
         substitute: whether a worker uses its own updates instead of late ones.
+        leaf_order: "forward" or "names", as in `layerwise_straggler_sgd`: the order of the layers, for a barrier at
+            which they arrive from the last to the first.
         own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
             gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
@@ -221,6 +229,7 @@ def build(
         optimizer=optimizer,
         barrier=barrier,
         substitute=substitute,
+        leaf_order=arguments.one_of("leaf_order", leaf_order, layers.ORDERS),
         step_size=size,
         communication=base.Communication(waits=partial(_waits, barrier=barrier), max_wait=1),
     )

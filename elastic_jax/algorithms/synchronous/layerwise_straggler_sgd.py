@@ -13,7 +13,7 @@
     so with weights 1/n, `updates` are u_t^{i,l} = -α g_t^{i,l} n/(|U_l| (1 - p_l)), or -α g_t^{i,l} uncorrected, and 0
     for workers that are not in U_l.
 
-View: x_t. Layers are the leaves of the parameters, in their order; back-propagation starts with the last one.
+View: x_t. Layers are the leaves of the parameters, in the order of the forward pass.
 Global parameters: x_t, stored at the server.
 Optimiser: one per worker, acting on its own gradients, in which the layers that it has not reached are 0.
 Limit: without a deadline this is synchronous SGD.
@@ -45,13 +45,16 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax import deadlines as deadline_models
 from elastic_jax._core import arguments
-from elastic_jax._methods import worker_optimizers
+from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
 
 BY_LAYERS = "is_corrected"
 """Updates are -α g times a factor for each layer. With this argument of `build`, they are -α g on average."""
+
+CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
+"""Runs that were stored without this argument took the order of the layers from their names."""
 
 
 class State(NamedTuple):
@@ -95,11 +98,13 @@ def step(
     deadline: deadline_models.Deadline,
     is_corrected: bool,
     num_workers: int,
+    leaf_order: str = "forward",
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    num_layers = len(jax.tree.leaves(state.params))
+    order = layers.order(oracle, state.params, data, leaf_order)
+    num_layers = len(order)
 
     # read: v^i = x
     views = stacked.broadcast(state.params, num_workers)
@@ -108,11 +113,12 @@ def step(
     depths, seconds = deadline.draw(key_schedule, state.num_steps, num_workers, num_layers)
     is_reached = deadline_models.reached(depths, num_layers)
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
-    reached_grads = stacked.scale_layers(jnp.where(is_reached, 1.0, 0.0), grads)
+    reached_grads = stacked.scale_layers(layers.by_leaf(jnp.where(is_reached, 1.0, 0.0), order), grads)
     moves, opt_states = stacked.update_optimizers(optimizer, reached_grads, state.opt_states, views, losses)
 
     # communicate: the layers that were reached; u^{i,l} = n/(|U_l| (1 - p_l)) (w^{i,l} - x^l)
-    updates = stacked.scale_layers(deadline_models.factors(deadline, is_reached, is_corrected=is_corrected), moves)
+    factors = deadline_models.factors(deadline, is_reached, is_corrected=is_corrected)
+    updates = stacked.scale_layers(layers.by_leaf(factors, order), moves)
 
     # apply: x = x + (1/n) Σ u^i
     weights = jnp.full(num_workers, 1.0 / num_workers)
@@ -128,7 +134,7 @@ def step(
         grads=grads,
         updates=updates,
         weights=weights,
-        bits_sent=_bits_of_last(state.params)[depths],
+        bits_sent=_bits_of_last(layers.arranged(state.params, order))[depths],
         elapsed=seconds,
     )
 
@@ -152,6 +158,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     deadline: deadline_models.Deadline | None = None,
     is_corrected: bool = True,
+    leaf_order: str = "forward",
     own_optimizers: bool = False,
 ) -> Algorithm:
     """Layer-wise straggler SGD with n workers.
@@ -166,6 +173,9 @@ def build(
         is_corrected: True for 1/(1 - p_l) times the mean over the workers that reached layer l, as in the paper. False
             for the mean over all workers, where those that did not reach it contribute the old layer, as in the paper's
             code.
+        leaf_order: "forward": layers are ordered as the loss of `oracles.from_loss` uses them. With other oracles
+            the order is that of "names", and a warning shows it if there are several modules. "names": as in
+            `jax.tree.leaves`, which sorts dicts by key. Lists of arrays keep their order either way.
         own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
             gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
 
@@ -201,6 +211,7 @@ def build(
         optimizer=optimizer,
         deadline=deadline,
         is_corrected=is_corrected,
+        leaf_order=arguments.one_of("leaf_order", leaf_order, layers.ORDERS),
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 

@@ -1,0 +1,104 @@
+"""The order of the leaves of the parameters as layers of a network, for variants with the argument `leaf_order`.
+
+"forward" is the order in which the loss uses them, where an oracle of `oracles.from_loss` shows it. "names" is the
+order of the tree, in which dicts are sorted by key. Lists and tuples of arrays are in the user's order either way.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax import Array
+from jax.tree_util import SequenceKey
+
+from elastic_jax import base, oracles
+from elastic_jax.barriers import Barrier
+from elastic_jax.base import Oracle, Params, PyTree
+
+ORDERS = ("forward", "names")
+GUESSED = "the order of the layers is guessed from their names"
+MOST_SHOWN = 8
+"""Number of modules in a list of a warning."""
+
+
+def ranks(oracle: Oracle | None, params: Params, data: PyTree = None) -> Sequence[int] | None:
+    """Return a number for each leaf that grows along the forward pass, equal for those used at once; None if unknown.
+
+    Args:
+        oracle: any.
+        params: [...]; only shapes and dtypes matter.
+        data: of a step; without them, only an oracle of `supervised.build` knows the shapes of a batch.
+    """
+    if all(isinstance(key, SequenceKey) for path in paths(params) for key in path):
+        return None
+    found = oracles.leaf_ranks(base.unchecked(oracle), params, data)
+    return found if found is not None and len(set(found)) > 1 else None
+
+
+def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) -> list[int]:
+    """Return the numbers of the leaves from the first layer to the last; warn if the order of modules is a guess."""
+    keys = paths(params)
+    found = None if leaf_order == "names" else ranks(oracle, params, data)
+    if found is not None:
+        return np.argsort(found, kind="stable").tolist()
+    modules = [module(path) for path in keys]
+    pairs = zip(keys, keys[1:], modules, modules[1:], strict=False)
+    if leaf_order != "names" and any(one != other and is_by_name(*both) for *both, one, other in pairs):
+        warnings.warn(
+            f"{GUESSED}, since the oracle does not show its forward pass: {shown(modules)}. If that is right, pass "
+            "leaf_order='names'; otherwise use oracles.from_loss, or a list of arrays as parameters",
+            UserWarning,
+            stacklevel=1,
+        )
+    return list(range(len(keys)))
+
+
+def received(barrier: Barrier, key: Array, step: Array, updates: PyTree, numbers: Callable[[], list[int]]) -> Array:
+    """Return `barrier.received`, bool[n, m]; if layers arrive from the last to the first, in the order `numbers()`."""
+    if barrier.over != "layers" or getattr(barrier.received, "keywords", {}).get("order") != "reverse":
+        return barrier.received(key, step, updates)
+    found = numbers()
+    return by_leaf(barrier.received(key, step, arranged(updates, found)), found)
+
+
+def arranged(tree: PyTree, numbers: Sequence[int]) -> list[Any]:
+    """Return the leaves of a tree in this order."""
+    leaves = jax.tree.leaves(tree)
+    return [leaves[number] for number in numbers]
+
+
+def by_leaf(columns: Array, numbers: Sequence[int]) -> Array:
+    """Return [n, L], with a column for each layer, with the columns in the order of the tree."""
+    return columns if list(numbers) == sorted(numbers) else columns[:, np.argsort(numbers)]
+
+
+def paths(params: Params) -> list[tuple[Any, ...]]:
+    """Return the keys that lead to each leaf, without the `.value` of nnx's variables."""
+    found = [path for path, _ in jax.tree_util.tree_leaves_with_path(params)]
+    return [path[:-1] if path[1:] and getattr(path[-1], "name", "") == "value" else path for path in found]
+
+
+def text(path: Sequence[Any]) -> str:
+    """Return keys as in "block_0/dense/kernel"."""
+    return jax.tree_util.keystr(tuple(path), simple=True, separator="/")
+
+
+def module(path: Sequence[Any]) -> str:
+    """Return the path of the node that holds a leaf."""
+    return text(path[:-1])
+
+
+def is_by_name(path: Sequence[Any], other: Sequence[Any]) -> bool:
+    """Return whether only names, and not places in a list, tell which of two leaves is the first."""
+    parting = next((one for one, two in zip(path, other, strict=False) if one != two), None)
+    return not isinstance(parting, SequenceKey)
+
+
+def shown(names: Sequence[str]) -> str:
+    """Return the names without repetitions; of many, the first and the last ones."""
+    names, half = list(dict.fromkeys(names)), MOST_SHOWN // 2
+    return ", ".join(names if len(names) <= MOST_SHOWN else [*names[:half], "...", *names[-half:]])

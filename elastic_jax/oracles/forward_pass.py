@@ -1,0 +1,142 @@
+"""Read the traced program of a loss: the order of its layers, and the state of layers that it handles wrongly.
+
+Nothing is computed or compiled. The leaves of a tree are sorted by name, which says nothing about the network; the
+program has the order of the forward pass.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+
+from elastic_jax._core import dataflow, jax_internals
+from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn
+from elastic_jax.base import Params, PyTree
+
+DROPOUT = (
+    "Pass takes_key=True and use the key of loss(params, batch, key): rngs={'dropout': key} in flax linen, "
+    "nnx.reseed(model, default=key, dropout=key) in nnx. See 'Dropout and batch normalisation' in docs/start.md"
+)
+STATISTICS = (
+    "Keep batch_stats (nnx.BatchStat) out of the parameters, and compute them for evaluation with prepare= of "
+    "supervised.build. See 'Dropout and batch normalisation' in docs/start.md"
+)
+_RUNNING = re.compile(r"\bbatch_stats\b|\b(running|moving)_(mean|var|variance)\b")
+"""Names of running statistics in flax linen, PyTorch and Keras."""
+
+
+class Pass(NamedTuple):
+    """The program of `loss(params, batch)` or `loss(params, batch, key)`, without unused results."""
+
+    program: Jaxpr
+    num_leaves: int
+    """Of the parameters, which are its first arguments."""
+    num_data: int
+    """Leaves of the batch, which follow."""
+    result: Any
+    """The shapes of what it returns."""
+
+    @property
+    def data(self) -> int:
+        """The set of the batch's leaves, as in `dataflow`."""
+        return ((1 << self.num_data) - 1) << self.num_leaves
+
+    def operations(self) -> list[dataflow.Operation]:
+        """Return all operations, with the arguments that they depend on."""
+        return list(dataflow.operations(self.program, [1 << place for place in range(len(self.program.invars))]))
+
+
+def trace(loss: Callable[..., Any], params: Params, batch: PyTree, *, takes_key: bool = False) -> Pass | None:
+    """Trace a loss on shapes; None if that fails, which the first step then reports with its real arguments."""
+    key = [jax.eval_shape(jax.random.key, 0)] if takes_key else []
+    shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (params, batch, *key))
+    try:
+        with jax.disable_jit(False):
+            whole, result = jax.make_jaxpr(loss, return_shape=True)(*shapes)
+            program = jax_internals.without_dead_code(whole).jaxpr
+    except Exception:
+        return None
+    return Pass(program, len(jax.tree.leaves(params)), len(jax.tree.leaves(batch)), result)
+
+
+def ranks(traced: Pass) -> tuple[int, ...]:
+    """Return for each leaf of the parameters the number of the first operation that combines it with the batch.
+
+    A cast or a penalty of the parameters alone is not a use. Leaves that never meet the batch are the last.
+    """
+    operations, waiting = traced.operations(), (1 << traced.num_leaves) - 1
+    found = [len(operations)] * traced.num_leaves
+    for number, (_, sources, is_call) in enumerate(operations):
+        if not is_call and sources & traced.data and (new := sources & waiting):
+            found = [number if new >> leaf & 1 else rank for leaf, rank in enumerate(found)]
+            waiting &= ~new
+    return tuple(found)
+
+
+def normalises_by_batch(traced: Pass) -> bool:
+    """Return whether a flax `BatchNorm` uses the statistics of the batch."""
+    return any(
+        {"BatchNorm.__call__", "_compute_stats"} <= jax_internals.callers(equation, "flax")
+        for equation in jax_internals.equations(traced.program)
+        if equation.primitive.name == "reduce_sum"
+    )
+
+
+def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int) -> None:
+    """Check that the loss does not rely on a state which changes from call to call: it is a pure function.
+
+    Raises:
+        ValueError: flax's dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
+    """
+    operations, statistics = traced.operations(), _statistics(params)
+    read = {leaf for leaf in statistics if any(each.sources >> leaf & 1 for each in operations if not each.is_call)}
+    if unread := [path for leaf, path in statistics.items() if leaf not in read]:
+        raise ValueError(
+            f"{unread[0]} is a running statistic, which would keep its initial value: only gradients change "
+            f"parameters. {STATISTICS}"
+        )
+    if read:
+        warnings.warn(
+            f"{statistics[min(read)]} is a running statistic, but is treated as a parameter: it is never estimated "
+            "from the data, and gradients and weight decay change it. For fixed statistics, let the loss read them "
+            f"from outside. {STATISTICS}",
+            UserWarning,
+            stacklevel=stacklevel + 1,
+        )
+    sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)} - {(), (1,)}
+    # draws that depend on neither the batch nor the key, which come after the parameters
+    fixed = [each.equation for each in operations if not each.sources >> traced.num_leaves and _draws(each.equation)]
+    if any(map(_is_dropout, fixed)):
+        raise ValueError(f"the loss has dropout with a fixed key, so every step would have the same mask. {DROPOUT}")
+    if any(equation.outvars[0].aval.shape[:1] in sizes for equation in fixed):
+        warnings.warn(
+            f"the loss draws random numbers for its examples from a fixed key, the same in every step. {DROPOUT}",
+            UserWarning,
+            stacklevel=stacklevel + 1,
+        )
+
+
+def _draws(equation: JaxprEqn) -> bool:
+    return equation.primitive.name == "random_bits" or jax_internals.random_function(equation) == "_bernoulli"
+
+
+def _is_dropout(equation: JaxprEqn) -> bool:
+    return jax_internals.random_function(equation) == "_bernoulli" and bool(jax_internals.callers(equation, "flax"))
+
+
+def _statistics(params: Params) -> dict[int, str]:
+    """Return {number of a leaf: its path} for running statistics."""
+
+    def is_of_nnx(node: Any) -> bool:  # by name, because importing nnx takes long
+        return any(kind.__name__ == "BatchStat" for kind in type(node).__mro__)
+
+    marked = [
+        (f"params{jax.tree_util.keystr(path)}", is_of_nnx(node))
+        for path, node in jax.tree_util.tree_leaves_with_path(params, is_leaf=is_of_nnx)
+        for _ in jax.tree.leaves(node)
+    ]
+    return {leaf: path for leaf, (path, is_marked) in enumerate(marked) if is_marked or _RUNNING.search(path)}

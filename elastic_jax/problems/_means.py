@@ -1,0 +1,151 @@
+"""Means of a loss over examples: with the weights that it gives, and a test of whether it is such a mean.
+
+    loss(x, B) = Σ_j w_j loss(x, ξ_j) / Σ_j w_j        over the examples ξ_j of a batch B
+
+w_j is 1, unless the loss returns an `oracles.Weighted`. Only then can the loss on all data be measured in parts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax._core import jax_internals
+from elastic_jax.base import Params, PyTree
+from elastic_jax.oracles import Weighted, forward_pass
+
+NUM_RANDOM_PAIRS = 6
+TOLERANCE = 1e-4
+"""Relative, for results of one program on the same examples in other places of a batch."""
+LOOSE = 0.05
+"""Relative, for results of two programs, whose layers may round differently."""
+
+WEIGHTS = (
+    "If it is a mean over unmasked tokens or has class weights, return supervised.Weighted(mean, sum of the weights) "
+    "from the loss, and from measure= if there is one. See 'Masks and class weights' in docs/start.md"
+)
+
+
+def of_values(values: Array | Weighted, is_real: Array | bool = True) -> Weighted:
+    """Return the means along the last axis and their weights; values of weight 0 are not read, and no values give 0."""
+    value, weight = values if isinstance(values, Weighted) else (values, jnp.ones_like(values, bool))
+    dtype = jnp.float64 if value.dtype == jnp.float64 else jnp.float32  # half precision cannot count tokens
+    weight = jnp.where(is_real, weight.astype(dtype), 0)
+    total = jnp.sum(weight, axis=-1)
+    weighted = weight * jnp.where(weight != 0, value.astype(dtype), 0)
+    return Weighted(jnp.sum(weighted, axis=-1) / jnp.where(total != 0, total, 1), total)
+
+
+def fault(
+    loss: Callable[..., Any],
+    traced: forward_pass.Pass,
+    shapes: Params,
+    examples: PyTree,
+    *,
+    measure: Callable[..., Any] | None,
+    is_sum_meant: bool,
+) -> str | None:
+    """Return why the mean of the loss over single examples is not the loss of their batch; None if nothing is seen.
+
+    For a mean, loss(a, b) + loss(b, a) = loss(a, a) + loss(b, b), and loss(a, a) = loss(a). This is tried on a few
+    pairs of examples at random parameters, since at the initial ones all examples may have the same loss.
+
+    Args:
+        loss: `loss(params, batch)`.
+        traced: its program.
+        shapes: of the parameters.
+        examples: [m, ...], on the host.
+        measure: the user's, if any. It is at fault only if it gives the loss of each example alone, without a weight.
+        is_sum_meant: True if a sum is as good as a mean, as for batches of one example.
+    """
+    rows = _pairs(examples)
+    pairs = jax.tree.map(lambda leaf: leaf[rows], examples)
+    tried = jax_internals.jit_fast_compile(lambda x, pairs: lax.map(partial(_tried, loss, measure, x), pairs))
+    found = None
+    with contextlib.suppress(Exception):  # the loss may need a batch of another size
+        found = jax.tree.map(lambda leaf: np.asarray(leaf, np.float64), tried(_random(shapes), pairs))
+    if found is None:
+        return None
+    mixed, doubled, expected, alone, measured = found
+    scale = np.max(np.abs(doubled), where=np.isfinite(doubled), initial=0.0)
+    tolerance = max(TOLERANCE, 4 * _resolution(traced))
+
+    def differ(one: np.ndarray, other: np.ndarray, tolerance: float) -> bool:
+        is_finite = np.isfinite(one) & np.isfinite(other)
+        return bool(np.any(np.abs(one[is_finite] - other[is_finite]) > tolerance * scale))
+
+    if measured is not None and differ(measured, alone, LOOSE / 10):
+        return None
+    # 0/0 for an example without tokens, which does no harm beside another one
+    if differ(mixed, expected, tolerance) or np.any(np.isfinite(mixed) & np.isnan(expected)):
+        return (
+            "the loss of a batch is not the mean of the losses of its examples, so the objective and the test loss, "
+            f"which are measured example by example, are wrong. {WEIGHTS}. If examples depend on each other, as in "
+            "batch normalisation (batch_stats) or a contrastive loss, pass measure= with the values at evaluation"
+        )
+    if measure is None and not is_sum_meant and differ(doubled, alone, LOOSE):
+        return (
+            "the loss changes with the size of the batch, as a sum does, but the objective and the test loss are "
+            "measured example by example: they are on another scale than the workers' losses and gradients. Return "
+            "the mean over the batch, or pass measure="
+        )
+    return None
+
+
+def _tried(loss: Callable[..., Any], measure: Any, params: Params, pair: PyTree) -> tuple[Any, ...]:
+    """Return the loss of (a, b); of (a, a) and (b, b); the mean of these; the loss of a and of b; what is measured."""
+
+    def of_rows(*rows: list[int]) -> Any:
+        return lax.map(partial(loss, params), jax.tree.map(lambda leaf: leaf[np.array(rows)], pair))
+
+    def value(result: Any) -> Array:
+        return result.value if isinstance(result, Weighted) else result
+
+    results = of_rows([0, 1], [1, 0], [0, 0], [1, 1])
+    mixed, doubled = (jax.tree.map(lambda leaf, part=part: leaf[part], results) for part in (slice(2), slice(2, 4)))
+    measured = None if measure is None else value(measure(params, pair)["loss"])
+    return of_values(mixed).value, value(doubled), of_values(doubled).value, value(of_rows([0], [1])), measured
+
+
+def _pairs(examples: PyTree) -> np.ndarray:
+    """Return int[p, 2]: random examples, and for each leaf those with the least and the greatest sum.
+
+    The latter find the one example that is padded, or that has a rare class.
+    """
+    leaves = jax.tree.leaves(examples)
+    with np.errstate(all="ignore"):
+        sums = [leaf.sum(axis=tuple(range(1, leaf.ndim)), dtype=np.float64) for leaf in leaves]
+    extremes = [(each.argmin(), each.argmax()) for each in sums]
+    return np.array([*extremes, *np.random.default_rng(0).integers(len(leaves[0]), size=(NUM_RANDOM_PAIRS, 2))])
+
+
+def _random(shapes: Params) -> Params:
+    """Return parameters at which layers keep the size of their inputs; vectors are positive, as scales must be."""
+    random = np.random.default_rng(0)
+
+    def of_leaf(leaf: Any) -> np.ndarray:
+        count = min(math.prod(leaf.shape), 10_007)  # repeated in large leaves
+        fan_in = max(math.prod(leaf.shape[:-1]), 1)
+        values = random.normal(0, fan_in**-0.5, count) if leaf.ndim > 1 else random.uniform(0.1, 0.9, count)
+        return np.resize(values.astype(leaf.dtype), leaf.shape)
+
+    return jax.tree.map(of_leaf, shapes)
+
+
+def _resolution(traced: forward_pass.Pass) -> float:
+    """Return the relative rounding error of the coarsest scalar that the loss computes, such as a sum over examples."""
+    types = [
+        result.aval.dtype
+        for equation, sources, _ in traced.operations()
+        for result in equation.outvars
+        if sources & traced.data and getattr(result.aval, "shape", None) == ()
+    ]
+    return max((float(jnp.finfo(each).eps) for each in types if jnp.issubdtype(each, jnp.floating)), default=0.0)
