@@ -208,7 +208,7 @@ def test_a_step_without_active_workers_is_no_divergence():
 
 @pytest.mark.slow
 def test_a_divergence_between_measurements_is_recorded(tmp_path):
-    """The last measured objective is finite, and is no result. A start with fewer steps removes the record."""
+    """The last measured objective is finite, but is not a result. A start with fewer steps removes the record."""
     problem = quadratic.build(num_workers=2, dim=3)
     given = (synchronous_sgd.build(problem.oracle, num_workers=2, step_size=30.0), np.ones(3, np.float32), problem.data)
     options = {"key": jax.random.key(0), "metrics": {"objective": metrics.objective(problem, 1000)}, "seeds": 2}
@@ -231,7 +231,7 @@ def swept(last, name="step_size", values=(0.1, 0.2, 0.3, 0.4)):
 
 
 def test_points_that_seeds_cannot_tell_from_the_best_are_ties():
-    """Seeds are paired: a small difference that all of them share is no tie."""
+    """Seeds are paired: a small difference that all of them share is not a tie."""
     best = swept([[1.1, 2.1, 3.1], [1, 2, 3], [1.5, 1.7, 3.2], [0, 0, np.nan]]).best()
     assert (best.point, best.ties) == ({"step_size": 0.2}, ({"step_size": 0.3},))
     assert swept([[2], [1], [1], [1.001]]).best().ties == ({"step_size": 0.3},)
