@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -22,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import arguments, descriptions, files, limits, traces
+from elastic_jax._core import arguments, descriptions, limits, traces
 
 # The type of clocks.
 
@@ -757,18 +755,15 @@ def _kth_constant_in_a_row(k: int, num_workers: int, *, clock: Clock, number: in
 # Recorded times, replayed in order for each worker.
 
 COLUMNS = ("worker", "seconds")
-_LOGGED = (("rank", "step_time_ms"), ("worker", "step_time_ms"), ("rank", "seconds"))
-"""Other headings that training logs have, before those that the patterns match."""
-_WORKER = re.compile("worker|rank|global[_ ]?rank")
 _TIME = r"((step|iter|iteration|batch)[_ ]?)?(time|duration)"
-_WITH_UNIT = re.compile(_TIME + r"[_ ]?[(\[]?(?P<unit>s|secs?|seconds|ms|us|ns)[)\]]?|seconds")
-_UNITS = {"ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 MIN_STEPS = 5
 """Smallest number of steps of a worker in a log in which `from_csv` looks for signs of wrong measurements."""
 SAME = 0.02
 """Workers whose times of a step differ by at most this fraction probably wait for each other."""
 FAR_LONGER = 5.0
 """A first step that takes this many times the median of the later ones probably includes compilation."""
+NUM_JUDGED = 2**20
+"""About this many steps of a worker suffice for these signs."""
 LARGEST_MULTIPLE = 2**20
 """Largest multiple of a unit that float32 still resolves after some sums and differences."""
 
@@ -780,8 +775,13 @@ def recorded(times: Any) -> Clock:
     Args:
         times: for each worker the seconds, > 0, of its gradients: float[n, m], or lists of different lengths.
     """
-    rows = _by_worker(times)
+    return _replaying(_by_worker(times))
+
+
+def _replaying(rows: list[np.ndarray]) -> Clock:
     lengths = np.array([len(row) for row in rows], np.int32)
+    sizes = {"num_workers": len(rows), "most times of a worker": int(lengths.max())}
+    limits.check_memory(4 * math.prod(sizes.values()), "the table of recorded times", sizes)
     table = np.zeros((len(rows), int(lengths.max())), np.float32)
     for row, own in zip(table, rows, strict=True):
         row[: len(own)] = own
@@ -795,7 +795,7 @@ def recorded(times: Any) -> Clock:
         is_new_shorter=None,
         num_workers=len(rows),
         num_recorded=int(lengths.max()),
-        unit=_unit(np.concatenate(rows)),
+        unit=_unit(rows),
     )
 
 
@@ -805,9 +805,9 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     Headings of training logs are read, too: `rank` or `global_rank`, and e.g. `step_time_ms`, `iter_time_s` or
     `duration (us)`, whose end is the unit.
 
-    The lines of one worker must be in the order of its gradients; lines of different workers may be mixed. Other
-    columns are ignored. The times must not include communication, which links and methods add. A `UserWarning` says if
-    they seem to, or if the first steps are far longer than the others.
+    The lines of one worker must be in the order of its gradients, which is checked if there is a column `step`; lines
+    of different workers may be mixed. Other columns are ignored. The times must not include communication, which links
+    and methods add. A `UserWarning` says if they seem to, or if the first steps are far longer than the others.
 
     Args:
         path: the file, with a line of headings.
@@ -815,25 +815,17 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
 
     Raises:
         FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), a worker is missing, the times are without a unit, or
-            several columns could be the time.
+        ValueError: a line is wrong (its number is given), a worker is missing, the times are without a unit, the
+            table can be read in two ways, or it is larger than 1 GiB.
     """
     if num_workers is not None:
         num_workers = arguments.integer("num_workers", num_workers, low=1)
-    workers, seconds = _read(files.expanded(path), num_workers)
-    present, numbers, counts = np.unique(workers, return_inverse=True, return_counts=True)
-    order = np.argsort(numbers.astype(np.min_scalar_type(len(present))), kind="stable")  # small integers sort faster
-    n = int(present[-1]) + 1 if num_workers is None else num_workers
-    if len(present) < n:
-        missing = int(np.flatnonzero(np.append(present, n) != np.arange(len(present) + 1))[0])
-        raise ValueError(
-            f"worker {missing} is missing in {path}; it must have at least one line for each of {n} workers, "
-            "which are numbered from 0"
-        )
-    rows = np.split(seconds[order], np.cumsum(counts)[:-1])
+    rows = _read(path, num_workers)
     for problem in _doubts(rows):
         warnings.warn(f"{path}: {problem}", UserWarning, stacklevel=2)
-    return recorded([own.tolist() for own in rows])  # as lists, because run folders record them in this form
+    lists = [descriptions.Deferred(own.tolist) for own in rows]  # run folders record them in this form
+    clock: Clock = descriptions.remember(_replaying(rows), "clocks.recorded", {"times": lists})
+    return clock
 
 
 def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
@@ -842,7 +834,7 @@ def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
     if length < MIN_STEPS:
         return
     for worker, own in enumerate(rows):
-        median = float(np.median(own[1:]))
+        median = float(np.median(own[1 :: 1 + len(own) // NUM_JUDGED]))
         num_first = int(np.argmax(own <= FAR_LONGER * median))
         if num_first and own[0] > own[num_first:].max():
             yield (
@@ -850,7 +842,7 @@ def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
                 "Leave out first steps that include compilation or other preparations, since they distort all means"
             )
             break
-    steps = np.stack([own[-length:] for own in rows])
+    steps = np.stack([own[-length :: 1 + length * len(rows) // (4 * NUM_JUDGED)] for own in rows])
     if len(rows) > 1 and np.median(np.ptp(steps, axis=0) / steps.max(axis=0)) <= SAME:
         yield (
             "all workers took nearly the same time in each step, as if they had waited for each other. If the times "
@@ -859,48 +851,41 @@ def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
         )
 
 
-def _read(path: Path, num_workers: int | None) -> tuple[np.ndarray, np.ndarray]:
-    """Return the worker and the seconds of each line."""
-    names, unit = _headings(path)
-    plain = traces.columns(path, names) if path.is_file() else None
-    if plain is None or not _are_right(*plain, num_workers=num_workers):
-        rows = [
-            (
-                traces.as_worker(path, number, worker, num_workers),
-                traces.as_seconds(path, number, seconds, above=0.0, column=names[1]),
-            )
-            for number, (worker, seconds) in traces.read_lines(path, names)
-        ]
-        plain = [np.array(column, np.float64) for column in zip(*rows, strict=True)]
-    return plain[0], plain[1] * unit
-
-
-def _headings(path: Path) -> tuple[tuple[str, str], float]:
-    """Return the headings of workers and times, and the unit of the times in seconds."""
-    lines = traces.first_lines(path)
-    names = next((each for each in (COLUMNS, *_LOGGED) if traces.headings(lines, each)[1] is not None), None)
-    if names is None:
-        workers, times = traces.headings_like(lines, (_WORKER, _WITH_UNIT))
-        if len(times) > 1:
-            raise ValueError(
-                f"{path} has the times {files.brief(times)}; rename the one to read to 'seconds' or 'step_time_ms'"
-            )
-        if not times and (unclear := traces.headings_like(lines, (_WORKER, re.compile(_TIME)))[1]):
-            raise ValueError(
-                f"{path}: {unclear[0]!r} does not name its unit; the heading must be 'seconds' or '{unclear[0]}_ms'"
-            )
-        names = (workers[0], times[0]) if times else COLUMNS
-    match = _WITH_UNIT.fullmatch(names[1])
-    assert match is not None
-    return names, _UNITS.get(match["unit"], 1.0)
-
-
-def _are_right(workers: np.ndarray, seconds: np.ndarray, *, num_workers: int | None) -> bool:
-    """Return whether `traces.as_worker` and `traces.as_seconds` would accept all values."""
-    return bool(
-        traces.are_counts(workers, None if num_workers is None else num_workers - 1)
-        and np.all((seconds >= traces.SMALLEST) & (seconds <= traces.LARGEST))
+def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndarray]:
+    """Return the seconds of each worker."""
+    table = traces.Table(path, f"the columns {COLUMNS}")
+    ours, logged = ([traces.Column((name,)) for name in names] for names in (COLUMNS, ("rank", "step_time_ms")))
+    order = -1 if table.locate(*logged) and not table.locate(*ours) else 1  # of preference, if a table has both
+    columns = table.find(
+        traces.workers(num_workers, ("worker", "rank")[::order]),
+        traces.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=traces.SECONDS),
     )
+    counters = [place for place, name in enumerate(table.headings) if traces.STEP.fullmatch(name)]
+    if len(counters) == 1 and "".join(next(table.rows())[1][counters[0] :][:1]).isdecimal():
+        columns.append(traces.Column(("step",), word=lambda _: -1, is_count=True, places=counters))
+    buffers: dict[int, list[bytearray]] = {}  # for each worker and column; unlike arrays, they grow without a copy
+    for workers, *values in table.blocks(columns):
+        rows = np.argsort(workers.astype(np.min_scalar_type(workers.max())), kind="stable")  # small ones sort faster
+        for own in np.split(rows, 1 + np.flatnonzero(np.diff(workers[rows]))):
+            for place, buffer in enumerate(buffers.setdefault(int(workers[own[0]]), [bytearray() for _ in values])):
+                buffer += values[place][own].tobytes()
+    n = max(buffers) + 1 if num_workers is None else num_workers
+    for worker in range(n):
+        if worker not in buffers:
+            raise ValueError(
+                f"worker {worker} is missing in {path}; it must have at least one line for each of {n} workers, "
+                "which are numbered from 0"
+            )
+        steps = np.frombuffer(buffers[worker].pop() if len(columns) > 2 else b"")
+        back = np.flatnonzero(steps[1:] < steps[:-1])
+        if len(back) and len(np.unique(steps)) == len(steps):  # if steps repeat, they count within epochs or attempts
+            row = np.flatnonzero(table.read(columns[:1])[0] == worker)[back[0] + 1]
+            raise table.error(
+                row,
+                f"step {steps[back[0] + 1]:.0f} of worker {worker} follows step {steps[back[0]]:.0f}; sort the lines "
+                "by step, or remove that column if they are in the order of the gradients",
+            )
+    return [np.frombuffer(buffers[worker][0]) for worker in range(n)]
 
 
 def _by_worker(times: Any) -> list[np.ndarray]:
@@ -918,13 +903,14 @@ def _by_worker(times: Any) -> list[np.ndarray]:
     return [row.astype(np.float64) for row in rows]
 
 
-def _unit(seconds: np.ndarray) -> float | None:
+def _unit(rows: list[np.ndarray]) -> float | None:
     """Return the largest of 1, 0.1, 0.01, ... of which all times are multiples within float32, or None."""
+    longest = max(row.max() for row in rows)
     for digits in range(10):
-        multiples = seconds * 10.0**digits
-        if multiples.max() > LARGEST_MULTIPLE:
+        if longest * 10.0**digits > LARGEST_MULTIPLE:
             return None
-        if np.all(np.abs(multiples - np.round(multiples)) <= multiples * np.finfo(np.float32).eps):
+        parts = (row[start : start + 2**16] * 10.0**digits for row in rows for start in range(0, len(row), 2**16))
+        if all(np.all(np.abs(part - np.round(part)) <= part * np.finfo(np.float32).eps) for part in parts):
             return 10.0**-digits
     return None
 

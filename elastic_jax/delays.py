@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, descriptions, files, limits, traces
+from elastic_jax._core import arguments, descriptions, limits, traces
 
 LONGEST = limits.LARGEST - 1
 """The longest delay, steps, that fits into int32."""
@@ -123,8 +123,11 @@ def trace(recorded: Any) -> DelayModel:
             table: a line for each step, with or without headings.
     """
     if isinstance(recorded, str | os.PathLike):
-        path = files.expanded(recorded)
-        return trace(traces.counts(path, what="delays", kind="a whole number of steps"))
+        column = traces.Column((), np.int32, 0, 2**31 - 1, "a whole number of steps, in [0, 2^31)")
+        table = traces.by_step(traces.Table(recorded, "a line for each step"), column)
+        model = _oblivious(partial(_trace, recorded=table), int(table.max()), float(table.mean()))
+        given = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
+        return cast("DelayModel", descriptions.remember(model, "delays.trace", given))
     try:
         table = np.asarray(recorded)
     except ValueError as error:

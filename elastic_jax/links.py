@@ -234,17 +234,11 @@ def calibrate(
 
 def _timed(file: Path) -> tuple[np.ndarray, np.ndarray]:
     """Return the bytes and the seconds in each line of a table."""
-    names = traces.headings_of(file, (("bits", "seconds"), ("bytes", "seconds")))
-    sizes, seconds = np.array(
-        [
-            [
-                traces.as_seconds(file, number, cell, above=0.0, column=name)
-                for name, cell in zip(names, row, strict=True)
-            ]
-            for number, row in traces.read_lines(file, names)
-        ]
-    ).T
-    return sizes / (8 if names[0] == "bits" else 1), seconds
+    table = traces.Table(file, "the columns ('bytes', 'seconds')")
+    size = traces.positive("bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True)
+    time = traces.positive("seconds", aliases="time|duration", units=traces.SECONDS)
+    num_bytes, seconds = table.read(table.find(size, time))
+    return num_bytes, seconds
 
 
 def _doubt(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import warnings
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base
-from elastic_jax._core import arguments, descriptions, files, limits, texts, traces
+from elastic_jax._core import arguments, descriptions, limits, traces
 
 
 class MemberModel(NamedTuple):
@@ -67,8 +67,13 @@ def trace(recorded: Any) -> MemberModel:
             path of a text file with such a table: a line for each step, with or without headings.
     """
     if isinstance(recorded, str | os.PathLike):
-        path = files.expanded(recorded)
-        return trace(traces.counts(path, what="presences", kind="0 or 1, or True or False", number=_flag, most=1))
+        file = traces.Table(recorded, "a line for each step")
+        table = traces.by_step(file, traces.Column((), np.bool_, 0, 1, "0 or 1, or True or False", word=_flag))
+        if not (is_anyone := table.any(axis=1)).all():
+            raise file.error(int(np.argmin(is_anyone)), "all workers are absent; one must be present in each step")
+        given = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
+        model = MemberModel(partial(_trace, recorded=table))
+        return cast("MemberModel", descriptions.remember(model, "members.trace", given))
     table = np.asarray(recorded)
     is_integer = np.issubdtype(table.dtype, np.integer)
     are_flags = table.dtype == np.bool_ or (is_integer and bool(np.all((table == 0) | (table == 1))))
@@ -114,7 +119,7 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
     """
     n = arguments.integer("num_workers", num_workers, low=1)
     seconds = arguments.real("step_seconds", step_seconds, above=0.0)
-    workers, starts, ends = _sessions(files.expanded(path), n)
+    workers, starts, ends = _sessions(path, n)
     if starts.min() >= DAYS[0] and starts.max() <= DAYS[1] and np.any(starts % 1):
         warnings.warn(
             f"{path}: start = {starts[starts % 1 > 0][0]:.10g} is read as seconds. If a spreadsheet wrote it for a "
@@ -122,19 +127,22 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
             UserWarning,
             stacklevel=2,
         )
-    firsts, lasts = (np.ceil((times - starts.min()) / seconds) for times in (starts, ends))
+    origin = starts.min()
+    for times in (starts, ends):  # in place, since a log may be large
+        np.ceil(np.divide(np.subtract(times, origin, out=times), seconds, out=times), out=times)
+    firsts, lasts = starts, ends
     num_steps = int(max(1, np.max(lasts, where=np.isfinite(lasts), initial=firsts.max() + 1)))
     if num_steps * n > LONGEST:
         raise ValueError(
             f"{path} covers {num_steps} steps for step_seconds = {step_seconds!r}; it must cover at most {LONGEST // n}"
         )
     table = np.zeros((num_steps, n), bool)
-    for worker, first, last in zip(workers.astype(int), firsts, np.minimum(lasts, num_steps), strict=True):
+    for worker, first, last in zip(workers, firsts, np.minimum(lasts, num_steps, out=lasts), strict=True):
         table[int(first) : int(last), worker] = True
     if not table.any(axis=1).all():
         gap = int(np.flatnonzero(~table.any(axis=1))[0])
         raise ValueError(
-            f"{path} does not cover {starts.min() + gap * seconds:.10g}, step {gap}; each step must have a worker"
+            f"{path} does not cover {origin + gap * seconds:.10g}, step {gap}; each step must have a worker"
         )
     return trace(table)
 
@@ -172,60 +180,48 @@ def check_fits(members: MemberModel, *, num_workers: int) -> int:
 
 
 def _flag(cell: str) -> float:
-    """Return a cell of a table as a number; True and False are 1 and 0."""
-    return {"true": 1.0, "false": 0.0}.get(cell.casefold(), texts.number(cell))
+    return {"true": 1.0, "false": 0.0}.get(cell.casefold(), math.nan)
 
 
-def _sessions(path: Path, num_workers: int) -> list[np.ndarray]:
+def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray]:
     """Return the worker, start and end of each session; the end is infinite if the cell is empty."""
-    plain = traces.columns(path, COLUMNS) if path.is_file() else None
-    if plain is not None and traces.are_counts(plain[0], num_workers - 1):
-        _, starts, ends = plain
-        if np.all(np.isfinite(starts) & np.isfinite(ends) & (starts <= ends)):
-            return plain
-    lines, parsed = traces.read_lines(path, COLUMNS), []
-    dates = _format_of_dates(path, [(number, cell) for number, (_, *cells) in lines for cell in cells if cell])
-    for number, (worker, start, end) in lines:
-        begin, finish = _seconds(start, dates), _seconds(end, dates) if end else math.inf
-        if not (math.isfinite(begin) and finish >= begin):
-            raise ValueError(
-                f"{path}, line {number}: start = {files.brief(start)} and end = {files.brief(end)}; they must be "
-                "numbers or times such as 2025-01-31 12:00:00, and the end not before the start"
-            )
-        parsed.append((traces.as_worker(path, number, worker, num_workers), begin, finish))
-    return [np.array(column, np.float64) for column in zip(*parsed, strict=True)]
+    table, valid = traces.Table(path, f"the columns {COLUMNS}"), "a number, or a time such as 2025-01-31 12:00:00"
+    start, end = (traces.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
+    worker, start, end = table.find(traces.workers(num_workers), start, end._replace(high=math.inf))
+    readings, errors, slashed = [], [], set[str]()
+    for left_out in ("%d/", "%m/"):
+        time = partial(_seconds, dates=[each for each in DATES if not each.startswith(left_out)], slashed=slashed)
+        try:
+            readings.append(table.read([worker, start._replace(word=time), end._replace(word=time)]))
+        except ValueError as error:
+            errors.append(error)
+        if not slashed:
+            break
+    if not readings:
+        raise max(errors, key=lambda error: [int(line) for line in re.findall(r", line (\d+):", str(error))])
+    (workers, starts, ends), (_, *others) = readings[0], readings[-1]
+    if (differs := (starts != others[0]) | (ends != others[1])).any():
+        raise table.error(differs.argmax(), "a date could have the day or the month first; write it as 2025-01-31")
+    if (ends < starts).any():
+        raise table.error(np.argmax(ends < starts), "the end is before the start; it must not be")
+    return [workers, starts, ends]
 
 
-def _format_of_dates(path: Path, cells: list[tuple[int, str]]) -> str:
-    """Return the format of `DATES` that all cells have, other than numbers and times in ISO 8601; "" if there is none.
+def _seconds(cell: str, *, dates: list[str], slashed: set[str]) -> float:
+    """Return the seconds since 1970 of a time in ISO 8601 or with one of these dates, by default in UTC; else NaN.
 
-    Raises:
-        ValueError: the day and the month could be exchanged.
+    `slashed` gets an entry if the order of day and month may matter.
     """
-    others = [(number, cell) for number, cell in cells if math.isnan(_seconds(cell))]
-    if not others:
-        return ""
-    fitting = [dates for dates in DATES if not any(math.isnan(_seconds(cell, dates)) for _, cell in others)]
-    for number, cell in others:
-        if len({_seconds(cell, dates) for dates in fitting}) > 1:
-            raise ValueError(
-                f"{path}, line {number}: {cell!r} could have the day or the month first; write dates as 2025-01-31"
-            )
-    return fitting[0] if fitting else ""
-
-
-def _seconds(cell: str, dates: str = "") -> float:
-    """Return a number, or the seconds since 1970 of a time, by default in UTC; NaN for anything else.
-
-    A time is in ISO 8601, or has this format of its date.
-    """
-    if not math.isnan(number := texts.number(cell)):
-        return number
-    for form in (None, *(dates + time for time in TIMES_OF_DAY if dates)):
+    slashed.update({"/"} & set(cell))
+    fitting = [each for each in dates if each[2] in cell]
+    for form in (
+        None,
+        *(date + time for date in fitting for time in TIMES_OF_DAY if time.count(":") == cell.count(":")),
+    ):
         with contextlib.suppress(ValueError):
             time = datetime.strptime(cell, form) if form else datetime.fromisoformat(cell)
             return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
-    return math.nan
+    return math.nan if cell else math.inf
 
 
 def _always(key: Array, step: Array, was_present: Array) -> Array:

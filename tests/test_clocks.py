@@ -282,16 +282,16 @@ def test_a_log_that_is_not_of_gradients_alone_is_doubted(rows, message, tmp_path
         ("worker\n1\n", None, r"line 1: 'seconds' is missing in the headings \['worker'\]"),
         ("worker,seconds\n", None, "has no lines"),
         ("worker,seconds\n0,1\nx,2\n", None, "line 3: worker = 'x'; it must be an integer >= 0"),
-        ("worker,seconds\n0,1\n2,2\n", 2, r"line 3: worker = 2 is unknown; it must be an integer in \[0, 1\]"),
+        ("worker,seconds\n0,1\n2,2\n", 2, r"line 3: worker = '2'; it must be an integer in \[0, 1\]"),
         ("worker,seconds\n0,0\n", None, "line 2: seconds = '0'; it must be a finite number > 0"),
         ("worker,seconds\n0,inf\n", None, "line 2: seconds = 'inf'"),
         ("worker,seconds\n1,1\n", None, "worker 0 is missing in .* numbered from 0"),
         (
             "rank,step_time\n0,1\n",
             None,
-            "'step_time' does not name its unit; the heading must be 'seconds' or 'step_time_ms'",
+            "'step_time' does not name its unit; the heading must be 'seconds', or end in .*_ms",
         ),
-        ("rank,iter_time_s,batch_time_ms\n0,1,1\n", None, r"has the times \['iter_time_s', 'batch_time_ms'\]; rename"),
+        ("rank,iter_time_s,batch_time_ms\n0,1,1\n", None, r"\['iter_time_s', 'batch_time_ms'\] could be .* rename"),
     ],
 )
 def test_the_error_for_a_wrong_file_names_the_line(text, num_workers, message, tmp_path):

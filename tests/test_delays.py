@@ -170,16 +170,15 @@ def test_a_table_of_delays_is_read_in_several_formats(text, tmp_path):
     assert drawn == [[0, 1], [2, 0], [0, 1]]
 
 
-def test_a_header_that_could_be_delays_gives_a_warning(tmp_path):
+def test_a_header_that_could_be_delays_is_refused(tmp_path):
     """Without an index column, the header that pandas writes consists of numbers.
 
     Column names show that it is a header.
     """
     path = tmp_path / "delays.csv"
     path.write_text("# by pandas\n0,1,2\n2,0,0\n", encoding="utf-8")
-    with pytest.warns(UserWarning, match="line 2: 0, 1, 2 are taken for the delays of a step. If pandas wrote them"):
-        found = delays.trace(path)
-    assert found.draw.keywords["recorded"].tolist() == [[0, 1, 2], [2, 0, 0]]
+    with pytest.raises(ValueError, match=r"line 2: \['0', '1', '2'\] could be headings, as pandas writes them"):
+        delays.trace(path)
     path.write_text("a,b,c\n0,1,2\n2,0,0\n", encoding="utf-8")
     assert delays.trace(path).draw.keywords["recorded"].tolist() == [[0, 1, 2], [2, 0, 0]]
 
@@ -187,10 +186,10 @@ def test_a_header_that_could_be_delays_gives_a_warning(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (",0,1\n5,0,1\n7,2,0\n", "line 1: ''; it must be a whole number of steps"),
-        ("0,1\n2\n", "line 2: 1 numbers; it must have 2, as the first line"),
+        (",0,1\n5,0,1\n7,2,0\n", "line 3: step 7 follows 5; each step must have one line"),
+        ("0,1\n2\n", "line 2: 1 cell where the first line has 2"),
         ("0,1\n2,0.5\n", "line 2: '0.5'; it must be a whole number of steps"),
-        ("\n", "is empty; it must have a line for each step"),
+        ("\n", "is empty"),
         ("a,b\n", "has no lines after the headings"),
     ],
 )

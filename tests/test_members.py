@@ -124,7 +124,7 @@ def test_dates_that_can_be_misread_are_reported(tmp_path):
     """The month or the day could be first; a date without a format is a number of days."""
     log = tmp_path / "sessions.csv"
     log.write_text("worker,start,end\n0,1/2/2025 9:00,1/2/2025 10:00\n")
-    with pytest.raises(ValueError, match="line 2: '1/2/2025 9:00' could have the day or the month first"):
+    with pytest.raises(ValueError, match="line 2: a date could have the day or the month first"):
         members.from_csv(log, num_workers=1)
     log.write_text("worker,start,end\n0,45688.375,45690.5\n")
     with pytest.warns(UserWarning, match="start = 45688.375 is read as seconds. If a spreadsheet"):
@@ -136,8 +136,8 @@ def test_wrong_sessions_are_refused(tmp_path):
     log = tmp_path / "sessions.csv"
     log.write_text("worker,start,end,host\n0,100,131,a\n1,105,120,b\n0,139,150,a\n1,130,,b\n")
     for line, message in (
-        ("2,100,110,c", r"line 6: worker = 2 is unknown; it must be an integer in \[0, 1\]"),
-        ("1,100,90,b", "line 6: start = '100' and end = '90'; they must be numbers or times"),
+        ("2,100,110,c", r"line 6: worker = '2'; it must be an integer in \[0, 1\]"),
+        ("1,100,90,b", "line 6: the end is before the start"),
     ):
         wrong = tmp_path / "wrong.csv"
         wrong.write_text(f"{log.read_text()}{line}\n")

@@ -452,9 +452,9 @@ def test_updates_may_have_several_lines(tmp_path):
     ("text", "message"),
     [
         ("seconds,worker\n1,0\n0.5,1\n", "line 3: seconds = 0.5 is less than 1 in the line before"),
-        ("seconds,worker\n1,0\n2,7\n", r"line 3: worker = 7 is unknown; it must be an integer in \[0, 1\]"),
+        ("seconds,worker\n1,0\n2,7\n", r"line 3: worker = '7'; it must be an integer in \[0, 1\]"),
         ("seconds,worker\n-1,0\n", "line 2: seconds = '-1'; it must be a finite number >= 0"),
-        ("seconds,worker,read\n1,0,0\n2,1,2\n", r"line 3: read = '2'; it must be an integer in \[0, 1\]"),
+        ("seconds,worker,read\n1,0,0\n2,1,2\n", r"line 3: read = 2; it must be an integer in \[0, 1\]"),
         ("seconds\n1\n", "'worker' is missing in the headings"),
     ],
 )

@@ -127,10 +127,12 @@ def test_tables_written_by_programs_are_read_quickly(form, tmp_path, monkeypatch
         return [descriptions.as_record(clock), descriptions.as_record(schedule)]
 
     with monkeypatch.context() as changed:
-        changed.setattr(traces, "columns", lambda *_, **__: None)
+        changed.setattr(traces.Table, "_plain", lambda *_: None)
         expected = found()
-    monkeypatch.setattr(traces, "read_lines", None)
+    plain, taken = traces.Table._plain, []
+    monkeypatch.setattr(traces.Table, "_plain", lambda *given: taken.append(plain(*given)) or taken[-1])
     assert found() == expected
+    assert [values is not None for values in taken] == [True, True]
     assert expected[0] == {"part": "clocks.recorded", "times": [[0.5, 2.0], [1234.25]]}
     assert expected[1]["table"]["elapsed"] == [0.5, 0.75, 0.25, 1.25]
 
@@ -155,6 +157,8 @@ CELLS = st.sampled_from(
         "1\t2",
         "\xa01",
         "-0",
+        "1.250",
+        "980",
     ]
 )
 ROWS = st.lists(
@@ -183,14 +187,13 @@ def test_tables_are_the_same_whole_and_line_by_line(rows, separator, end):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as changed:
         path = pathlib.Path(folder, "some.csv")
         quickly = list(found(path))
-        for name in ("columns", "whole"):
-            changed.setattr(traces, name, lambda *_, **__: None)
+        changed.setattr(traces.Table, "_plain", lambda *_: None)
         assert quickly == list(found(path))
 
 
-def test_a_quotation_mark_that_is_not_closed_continues_the_cell_in_the_next_line(tmp_path):
-    """So this table has one line, and no numbers."""
-    with pytest.raises(ValueError, match="has no lines after the headings"):
+def test_a_quotation_mark_that_is_not_closed_is_refused(tmp_path):
+    """It would swallow all lines below it."""
+    with pytest.raises(ValueError, match="line 1: a quotation mark is not closed"):
         delays.trace(written(tmp_path / "some.csv", '"1,5","\n0,0\n'))
 
 

@@ -78,6 +78,10 @@ def _given(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mappin
     return dict(given.arguments)
 
 
+class Deferred(functools.partial[Any]):
+    """An argument in `remember` that would take much memory: this function makes it when it is recorded."""
+
+
 def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
     """Convert a part, an argument or a metric to plain data that identifies it, for records read by later versions.
 
@@ -87,6 +91,7 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
         value: anything.
         describe: called first for each value inside; its result is recorded unless it is None.
     """
+    value = value() if isinstance(value, Deferred) else value
     described = None if describe is None else describe(value)
     if described is not None:
         return described

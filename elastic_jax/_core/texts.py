@@ -41,7 +41,7 @@ def read(path: Path) -> str:
     content = unpacked(path)
     if (kind := files.kind(content)) is not None:
         raise ValueError(f"{path} is not text but {kind}")
-    text, encoding, damage = _decoded(content)
+    text, encoding, damage = decoding(content)
     if damage is not None:
         warnings.warn(
             f"{path}, line {damage.count(chr(10)) + 1}: a character is damaged, as the text is {encoding.upper()} "
@@ -71,15 +71,19 @@ def decoded(found: bytes) -> str:
 
     Damaged characters become U+FFFD.
     """
-    return _decoded(found)[0]
+    return decoding(found)[0]
 
 
-def _decoded(content: bytes) -> tuple[str, str, str | None]:
+def encoding_of(begin: bytes) -> str | None:
+    """Return the encoding that the first 100 bytes of a text show; None if it is UTF-8 or Windows-1252, unmarked."""
+    wide = "utf-16-le" if begin[1::2].count(0) >= begin[::2].count(0) else "utf-16-be"
+    return next((MARKS[mark] for mark in MARKS if begin.startswith(mark)), wide if files.is_wide(begin) else None)
+
+
+def decoding(content: bytes) -> tuple[str, str, str | None]:
     """Return the text, its encoding, and the text before the first damaged character, if there is one."""
     mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
-    encoding, content = MARKS.get(mark), content.removeprefix(mark)
-    if encoding is None and files.is_wide(content[:100]):
-        encoding = "utf-16-le" if content[1:100:2].count(0) >= content[:100:2].count(0) else "utf-16-be"
+    encoding, content = encoding_of(content[:100]), content.removeprefix(mark)
     try:
         return content.decode(encoding or "utf-8"), encoding or "utf-8", None
     except UnicodeDecodeError as error:

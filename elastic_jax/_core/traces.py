@@ -1,363 +1,425 @@
-"""Recorded data in tables: regular ones are read at the speed of NumPy, others with errors that name the line.
+"""The reader of users' tables. Callers declare their columns; `docs/input.md` says which files are accepted.
 
-Columns are separated by commas, semicolons or tabs, or by spaces if there are none of these. Headings may be in
-capitals and surrounded by spaces. Lines that begin with # are comments, except for error values of spreadsheets.
-Numbers with a decimal comma must be separated by semicolons or tabs, or quoted.
+A file is read in blocks, so that only its numbers take memory. An error names the file and the line, and so does a
+table that can be read in two ways.
 """
 
 from __future__ import annotations
 
+import contextlib
 import csv
-import io
+import itertools
 import math
 import os
 import re
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import files, texts
+from elastic_jax._core import files, numerals, text_blocks, texts
 
 SEPARATORS = (",", ";", "\t")
-_ERROR_CELL = re.compile(r"#([^\W\d_a-z]/[^\W\d_a-z]!?|NV|[^\W\d_a-z]+(/0)?[!?])")
-_COMMENT = re.compile(rb'^[ "]*(#[^\r\n]*)', re.MULTILINE)
-_MOST_ABOVE = 1 << 16
-"""Number of bytes in which headings are searched."""
 SMALLEST, LARGEST = (float(limit) for limit in (np.finfo(np.float32).tiny, np.finfo(np.float32).max))
 """Range of positive seconds that float32 can distinguish from 0 and infinity."""
-
-# Tables written by programs. For regular ones, the result is the same as line by line.
-
-
-class Whole(NamedTuple):
-    """A table of numbers, with or without headings."""
-
-    line: int
-    """Number of the first line that is not a comment."""
-    first: list[str]
-    """The cells of that line."""
-    numbers: np.ndarray
-    """float64[m, k], without the headings."""
+SECONDS = {"seconds": 1.0, "secs": 1.0, "sec": 1.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "μs": 1e-6, "ns": 1e-9}
+STEP = re.compile(r"((global|train|training)[_ ]?)?(step|iter|iteration|round|update)s?")
+MOST_LINES_OF_A_CELL = 1000
+_ERROR = re.compile(r"#([^\W\d_a-z]/[^\W\d_a-z]!?|NV|[^\W\d_a-z]+(/0)?[!?])")
+"""Error values of spreadsheets, such as #DIV/0!, #N/A, or #WERT! in German."""
+_ID = re.compile(r"^\D*(\d{1,9})\D*$")
+_EMPTY = ' \t",;\x1a'
+_NO_WORKER = re.compile(rf"{STEP.pattern}|epoch|t|index|unnamed: 0|date|(date)?time(stamp)?|seconds|loss|lr|total|sum|")
 
 
-def headings(lines: list[str], columns: tuple[str, ...]) -> tuple[int, str | None]:
-    """Return the number of lines above the headings, and the separator; (0, None) if no line has all of them."""
-    for number, line in enumerate(lines):
-        for separator in (*SEPARATORS, " "):
-            if set(columns) <= set(_headings_in(line, separator)):
-                return number, separator
-    return 0, None
+class Column(NamedTuple):
+    """What a column of a table is called, and what it may contain."""
+
+    names: tuple[str, ...]
+    """Headings in lower case. If a table has several of them, the first is read, with a warning."""
+    kind: type = np.float64
+    """Of the result. Any but float64 needs whole numbers; `str` gives indices into `Table.words`."""
+    low: float = -LARGEST
+    high: float = LARGEST
+    valid: str = ""
+    """What a cell must be, for errors; default: a number in [low, high]."""
+    aliases: str = "(?!)"
+    """Pattern of the headings that count if none of `names` is there; one of `units` must follow."""
+    units: Mapping[str, float] = {}
+    """{end of a heading: factor of its numbers}."""
+    word: Callable[[str], float] = lambda _: math.nan
+    """Converts a cell that is not a number; NaN if it is wrong."""
+    is_count: bool = False
+    """Whether the numbers are whole as a rule, though `kind` allows others: 1,000 is then a thousand, if plausible."""
+    is_optional: bool = False
+    places: Sequence[int] = ()
+    """Indices of its cells in a line. `Table.find` sets them, and the `factor` of the unit."""
+    factor: float = 1.0
+
+    def among(self, headings: Sequence[str]) -> list[str]:
+        """Return the headings that name this column, or failing that, those that only lack a unit."""
+        unit = rf"([_ (\[]+|(?!s$))({'|'.join(self.units)})[)\]]?"  # the s of 'times' is not a unit
+        patterns = [f"({self.aliases}){unit}"] * bool(self.units) + [f"({self.aliases})s?"]
+        choices = ([name for name in headings if re.fullmatch(pattern, name)] for pattern in patterns)
+        return [name for name in self.names if name in headings] or next(filter(None, choices), [])
+
+    def is_wrong(self, values: Any) -> Any:
+        """Return for each number, as it is written, whether it is invalid."""
+        is_within = (values >= self.low / self.factor) & (values <= self.high / self.factor)
+        return ~(is_within if self.kind is np.float64 else is_within & (values == np.round(values)))
+
+    def error(self, path: object, line: int, name: str, cell: str) -> ValueError:
+        """Return the error for a wrong cell under the heading `name`."""
+        valid = f"{'a number' if self.kind is np.float64 else 'an integer'} in [{self.low:.10g}, {self.high:.10g}]"
+        shown = f"{name} = {files.brief(cell)}" if self.names else files.brief(cell)
+        return ValueError(f"{path}, line {line}: {shown}; it must be {self.valid or valid}")
 
 
-def headings_of(path: Path, choices: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
-    """Return the first choice of columns that a file has, or `choices[0]` if it has none of them or does not exist."""
-    lines = first_lines(path)
-    return next((names for names in choices if headings(lines, names)[1] is not None), choices[0])
+def workers(num_workers: int | None, names: tuple[str, ...] = ("worker", "rank")) -> Column:
+    """Return the column of the workers' numbers."""
+    high, valid = (2**31 - 1, "an integer >= 0") if num_workers is None else (num_workers - 1, "")
+    return Column((*names, "global_rank", "global rank", "globalrank"), np.int32, 0, high, valid, "worker[_ ]?id")
 
 
-def headings_like(lines: list[str], patterns: Sequence[re.Pattern[str]]) -> list[list[str]]:
-    """Return the headings that match each pattern, of the first line with a match for all; otherwise empty lists."""
-    for line in lines:
-        for separator in (*SEPARATORS, " "):
-            cells = _headings_in(line, separator)
-            matches = [[cell for cell in cells if pattern.fullmatch(cell)] for pattern in patterns]
-            if all(matches):
-                return matches
-    return [[] for _ in patterns]
+def positive(*names: str, **more: Any) -> Column:
+    """Return a column of numbers > 0 that float32 can represent."""
+    return Column(names, low=SMALLEST, valid=f"a finite number > 0, from {SMALLEST:.2g} to {LARGEST:.2g}", **more)
 
 
-def first_lines(path: Path) -> list[str]:
-    """Return the lines in which headings are searched; none if the file does not exist."""
-    return _bytes(path)[:_MOST_ABOVE].decode("latin-1").splitlines() if path.is_file() else []
+class Table:
+    """A table in a file or a pipe, which can be read several times: `table.read(table.find(*columns))`."""
 
+    def __init__(self, path: str | os.PathLike[str], content: str = "a table") -> None:
+        """Read the first lines; `content` is what the file must have, for the error if it does not exist."""
+        self.path = files.expanded(path)
+        if not self.path.exists():
+            raise FileNotFoundError(f"{self.path} does not exist; it must be a file with {content}")
+        self._texts = text_blocks.Blocks(self.path)
+        self.head = next(iter(self._texts), "").split("\n")
+        self.separator = max(";\t, ", key=self._num_numbers)  # the first wins a tie, as in 0,5;1,5
+        self.top, self.repeated = 0, ""  # the number of the line above the data, and that line if it has only names
+        self.headings: list[str] = []
+        self.words: dict[str, int] = {}
 
-def _headings_in(line: str, separator: str) -> list[str]:
-    return [cell.strip(' "#').casefold() for cell in line.split(separator)]
+    def locate(self, *columns: Column) -> tuple[int, str] | None:
+        """Return the number of the line with the headings of these columns, and its separator; None without one."""
+        found: tuple[int, str] | None = None
+        hint = re.compile("|".join((*columns[0].names, columns[0].aliases)))
+        for number, line in enumerate(self.head, 1):
+            if found and self._num_numbers(found[1], [line]) >= min(2, len(columns)):
+                break  # until the data begin, what was found may be a title with the same words
+            for separator in (*SEPARATORS, " ") if hint.search(line.casefold()) else ():
+                cells = [cell.strip(' "#').casefold() for cell in line.split(separator)]
+                is_remark = found and line.startswith("#") and not self.head[found[0] - 1].startswith("#")
+                if all(column.among(cells) for column in columns) and not is_remark:
+                    found = found if found and line == self.head[found[0] - 1] else (number, separator)
+                    break
+        return found
 
+    def find(self, *columns: Column) -> list[Column]:
+        """Return the columns with their places and units, without optional ones that are missing."""
+        needed = [column for column in columns if not column.is_optional]
+        partly = (self.locate(column) for column in needed)
+        self.top, self.separator = self.locate(*needed) or next(filter(None, partly), (1, self.separator))
+        self.repeated = self.head[self.top - 1]
+        self.headings = [name.casefold() for name in self.cells(self.repeated.lstrip("# "))]
+        found, here = [], f"{self.path}, line {self.top}"
+        for column in columns:
+            names, first = column.among(self.headings), column.names[0]
+            if not names and column.is_optional:
+                continue
+            if not names:
+                shown, expected = files.brief(self.headings), tuple(one.names[0] for one in needed)
+                raise ValueError(f"{here}: {first!r} is missing in the headings {shown}; they must have {expected}")
+            name, doubt = names[0], f"{here}: each of {files.brief(names)} could be the column {first!r}"
+            if self.headings.count(name) > 1:
+                raise ValueError(f"{here}: the heading {name!r} appears twice; it must appear once")
+            if len(names) > 1 and name not in column.names:
+                raise ValueError(f"{doubt}; rename the one to read to {' or '.join(map(repr, column.names))}")
+            if len(names) > 1:
+                warnings.warn(f"{doubt}; {name!r} is read. Rename those that are not meant", UserWarning, stacklevel=3)
+            if column.units and re.fullmatch(f"({column.aliases})s?", name):
+                ends = ", ".join(f"_{unit}" for unit in column.units)
+                raise ValueError(
+                    f"{here}: {name!r} does not name its unit; the heading must be {first!r}, or end in {ends}"
+                )
+            unit = max((unit for unit in column.units if name.rstrip(")]").endswith(unit)), key=len, default="")
+            found.append(column._replace(places=[self.headings.index(name)], factor=column.units.get(unit, 1.0)))
+        return found
 
-def separator_of(lines: list[str]) -> str:
-    """Return the separator of a table without known headings, judged by its first line."""
-    first = next((line for line in lines if line.strip() and not line.startswith(("sep=", "#", '"#'))), "")
-    return max(SEPARATORS, key=first.count) if any(separator in first for separator in SEPARATORS) else " "
+    def read(self, columns: Sequence[Column]) -> list[np.ndarray]:
+        """Return a vector for each column, with the cells of one line after the other."""
+        buffers, block = [bytearray() for _ in columns], []  # unlike arrays, these grow without being copied
+        for block in self.blocks(columns):
+            for buffer, values in zip(buffers, block, strict=True):
+                buffer += values.tobytes()
+        return [np.frombuffer(buffer, values.dtype) for buffer, values in zip(buffers, block, strict=True)]
 
+    def blocks(self, columns: Sequence[Column]) -> Iterator[list[np.ndarray]]:
+        """Yield the same for some lines at a time."""
+        signs = numerals.Signs(self.path, self.separator, [one.is_count or one.kind != np.float64 for one in columns])
+        for numbers, lines in self.lines():
+            values = self._plain(numbers, lines, columns, signs) or self._converted(numbers, lines, columns, signs)
+            yield [
+                (own * one.factor).astype(int if one.kind is str else one.kind, copy=False)
+                for own, one in zip(values, columns, strict=True)
+            ]
+        signs.warn()
 
-def columns(path: Path, names: tuple[str, ...], *, optional: str | None = None) -> list[np.ndarray] | None:
-    """Return the numbers in these columns, and in `optional` if it exists, each float64[m]; None if irregular."""
-    content = _bytes(path)
-    above = content[:_MOST_ABOVE].splitlines(keepends=True)
-    lines = [line.decode("latin-1").rstrip("\r\n") for line in above]
-    top, separator = headings(lines, names)
-    if separator is None or lines[top].count('"') % 2:  # a quoted cell continues in the next line
-        return None
-    present = [cell.casefold() for cell in _cells(lines[top].lstrip("# "), separator)]
-    wanted = (*names, optional) if optional in present else names
-    if any(present.count(name) != 1 for name in wanted if name):
-        return None
-    body = _without_comments(content[sum(map(len, above[: top + 1])) :])
-    if separator != "," and b"," in body:
-        if b"." in body:
+    def lines(self) -> Iterator[tuple[Sequence[int], list[str]]]:
+        """Yield blocks of (numbers, lines) below the headings, without comments, empty lines and repeated headings."""
+        end, is_empty, unclosed = 1, True, dict[int, str]()
+        for text in self._texts:
+            lines = text.split("\n")[:-1]
+            start, end = max(end, self.top + 1), end + len(lines)
+            numbers: Sequence[int] = range(start, end)
+            lines = lines[len(lines) - len(numbers) :]
+            quotes = set(map(str.count, lines, itertools.repeat('"'))) if '"' in text else ()
+            if unclosed or any(count % 2 for count in quotes):
+                numbers, lines = self._joined(numbers, lines, unclosed)
+            others = set(re.findall(f"\n([{_EMPTY}]*+(?:#.*)?)(?=\n)", f"\n{text}"))
+            skipped = {self.repeated, *itertools.filterfalse(self._is_data, others)}
+            if not skipped.isdisjoint(lines):
+                kept = [line not in skipped for line in lines]
+                numbers, lines = list(itertools.compress(numbers, kept)), list(itertools.compress(lines, kept))
+            if lines:
+                is_empty = False
+                yield numbers, lines
+            if unclosed and end - min(unclosed) > MOST_LINES_OF_A_CELL:
+                break
+        if unclosed:
+            raise ValueError(f"{self.path}, line {min(unclosed)}: a quotation mark is not closed")
+        if is_empty:
+            raise ValueError(
+                f"{self.path} {'has no lines after the headings' if self.top else 'is empty'}; it needs data"
+            )
+
+    def rows(self) -> Iterator[tuple[int, list[str]]]:
+        """Yield the number and the cells of each of these lines."""
+        return ((number, self.cells(line)) for block in self.lines() for number, line in zip(*block, strict=True))
+
+    def error(self, row: int | np.integer[Any], problem: str) -> ValueError:
+        """Return an error that names the line of the row with this index."""
+        numbers = itertools.chain.from_iterable(numbers for numbers, _ in self.lines())
+        return ValueError(f"{self.path}, line {next(itertools.islice(numbers, int(row), None))}: {problem}")
+
+    def cells(self, line: str) -> list[str]:
+        """Return the cells of a line, without surrounding spaces."""
+        if '"' not in line:
+            cells = re.findall("[^ \t]+", line) if self.separator == " " else line.split(self.separator)
+            return [cell.strip() for cell in cells]
+        return [cell.strip() for cell in self._records([line])[0]]
+
+    def _records(self, lines: list[str]) -> list[list[str]]:
+        try:
+            return list(csv.reader(lines, delimiter=self.separator, skipinitialspace=True))
+        except csv.Error as error:
+            raise ValueError(f"{self.path}: {files.brief(lines[0])} is not a line of a table ({error})") from None
+
+    def _num_numbers(self, separator: str, lines: list[str] | None = None) -> int:
+        """Return how many numbers and truth values this separator gives, by default in the first lines."""
+        data = (line[:1000] for line in lines or self.head if not line.startswith("#") or '"' in line)
+        split = (line.split(separator) for line in itertools.islice(data, 100) if separator in line)
+        cells = (cell.strip(' "').lower() for row in split for cell in row)
+        return sum(1 + cell.count(" ") for cell in cells if numerals.is_number(cell) or cell in ("true", "false"))
+
+    def _is_data(self, line: str) -> bool:
+        """Return whether a line is neither empty nor a comment; a spreadsheet's error value is not a comment."""
+        if not line.lstrip(' "').startswith("#"):
+            return bool(line.strip(_EMPTY))
+        first, _, rest = line.strip().partition(self.separator)
+        return bool(_ERROR.fullmatch(first.strip(' "')) and (rest.strip(_EMPTY) or len(self.headings) <= 1))
+
+    def _joined(
+        self, numbers: Sequence[int], lines: list[str], unclosed: dict[int, str]
+    ) -> tuple[list[int], list[str]]:
+        """Join the lines over which a quoted cell extends; `unclosed` keeps a beginning for the next block."""
+        joined: dict[int, str] = {}
+        for number, line in zip(numbers, lines, strict=True):
+            if unclosed and number - min(unclosed) > MOST_LINES_OF_A_CELL:
+                break
+            first, begin = unclosed.popitem() if unclosed else (number, "")
+            whole = f"{begin} {line}" if begin else line
+            is_open = whole.count('"') % 2 and self._is_data(whole) and len(self._records([whole, ""])) == 1
+            (unclosed if is_open else joined)[first] = whole
+        return list(joined), list(joined.values())
+
+    def _converted(
+        self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
+    ) -> list[np.ndarray]:
+        """Return the numbers of each column. This defines what is read, and gives all errors of cells."""
+        rows, width = [self.cells(line) for line in lines], len(self.headings)
+        least = 1 + max(max(column.places) for column in columns if column.is_wrong(np.float64(column.word(""))))
+        for number, row in zip(numbers, rows, strict=True):
+            if len(row) < least or any(row[width:]):
+                room = f"where the first line has {width}" if "?" in self.headings else f"under {width} headings"
+                raise ValueError(
+                    f"{self.path}, line {number}: {len(row)} cell{'s' * (len(row) > 1)} {room}"
+                    + "; numbers with a comma must be separated by semicolons, or quoted" * (len(row) > width)
+                )
+            row += [""] * (width - len(row))
+        cells = [[row[place] for row in rows for place in column.places] for column in columns]
+        signs.read([[] if one.kind is str else own for own, one in zip(cells, columns, strict=True)], numbers)
+        values, wrong = [], []
+        for own, column in zip(cells, columns, strict=True):
+            if column.kind is str:
+                known = {cell: self.words.setdefault(cell, len(self.words)) for cell in dict.fromkeys(own) if cell}
+                values.append(np.array([known.get(cell, math.nan) for cell in own], np.float64))
+            else:
+                values.append(signs.numbers(own, column.word))
+            for index in np.flatnonzero(column.is_wrong(values[-1]))[:1]:
+                line, place = numbers[index // len(column.places)], column.places[index % len(column.places)]
+                wrong.append((line, column.error(self.path, line, self.headings[place], own[index])))
+        if wrong:
+            raise min(wrong, key=lambda each: each[0])[1]
+        return values
+
+    def _plain(
+        self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
+    ) -> list[np.ndarray] | None:
+        """Return the same ten times as fast if the lines are regular and right; otherwise None."""
+        text, read = "\n".join(lines), {place for column in columns for place in column.places}
+        if ' "' in text or any(column.kind is str for column in columns):
             return None
-        body = body.replace(b",", b".")
-    table = _numbers(
-        body, separator, [(str(place), "f8" if name in wanted else "U1") for place, name in enumerate(present)]
-    )
-    return None if table is None else [table[str(present.index(name))] for name in wanted if name]
-
-
-def whole(path: Path) -> Whole | None:
-    """Return all numbers of a table; None if it is irregular."""
-    content = _without_comments(_bytes(path))
-    begin = re.search(rb"\S", content)
-    if begin is None or content.startswith(b"sep="):
-        return None
-    begins_at = 1 + max(content.rfind(end, 0, begin.start()) for end in (b"\n", b"\r"))
-    line = re.compile(rb"[^\r\n]*").match(content, begins_at)
-    assert line is not None
-    if line[0].count(b'"') % 2:  # a quoted cell continues in the next line
-        return None
-    separator = separator_of([line[0].decode("latin-1")])
-    first = _cells(line[0].decode("latin-1"), separator)
-    body = content[line.end() if are_headings(first) else begins_at :]
-    table = _numbers(body, separator, [(str(place), "f8") for place in range(len(first))])
-    if table is None:
-        return None
-    numbers = np.stack([table[name] for name in table.dtype.names or ()], axis=1)
-    return Whole(1 + len(content[:begins_at].splitlines()), first, numbers)
-
-
-def is_error(cell: str) -> bool:
-    """Return whether a cell is a spreadsheet's error value, such as #DIV/0!, #N/A, or #WERT! in German."""
-    return _ERROR_CELL.fullmatch(cell) is not None
-
-
-def are_headings(cells: list[str], number: Callable[[str], float] = texts.number) -> bool:
-    """Return whether a first line has headings: no cell is a number, or the first is empty, above row numbers."""
-    return not cells[0] or all(np.isnan(number(cell)) and not is_error(cell) for cell in cells)
-
-
-def are_counts(values: np.ndarray, most: int | np.ndarray | None) -> bool:
-    """Return whether all values are whole numbers in [0, most]."""
-    is_within = (values >= 0) & (values <= (np.inf if most is None else most))
-    return bool(np.all(is_within & (values == np.round(values)) & np.isfinite(values)))
-
-
-def _without_comments(content: bytes) -> bytes:
-    """Replace lines that begin with # by empty ones, unless they may begin with a spreadsheet's error value."""
-    return _COMMENT.sub(_kept, content) if b"#" in content else content
-
-
-def _kept(comment: re.Match[bytes]) -> bytes:
-    return comment[0] if _ERROR_CELL.match(comment[1].decode(errors="replace")) else b""
-
-
-def _bytes(path: Path) -> bytes:
-    """Return the content of a file in an encoding that is compatible with ASCII."""
-    content = texts.unpacked(path)
-    is_other = files.is_wide(content[:100]) or any(map(content.startswith, texts.MARKS))
-    return texts.decoded(content).encode(errors="replace") if is_other else content
-
-
-def _cells(line: str, separator: str) -> list[str]:
-    return [cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])]
-
-
-def _numbers(body: bytes, separator: str, kinds: list[tuple[str, str]]) -> np.ndarray | None:
-    """Return the lines as a structured array with these fields; None if a line does not fit."""
-    if not re.search(rb"\S", body) or b' "' in body or (separator == " " and b"\t" in body):
-        return None
-    lines = io.TextIOWrapper(io.BytesIO(body), "latin-1")
-    delimiter = None if separator == " " else separator
-    try:
-        return np.loadtxt(lines, kinds, comments=None, delimiter=delimiter, quotechar='"', ndmin=1)
-    except ValueError:
+        has_commas = self.separator != "," and "," in text and "." not in text
+        pointed = text.replace(",", ".").split("\n") if has_commas else lines
+        kinds = [(str(place), "f8" if place in read else "U1") for place in range(len(self.headings))]
+        separator, last = self.separator, len(kinds) - 1
+        load = partial(np.loadtxt, dtype=kinds, comments=None, delimiter=separator.strip(" ") or None, quotechar='"')
+        with contextlib.suppress(ValueError):
+            try:
+                table: Any = load(pointed, ndmin=1)
+            except ValueError:  # the lines may have different lengths
+                stripped = (line.rstrip(separator) for line in pointed)
+                table = load((line + separator * (last - line.count(separator)) for line in stripped), ndmin=1)
+            values = [np.stack([table[str(place)] for place in column.places], axis=1) for column in columns]
+            if len(table) == len(lines) and not any(
+                np.any(column.is_wrong(own) | np.isinf(own)) for own, column in zip(values, columns, strict=True)
+            ):
+                rows = numerals.telling(values)
+                self._converted([numbers[row] for row in rows], [lines[row] for row in rows], columns, signs)
+                return None if signs.thousands else [own.ravel() for own in values]
         return None
 
 
-# Any table, line by line.
+# Tables with a line for each step and a column for each worker.
+
+
+def by_step(table: Table, column: Column) -> np.ndarray:
+    """Return the cells of the workers, [T, n]; the table need not have headings."""
+    rows = _below_headings(table, column)
+    names, here = table.headings, f"{table.path}, line {max(1, table.top)}"
+    has_values = [any(_is_value(row[place], column) for row in rows if row[place:]) for place in range(len(names))]
+    filled = [place for place, name in enumerate(names) if has_values[place] or name == "?"] or [0]
+    counters = [place for place in filled if STEP.fullmatch(names[place]) or (place == filled[0] and not names[place])]
+    places = [place for place in filled if place not in counters and not _NO_WORKER.fullmatch(names[place] or "?")]
+    own = [names[place] for place in places]
+    if not own or own.count("worker") + own.count("rank") == 1 or 1 < len(set(own)) < len(own):
+        raise ValueError(f"{here}: the headings are {files.brief(names)}; each worker must have one column of its own")
+    numbered = [(re.sub(r"\d+", "", name), int(k[0]), at) for at, name in enumerate(names) if (k := _ID.findall(name))]
+    numbered = sorted(each for each in numbered if not _NO_WORKER.fullmatch(names[each[2]]))
+    leading = ["".join(row[places[0] :][:1]) for row in rows]
+    low = int(len(numbered) >= len(own) and all(each[1] for each in numbered))  # w0, w1 beside others, or only w1, w2
+    if len(numbered) > 1 and [each[:2] for each in numbered] == [
+        (numbered[0][0], low + k) for k in range(len(numbered))
+    ]:
+        places = [place for *_, place in numbered]
+    elif len(rows) > 2 and len(places) > 1 and not counters and _counts(leading):
+        if len(rows) - 1 <= column.high:
+            raise ValueError(
+                f"{here}: the first column counts the lines, so it could be the step or a worker; head it with "
+                "'step', or head the columns with w0, w1, ..."
+            )
+        counters.append(places.pop(0))
+    steps = [Column(("step",), np.int32, 0, 2**31 - 1, places=[place]) for place in counters]
+    values, *counted = table.read([column._replace(places=places), *steps])
+    if counted and all(np.any(np.diff(each) != 1) for each in counted):
+        row = 1 + np.argmax(np.diff(counted[-1]) != 1)
+        raise table.error(
+            row, f"step {counted[-1][row]} follows {counted[-1][row - 1]}; each step must have one line, in their order"
+        )
+    return values.reshape(-1, len(places))
+
+
+def _below_headings(table: Table, column: Column) -> list[list[str]]:
+    """Set the headings of a table, "?" if it has none, and return its first lines of data."""
+    numbers, rows = zip(*itertools.islice(table.rows(), min(1000, 5 + len(table.head))), strict=True)
+    widths = [max((place + 1 for place, cell in enumerate(row) if cell), default=0) for row in rows]
+    margin = min(next(itertools.compress(itertools.count(), row), 0) for row in rows)  # columns that are empty
+    names = table.cells("".join(table.head[numbers[0] - 2 : numbers[0] - 1]).lstrip("# "))  # as numpy.savetxt writes
+    names = names if names and STEP.fullmatch(names[0].casefold()) and len(names) == widths[0] else []
+    for first, (row, width, below) in enumerate(zip(rows, widths, [*rows[1:], []], strict=True)):
+        cells, is_open = row[margin:width] or [""], len(names) < width  # open: no line above can be the headings
+        is_numbered = is_open and below[margin:] and row != below and len(cells) > 1 and _counts(cells)
+        is_label = is_open and not _is_value(cells[0], column) and below
+        is_title = below and (width != widths[first + 1] or not any(_is_value(cell, column) for cell in below))
+        if not (
+            not any(_is_value(cell, column) for cell in cells)
+            or (is_label and (is_title or _NO_WORKER.fullmatch(cells[0].casefold())))
+            or (is_numbered and (int(cells[-1]) > column.high or not numerals.is_number(below[margin])))
+        ):
+            if is_numbered and int(cells[0]) + 2 < len(cells):  # fewer are likely values
+                raise ValueError(
+                    f"{table.path}, line {numbers[first]}: {files.brief(cells)} could be headings, as pandas writes "
+                    "them, or the first step; remove the line, or put a line with names such as w0, w1 above it"
+                )
+            has_names = len(names) == width or (len(names) > width and table.separator != " ")
+            table.headings = [name.casefold() for name in names] if has_names else [""] * margin + ["?"] * len(cells)
+            return list(rows[first:])
+        table.top, names = numbers[first], row[:width]
+        table.repeated = "" if any(map(numerals.is_number, row)) else "".join(table.head[table.top - 1 : table.top])
+    raise ValueError(f"{table.path} has no lines after the headings; it must have numbers for each step")
+
+
+def _is_value(cell: str, column: Column) -> bool:
+    """Return whether a cell is data and not a name, though perhaps wrong."""
+    is_lacking = _ERROR.fullmatch(cell) or cell.casefold() in ("nan", "na", "n/a", "null", "none", "inf")
+    return bool(is_lacking) or numerals.is_number(cell) or not math.isnan(column.word(cell))
+
+
+def _counts(cells: list[str]) -> bool:
+    """Return whether cells are 0, 1, 2, ... or 1, 2, 3, ..."""
+    return any(cells == [str(low + place) for place in range(len(cells))] for low in (0, 1))
+
+
+# Functions that earlier releases offered.
+
+
+def rows(path: str | os.PathLike[str]) -> list[tuple[int, list[str]]]:
+    """Return (line number, cells) for all lines except comments and empty ones."""
+    return list(Table(path).rows())
 
 
 def read_lines(
-    path: Path, columns: tuple[str, ...], *, optional: str | None = None
+    path: str | os.PathLike[str], columns: tuple[str, ...], *, optional: str | None = None
 ) -> list[tuple[int, tuple[str, ...]]]:
-    """Return (line number, cells in these columns, and in `optional` if it exists) for all lines after the headings.
-
-    Decimal commas are converted to points. Titles and comments above the headings are skipped.
-
-    Raises:
-        FileNotFoundError: the file does not exist.
-        ValueError: naming the line: a heading is missing or appears twice, there are more cells than headings, or some
-            numbers have a decimal comma and some a point.
-    """
-    try:
-        written = texts.read(path).splitlines()
-    except FileNotFoundError:
-        raise FileNotFoundError(f"{path} does not exist; it must be a file with the columns {columns}") from None
-    top, separator = headings(written, columns)
-    written[top : top + 1] = [line.lstrip("# ") for line in written[top : top + 1]]  # as numpy.savetxt writes them
-    lines_of_cells = ((number, row) for number, row in _rows(written, separator) if any(row) and number > top)
-    names = [name.casefold() for name in next(lines_of_cells, (0, []))[1]]
-    missing = [column for column in columns if column not in names]
-    if missing:
-        raise ValueError(
-            f"{path}, line 1: {missing[0]!r} is missing in the headings {files.brief(names)}; they must have {columns}"
-        )
-    wanted = (*columns, optional) if optional in names else columns
-    twice = [column for column in wanted if column and names.count(column) > 1]
-    if twice:
-        raise ValueError(f"{path}, line {top + 1}: the heading {twice[0]!r} appears twice; it must appear once")
-    places = [names.index(column) for column in wanted if column]
-    lines = []
-    for number, row in lines_of_cells:
-        if _is_comment(row):
-            continue
-        if any(row[len(names) :]):
-            raise ValueError(
-                f"{path}, line {number}: {len(row)} cells under {len(names)} headings; numbers with a decimal comma "
-                "must be separated by semicolons, or quoted"
-            )
-        lines.append((number, tuple(row[place] if place < len(row) else "" for place in places)))
-    if not lines:
-        raise ValueError(f"{path} has no lines after the headings; it must have at least one")
-    return _with_points(path, lines)
+    """Return (line number, cells in these columns, and in `optional` if it exists), with decimal points."""
+    table = Table(path, f"the columns {columns}")
+    found = table.find(*(Column((name,), is_optional=name == optional) for name in (*columns, optional) if name))
+    cells = ((line, [(row + [""] * len(table.headings))[one.places[0]] for one in found]) for line, row in table.rows())
+    return [(line, tuple(re.sub(r"^([+-]?\d*),(?=\d)", r"\1.", cell) for cell in row)) for line, row in cells]
 
 
-def rows(path: Path) -> list[tuple[int, list[str]]]:
-    """Return (line number, stripped cells) for all lines except comments and empty ones.
-
-    Columns at the end that are empty in every line are left out.
-    """
-    filled = [(number, row) for number, row in _rows(texts.read(path).splitlines()) if any(row)]
-    has_one = max((len(row) for _, row in filled), default=0) == 1
-    filled = [(number, row) for number, row in filled if not _is_comment(row, has_one=has_one)]
-    width = max((place + 1 for _, row in filled for place, cell in enumerate(row) if cell), default=0)
-    return [(number, row[:width]) for number, row in filled]
-
-
-def counts(
-    path: Path, *, what: str, kind: str, number: Callable[[str], float] = texts.number, most: int | None = None
-) -> np.ndarray:
-    """Read a table of whole numbers with a line for each step, int64[lines, columns], without row numbers.
-
-    Args:
-        path: of the file.
-        what: name of the numbers, for errors.
-        kind: what each cell must be, for errors.
-        number: converts a cell; NaN if it is not a number.
-        most: largest valid number, which distinguishes numbered headings from values; None if unlimited.
-
-    Raises:
-        ValueError: naming the first wrong line.
-    """
-    plain = whole(path)
-    if plain is None or not are_counts(plain.numbers, None):
-        plain = _counts_by_line(path, what, kind, number)
-    line, first, table = plain
-    if not first[0]:  # an empty heading above row numbers, as pandas and R write them
-        numbers = table[:, 0] - np.arange(len(table))
-        if table.shape[1] > 1 and numbers[0] in (0, 1) and np.all(numbers == numbers[0]):
-            return table[:, 1:].astype(np.int64)
-        if not all(np.isnan(number(cell)) for cell in first):
-            raise ValueError(f"{path}, line {line}: {first[0]!r}; it must be {kind}")
-    if len(first) > 2 and first == [str(place) for place in range(len(first))]:  # with fewer, 0 and 1 are likely values
-        if most is not None and len(first) - 1 > most:
-            return table[1:].astype(np.int64)
-        warnings.warn(
-            f"{path}, line {line}: {', '.join(first)} are taken for the {what} of a step. If pandas wrote them as "
-            f"headings, save the table with header=False; if they are {what}, put a line with names above them",
-            UserWarning,
-            stacklevel=4,
-        )
-    return table.astype(np.int64)
-
-
-def _counts_by_line(path: Path, what: str, kind: str, number: Callable[[str], float]) -> Whole:
-    lines = rows(path)
-    if not lines:
-        raise ValueError(f"{path} is empty; it must have a line for each step, with the {what} of the workers")
-    line, first = lines[0]
-    lines = lines[1:] if are_headings(first, number) else lines
-    for place, row in lines:
-        for cell in row:
-            if not number(cell).is_integer():
-                raise ValueError(f"{path}, line {place}: {files.brief(cell)}; it must be {kind}")
-        if len(row) != len(lines[0][1]):
-            raise ValueError(
-                f"{path}, line {place}: {len(row)} numbers; it must have {len(lines[0][1])}, as the first line"
-            )
-    if not lines:
-        raise ValueError(f"{path} has no lines after the headings; it must have one for each step")
-    return Whole(line, first, np.array([[number(cell) for cell in row] for _, row in lines]))
-
-
-def as_worker(path: str | os.PathLike[str], number: int, cell: str, num_workers: int | None) -> int:
+def as_worker(path: object, number: int, cell: str, num_workers: int | None) -> int:
     """Return the number of a worker, in [0, num_workers)."""
-    valid = "an integer >= 0" if num_workers is None else f"an integer in [0, {num_workers - 1}]"
-    worker = texts.number(cell)
-    if not worker.is_integer():
-        raise ValueError(f"{path}, line {number}: worker = {files.brief(cell)}; it must be {valid}")
-    if worker < 0 or (num_workers is not None and worker >= num_workers):
-        raise ValueError(f"{path}, line {number}: worker = {int(worker)} is unknown; it must be {valid}")
-    return int(worker)
+    return int(_as(workers(num_workers), path, number, cell))
 
 
-def as_seconds(
-    path: str | os.PathLike[str],
-    number: int,
-    cell: str,
-    *,
-    low: float = 0.0,
-    above: float | None = None,
-    column: str = "seconds",
-) -> float:
+def as_seconds(path: object, number: int, cell: str, *, low: float = 0.0, above: float | None = None) -> float:
     """Return a finite number >= `low`, and > `above`, that float32 can represent."""
-    seconds = texts.number(cell)
-    is_held = seconds == 0 or SMALLEST <= abs(seconds) <= LARGEST
-    if not (math.isfinite(seconds) and is_held and seconds >= low and (above is None or seconds > above)):
-        valid = f">= {low:g}" if above is None else f"> {above:g}"
-        raise ValueError(
-            f"{path}, line {number}: {column} = {files.brief(cell)}; it must be a finite number {valid}, from "
-            f"{SMALLEST:.2g} to {LARGEST:.2g} where it is not 0"
-        )
-    return seconds
-
-
-def as_step(path: str | os.PathLike[str], number: int, cell: str, last: int) -> int:
-    """Return the number of an update, in [0, last]."""
-    step = texts.number(cell)
-    if not (step.is_integer() and 0 <= step <= last):
-        raise ValueError(f"{path}, line {number}: read = {files.brief(cell)}; it must be an integer in [0, {last}]")
-    return int(step)
-
-
-def _is_comment(row: list[str], *, has_one: bool = False) -> bool:
-    """Return whether a line is a comment: it begins with #, but not with a spreadsheet's error value in a cell."""
-    return row[0].startswith("#") and not (is_error(row[0]) and (has_one or any(row[1:])))
-
-
-def _rows(lines: list[str], separator: str | None = None) -> Iterator[tuple[int, list[str]]]:
-    """Yield (line number, stripped cells); by default the separator is judged by the first line."""
-    reader = csv.reader(
-        io.StringIO("\n".join(lines)), delimiter=separator or separator_of(lines), skipinitialspace=True
+    return _as(
+        Column(("seconds",), low=low if above is None else max(low, math.nextafter(above, LARGEST))), path, number, cell
     )
-    for place, row in enumerate(reader):
-        if place or not row or not row[0].strip().startswith("sep="):
-            yield reader.line_num, [cell.strip() for cell in row]
 
 
-def _with_points(path: Path, lines: list[tuple[int, tuple[str, ...]]]) -> list[tuple[int, tuple[str, ...]]]:
-    """Convert decimal commas to points; raise an error if both occur, since '1,234' could then mean either."""
-    decimal = re.compile(r"[+-]?\d*,\d+([eE].*)?")
-    with_comma = [(number, cell) for number, row in lines for cell in row if "," in cell and decimal.fullmatch(cell)]
-    if not with_comma:
-        return lines
-    with_point = [(number, cell) for number, row in lines for cell in row if "." in cell]
-    if with_point:
-        (one, first), (other, second) = with_point[0], with_comma[0]
-        raise ValueError(
-            f"{path}, line {one}: {first!r} has a point and {second!r} in line {other} a comma; all numbers must have "
-            "the same decimal sign"
-        )
-    return [(number, tuple(cell.replace(",", ".") for cell in row)) for number, row in lines]
+def as_step(path: object, number: int, cell: str, last: int) -> int:
+    """Return the number of an update, in [0, last]."""
+    return int(_as(Column(("read",), int, 0, last), path, number, cell))
+
+
+def _as(column: Column, path: object, line: int, cell: str) -> float:
+    if column.is_wrong(np.float64(value := texts.number(cell))):
+        raise column.error(path, line, column.names[0], cell)
+    return value

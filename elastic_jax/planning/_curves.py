@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, crossings, files, texts, traces
+from elastic_jax._core import arguments, crossings, files, traces
 from elastic_jax.planning._rows import Row
 from elastic_jax.run import StoredRun, _doubts
 
@@ -88,18 +88,26 @@ def periods_of_curves(
 def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]:
     """Return {(variant, period): (steps, loss) of each line}."""
     points: dict[tuple[str, int], list[tuple[float, float]]] = {}
-    for number, (algorithm, *cells) in traces.read_lines(file, ("algorithm", "period", "steps", "loss")):
-        period, steps, loss = (texts.number(cell) for cell in cells)
-        curve = points.setdefault((algorithm, int(period) if math.isfinite(period) else 0), [])
-        is_loss = math.isfinite(loss) or cells[2].strip().lower().lstrip("+-") in _NOT_FINITE
-        is_later = 0 <= steps < math.inf and (not curve or steps > curve[-1][0])
-        if not (period >= 1 and period.is_integer() and is_later and is_loss):
-            raise ValueError(
-                f"{file}, line {number}: {files.brief(','.join([algorithm, *cells]))}; it must be a variant, a whole "
-                "period >= 1, a number of steps >= 0 that is larger than in the line before, and a loss"
+    table = traces.Table(file, "the columns ('algorithm', 'period', 'steps', 'loss')")
+    columns = table.find(
+        traces.Column(("algorithm",), str, valid="the name of a variant"),
+        traces.Column(("period",), np.int64, 1, 2**53, "an integer >= 1"),
+        traces.Column(("steps",), low=0, valid="a number >= 0", aliases=traces.STEP.pattern, is_count=True),
+        traces.Column(("loss",), low=-math.inf, high=math.inf, valid="a number, or nan or inf", word=_diverged),
+    )
+    values, names = table.read(columns), list(table.words)
+    for row, (name, period, steps, loss) in enumerate(zip(*(each.tolist() for each in values), strict=True)):
+        curve = points.setdefault((names[name], period), [])
+        if curve and steps <= curve[-1][0]:
+            raise table.error(
+                row, f"steps = {steps:.10g}; it must be above the {curve[-1][0]:.10g} before it in its curve"
             )
-        curve.append((steps, loss))
+        curve.append((steps, loss if math.isfinite(loss) else math.nan))
     return points
+
+
+def _diverged(cell: str) -> float:
+    return math.inf if cell.lower().lstrip("+-") in _NOT_FINITE else math.nan
 
 
 class ToLoss(NamedTuple):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -18,7 +17,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import clocks, keys, stacked
-from elastic_jax._core import arguments, descriptions, files, limits, traces
+from elastic_jax._core import arguments, descriptions, limits, traces
 from elastic_jax._core.arrays import native
 from elastic_jax.base import PyTree, Stacked
 from elastic_jax.clocks import Clock
@@ -824,7 +823,7 @@ def replay(table: Round, *, num_workers: int) -> Schedule:
     n = arguments.integer("num_workers", num_workers, low=1)
     leaves: list[Any] = [native(np.asarray(leaf)) for leaf in table]
     table = Round(*leaves)
-    staleness = np.arange(len(table.workers))[:, None] - table.read_steps
+    staleness = np.arange(len(table.workers), dtype=np.int32)[:, None] - table.read_steps
     _check(table, staleness, n)
     num_slots = 0 if not staleness.any() else 1 + int(max(table.slots.max(), table.kept_slots.max()))
     return Schedule(
@@ -859,67 +858,51 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, num_awaited: int
     """
     n = arguments.integer("num_workers", num_workers, low=1)
     k = arguments.integer("num_awaited", num_awaited, low=1)
-    workers, reads, times = _read(files.expanded(path), n, k)
+    workers, reads, times = _read(path, n, k)
     num_rounds = len(workers) // k
     if not num_rounds:
         raise ValueError(f"{path} has {len(workers)} lines; it must have at least num_awaited = {k}")
     workers, reads, times = (values[: num_rounds * k].reshape(num_rounds, k) for values in (workers, reads, times))
-    order = np.argsort(workers, axis=1, kind="stable")
-    workers, reads = (np.take_along_axis(values, order, axis=1).astype(np.int32) for values in (workers, reads))
-    places = np.arange(k, dtype=np.int32)
-    is_first = np.diff(workers, axis=1, prepend=-1) != 0
-    repeats = places - np.maximum.accumulate(np.where(is_first, places, 0), axis=1)
-    steps = np.arange(num_rounds, dtype=np.int32)[:, None]
-    depth = 1 + int((steps - reads).max())  # x_s is stored in slot s mod depth
-    elapsed = np.diff(times[:, -1], prepend=0.0).astype(np.float32)
-    leaves: list[Any] = [workers, reads, reads % depth, (steps + 1) % depth, steps + 1, repeats, elapsed]
+    elapsed = np.empty(num_rounds, np.float32)  # few and small arrays, since a log may be large
+    elapsed[0] = times[0, -1]
+    np.subtract(times[1:, -1], times[:-1, -1], out=elapsed[1:])
+    del times
+    repeats = np.zeros(workers.shape, np.int32)
+    if k > 1:
+        reads = np.take_along_axis(reads, np.argsort(workers, axis=1, kind="stable"), axis=1)
+        workers.sort(axis=1)
+        for place in range(1, k):
+            repeats[:, place] = (repeats[:, place - 1] + 1) * (workers[:, place] == workers[:, place - 1])
+    updates = np.arange(1, num_rounds + 1, dtype=np.int32)[:, None]
+    depth = int((updates - reads).max())  # x_s is stored in slot s mod depth
+    leaves: list[Any] = [workers, reads, reads % depth, updates % depth, updates, repeats, elapsed]
     return replay(Round(*leaves), num_workers=n)
 
 
-def _read(path: Path, num_workers: int, num_awaited: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> tuple[np.ndarray, ...]:
     """Return the worker, the step that it has read, and the seconds of each line."""
-    plain = traces.columns(path, COLUMNS, optional=READ) if path.is_file() else None
-    if plain is None or not _are_right(*plain, num_workers=num_workers, num_awaited=num_awaited):
-        plain = _parsed(path, num_workers, num_awaited)
-    times, workers = plain[0], plain[1].astype(np.int64)
-    return workers, plain[2].astype(np.int64) if len(plain) == 3 else _last_reads(workers, num_awaited), times
-
-
-def _are_right(
-    times: np.ndarray, workers: np.ndarray, reads: np.ndarray | None = None, *, num_workers: int, num_awaited: int
-) -> bool:
-    """Return whether `_parsed` would accept all lines."""
-    is_held = (times == 0) | ((times >= traces.SMALLEST) & (times <= traces.LARGEST))
-    steps = np.arange(len(times)) // num_awaited
-    return bool(
-        np.all(is_held)
-        and np.all(np.diff(times) >= 0)
-        and traces.are_counts(workers, num_workers - 1)
-        and (reads is None or traces.are_counts(reads, steps))
+    table = traces.Table(path, f"the columns {COLUMNS}")
+    seconds = traces.Column(
+        ("seconds",), low=0, valid="a finite number >= 0", aliases="(arrival[_ ]?)?time|elapsed", units=traces.SECONDS
     )
-
-
-def _parsed(path: Path, num_workers: int, num_awaited: int) -> list[np.ndarray]:
-    """Return seconds, workers and, if the column exists, reads of all lines; raise an error for a wrong line."""
-    parsed: list[tuple[float, ...]] = []
-    for place, (number, (seconds, worker, *read)) in enumerate(traces.read_lines(path, COLUMNS, optional=READ)):
-        worker_number, step = traces.as_worker(path, number, worker, num_workers), place // num_awaited
-        now = traces.as_seconds(path, number, seconds, low=0.0)
-        if parsed and now < parsed[-1][0]:
-            raise ValueError(
-                f"{path}, line {number}: seconds = {now:g} is less than {parsed[-1][0]:g} in the line before; times "
-                "must not decrease"
-            )
-        parsed.append((now, worker_number, *(traces.as_step(path, number, cell, step) for cell in read)))
-    return [np.array(column, np.float64) for column in zip(*parsed, strict=True)]
+    read = traces.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
+    times, workers, *reads = table.read(table.find(seconds, traces.workers(num_workers), read))
+    for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
+        problem = f"seconds = {times[row]:g} is less than {times[row - 1]:g} in the line before"
+        raise table.error(row, f"{problem}; times must not decrease")
+    if not reads:
+        return workers, _last_reads(workers, num_awaited), times
+    for row in np.flatnonzero(reads[0] > np.arange(len(times), dtype=np.int32) // num_awaited)[:1]:
+        raise table.error(row, f"read = {reads[0][row]}; it must be an integer in [0, {row // num_awaited}]")
+    return workers, reads[0], times
 
 
 def _last_reads(workers: np.ndarray, num_awaited: int) -> np.ndarray:
     """Return the number of updates that each worker has read, if it reads when its previous gradient arrives."""
-    order = np.argsort(workers, kind="stable")
+    order = np.argsort(workers, kind="stable").astype(np.int32)
     is_same = np.diff(workers[order]) == 0
-    reads = np.zeros(len(workers), np.int64)
-    reads[order[1:][is_same]] = (order[:-1][is_same] + 1) // num_awaited
+    reads = np.zeros(len(workers), np.int32)
+    reads[order[1:]] = (order[:-1] + 1) // num_awaited * is_same
     return reads
 
 

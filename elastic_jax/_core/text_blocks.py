@@ -1,0 +1,74 @@
+"""Text of a large file, some lines at a time, in the encodings and compressions of `texts`."""
+
+from __future__ import annotations
+
+import bz2
+import contextlib
+import gzip
+import io
+import lzma
+import warnings
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from elastic_jax._core import files, texts
+
+MOST_BYTES = 2**30
+"""Largest size of a file, unpacked."""
+BLOCK, LONGEST_LINE = 2**18, 2**22
+"""Numbers of characters."""
+_OPENERS: dict[bytes, Any] = dict(zip(texts.PACKED, (gzip.open, bz2.open, lzma.open), strict=True))
+
+
+class Blocks:
+    """Iterates over blocks of whole lines, each ended by a line feed; also several times over a pipe."""
+
+    def __init__(self, path: Path) -> None:
+        """Raise a `ValueError` if the file is not text, damaged, or too large."""
+        if path.is_char_device():  # such as /dev/zero, which never ends
+            raise ValueError(f"{path} is a device; it must be a file or a pipe")
+        self.path, self._is_damaged = path, False
+        with path.open("rb") as file:
+            self._piped = None if file.seekable() else file.read(MOST_BYTES + 1)
+        with self._opened() as stream:
+            if (kind := files.kind(begin := stream.read(100))) is not None:
+                raise ValueError(f"{path} is not text but {kind}")
+            stream.seek(MOST_BYTES)
+            if stream.read(1):
+                raise ValueError(f"{path} is too large; it must have at most 1 GiB unpacked, so keep only a part of it")
+        self._encoding = texts.encoding_of(begin)
+
+    def __iter__(self) -> Iterator[str]:
+        line, errors = 1, "replace" if self._encoding else "surrogateescape"
+        with self._opened() as stream, io.TextIOWrapper(stream, self._encoding or "utf-8", errors) as file:
+            while text := file.read(BLOCK) + file.readline(LONGEST_LINE):
+                if len(text) - text.rfind("\n") > LONGEST_LINE:
+                    line += text.count("\n")
+                    raise ValueError(
+                        f"{self.path}, line {line} is too long; it must have at most {LONGEST_LINE} characters"
+                    )
+                before = text.partition("\ufffd")[0] if "\ufffd" in text and self._encoding else None
+                if not (self._encoding or text.isascii()):  # the line ends keep it from being taken for UTF-16
+                    text, _, before = texts.decoding(b"\n" * 100 + text.encode(errors=errors))
+                    text, before = text[100:], before and before[100:]
+                if before is not None and not self._is_damaged:
+                    self._is_damaged, at = True, line + before.count("\n")
+                    warnings.warn(f"{self.path}, line {at}: a character is damaged; it is read as \ufffd", stacklevel=2)
+                line += text.count("\n")
+                yield text.replace("\ufeff", "").removesuffix("\n") + "\n"  # files that were joined keep their marks
+
+    @contextlib.contextmanager
+    def _opened(self) -> Iterator[Any]:
+        with self.path.open("rb") if self._piped is None else io.BytesIO(self._piped) as file:
+            begin = file.read(10)
+            file.seek(0)
+            unpack = next((opener for mark, opener in _OPENERS.items() if begin.startswith(mark)), None)
+            try:
+                with (unpack or contextlib.nullcontext)(file) as stream:
+                    yield stream
+            except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+                if unpack is None:
+                    raise
+                raise ValueError(f"{self.path} is a damaged compressed file ({error}); get a new copy") from error
