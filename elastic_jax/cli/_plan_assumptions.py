@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_jax import links, planning
@@ -12,6 +12,7 @@ from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.cli._plan_methods import Methods, takes_period
 from elastic_jax.cli._plan_output import num_parameters
 from elastic_jax.links import Link
+from elastic_jax.planning._methods import call_of
 
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
@@ -107,14 +108,14 @@ def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
 
 def _levels(link: Link) -> list[Link]:
     """Return the links between and inside groups, as they were made."""
-    name, given = getattr(link, "made_by", None) or ("", {})
-    return [*_levels(given["outer"]), *_levels(given["inner"])] if name == "links.groups" else [link]
+    given = call_of(link)
+    return [*_levels(given["outer"]), *_levels(given["inner"])] if "outer" in given else [link]
 
 
-def _over_tcp(link: Link) -> list[tuple[Link, dict[str, Any]]]:
+def _over_tcp(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
     """Return the levels that `links.over_tcp` has made, with its arguments."""
-    calls = [(level, getattr(level, "made_by", None) or ("", {})) for level in _levels(link)]
-    return [(level, given) for level, (name, given) in calls if name == "links.over_tcp"]
+    made = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
+    return [(level, call[1]) for level, call in made if call and call[0] == "links.over_tcp"]
 
 
 def _throughputs(link: Link) -> list[tuple[float, float]]:

@@ -27,6 +27,8 @@ NOT_SET = {
     "oracle": "a plan computes no gradients",
 }
 """{argument of variants that --set must not have: why, or what to do instead}."""
+_FARTHEST = 1e12
+"""Limit of times, and of their inverses, within which a simulation in float32 neither overflows nor gives 0."""
 
 
 class Inputs(NamedTuple):
@@ -110,17 +112,17 @@ def _clock(flags: Plan) -> Clock:
     if flags.step_times is not None:
         return clocks.from_csv(flags.step_times, num_workers=flags.num_workers)
     seconds = units.seconds("--step-seconds", flags.step_seconds)
-    return clocks.constant(arguments.real("--step-seconds", seconds, above=0.0))
+    return clocks.constant(arguments.real("--step-seconds", seconds, low=1 / _FARTHEST, high=_FARTHEST))
 
 
 def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
     latency = units.seconds("--latency", flags.latency)
-    latency = None if latency is None else arguments.real("--latency", latency, low=0.0)
+    latency = None if latency is None else arguments.real("--latency", latency, low=0.0, high=_FARTHEST)
     if flags.calibrate is not None:
         calibration = links.calibrate(flags.calibrate, num_workers=num_workers, latency=latency)
         return calibration.link, calibration
     if flags.bandwidth is not None:
-        bandwidth = arguments.real("--bandwidth", units.bandwidth("--bandwidth", flags.bandwidth), above=0.0)
+        bandwidth = arguments.real("--bandwidth", units.bandwidth("--bandwidth", flags.bandwidth), low=1 / _FARTHEST)
         return links.over_tcp(bandwidth, latency), None
     if flags.link is None:
         return links.link(latency or 0.0), None

@@ -109,7 +109,8 @@ def missing_periods(methods: Methods) -> list[str]:
 
 def record(methods: Methods, inputs: Inputs) -> dict[str, Any]:
     """Return the inputs and the predictions as plain data."""
-    rows, periods = [], {}
+    rows = []
+    periods: dict[str, int | None] = {}
     for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True):
         found = smallest or SmallestPeriod(None, None)
         fields = {field: value for field, value in row._asdict().items() if field != "shares"}
