@@ -330,10 +330,13 @@ def row(name, seconds, **fields):
 def test_times_that_the_simulation_cannot_tell_apart_are_tied():
     rows = [row("a", 1.02, standard_error=0.02), row("b", 1.0, standard_error=0.02), row("c", 1.2)]
     assert str(planning.decide(rows, num_steps=36_000)) == (
-        "The fastest is b, with 10 hours for 36,000 gradients of each worker, tied with a; it is limited by computing "
-        "(90% of the time)."
+        "The fastest is b, with 10 hours for 36,000 gradients of each worker, tied within the uncertainty with a; "
+        "it is limited by computing (90% of the time)."
     )
     assert planning.decide([each._replace(standard_error=0.0) for each in rows]).ties == ()
+    assert "is run (a), with less than 0.001 hours (1.02 seconds)" in str(
+        planning.decide(rows[::2], num_steps=1, names=["run", "other"])
+    )
     assert "0.0343 hours (2.06 minutes)" in str(planning.decide([row("a", 1.2345)], num_steps=100))
     assert "0.034 hours (2.1 minutes)" in str(planning.decide([row("a", 1.2345, standard_error=0.1)], num_steps=100))
 
@@ -345,7 +348,7 @@ def test_a_decision_by_a_loss_is_marked_if_it_is_rough_and_none_has_its_reason()
     assert "≈9.3 hours (rough: between 0 and 10 hours) to a loss of 2" in decision.sentence
     decision = planning.decide(rows, [lost, lost])
     assert decision.fastest is None
-    assert "no method reaches it (a diverged at step 7; b" in decision.sentence
+    assert "None of the methods reaches a loss of 2: a diverged at step 7; b" in decision.sentence
 
 
 # The figure.

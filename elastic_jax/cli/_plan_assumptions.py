@@ -87,12 +87,11 @@ def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
     elif flags.latency is None and not (fit and fit.is_latency_fitted) and not link.latency:
         yield Assumption("latency", 0.0, f"no latency; {_how_to_give_latency(flags)}")
     for nominal, reached in _throughputs(link):
-        lost = (
-            f"{1 - reached / nominal:.0%}, as fitted to PyTorch over TCP below 1 Gbit/s,"
-            if reached < nominal
-            else "none"
+        lost = f"{1 - reached / nominal:.0%}" if reached < nominal else "none"
+        text = (
+            f"{lost} of the throughput of {units.as_bandwidth(nominal)} is lost, as fitted to PyTorch over TCP; "
+            "--calibrate measures it"
         )
-        text = f"{lost} of the throughput of {units.as_bandwidth(nominal)} is lost; --calibrate measures it"
         yield Assumption("lost_throughput", 1 - reached / nominal, text)
     if link.takes_time:
         if _is_ring_assumed(flags, link):

@@ -82,16 +82,17 @@ def decide(
         times = [_time(row, each.seconds, each.range_of_seconds()) for row, each in zip(rows, to_loss, strict=True)]
         work = f"to a loss of {to_loss[0].loss:.4g}"
         if reason := _why_none(to_loss, labels):
-            return Decision(None, (), None, None, False, None, None, f"None is the fastest {work}: {reason}.")
+            return Decision(None, (), None, None, False, None, None, reason)
     best, *others = sorted(range(len(rows)), key=lambda place: times[place].seconds)
     ties = tuple(labels[place] for place in others if times[best].is_tied_with(times[place]))
     is_rough = to_loss is not None and to_loss[best].between is not None
     limit, cause = _limit(rows[best])
-    if not others:
-        verdict = f"{labels[best]} takes {times[best].as_text(is_rough=is_rough)} {work}"
-    else:
-        verdict = f"The fastest is {labels[best]}, with {times[best].as_text(is_rough=is_rough)} {work}"
-    tied = f", tied with {_listed(ties, '; ')}" if ties else ""
+    is_named = rows[best].algorithm in labels[best]
+    name = labels[best] if is_named else f"{labels[best]} ({rows[best].label or rows[best].algorithm})"
+    duration = f"{times[best].as_text(is_rough=is_rough)} {work}"
+    verdict = f"The fastest is {name}, with {duration}" if others else f"{name} takes {duration}"
+    is_equal = all(times[labels.index(tie)].seconds <= times[best].seconds * (1 + TIE) for tie in ties)
+    tied = f", tied{'' if is_equal else ' within the uncertainty'} with {_listed(ties)}" if ties else ""
     worker = rows[best].slowest_worker if limit == "stragglers" else None
     sentence = f"{verdict}{tied}; it is limited by {cause}."
     return Decision(labels[best], ties, times[best].seconds, num_steps, is_rough, limit, worker, sentence)
@@ -128,11 +129,14 @@ class _Time(NamedTuple):
             number = units.rounded(self.seconds / scale, error / scale, most=most)
             return f"{number} {unit}{'s' * (number != '1')}"
 
-        notes = [counted(60, "minute") if self.seconds >= 120 else counted(1, "second")] * (self.seconds < 3600)
+        short = (scale, unit) if self.seconds >= 3600 else (60, "minute") if self.seconds >= 120 else (1, "second")
+        notes = [counted(*short)] * (self.seconds < 3600)
         if is_rough:
-            low, high = (units.rounded(end / scale, most=2) for end in (self.low, self.high))
-            notes.append(f"rough: between {low} and {high} {unit}s")
-        return f"{'≈' * is_rough}{counted(scale, unit)}" + f" ({'; '.join(notes)})" * bool(notes)
+            low, high = (units.rounded(end / short[0], most=2) for end in (self.low, self.high))
+            notes.append(f"rough: between {low} and {high} {short[1]}s")
+        is_tiny = self.seconds < 3.6  # which would be written with an exponent
+        shown = "less than 0.001 hours" if is_tiny else f"{'≈' * is_rough}{counted(scale, unit)}"
+        return shown + f" ({'; '.join(notes)})" * bool(notes)
 
 
 def _time(row: Row, seconds: float | None, ends: tuple[float, float] | None = None) -> _Time:
@@ -142,12 +146,13 @@ def _time(row: Row, seconds: float | None, ends: tuple[float, float] | None = No
 
 
 def _why_none(to_loss: Sequence[ToLoss], names: Sequence[str]) -> str | None:
-    """Return why the times to a loss do not tell which method is the fastest; None if they do."""
+    """Return a sentence on why the times to a loss do not tell which method is the fastest; None if they do."""
+    goal = f"a loss of {to_loss[0].loss:.4g}"
     if all(each.seconds is None for each in to_loss):
         reasons = [f"{name} {each.reason or 'does not reach it'}" for name, each in zip(names, to_loss, strict=True)]
-        return f"no method reaches it ({_listed(reasons, '; ')})"
+        return f"None of the methods reaches {goal}: {_listed(reasons)}."
     if all(each.steps == 0 for each in to_loss):
-        return "all methods start at or below it, and need no step"
+        return f"None of the methods is the fastest, since all start at {goal} or below; choose a lower one."
     return None
 
 
@@ -167,6 +172,6 @@ def _limit(row: Row) -> tuple[str, str]:
     return "computing", f"computing ({row.compute_share:.0%} of the time){then}"
 
 
-def _listed(names: Sequence[str], separator: str) -> str:
+def _listed(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
-    return separator.join(names[:_MOST_NAMED]) + more
+    return "; ".join(names[:_MOST_NAMED]) + more
