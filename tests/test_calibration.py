@@ -110,10 +110,10 @@ def test_the_number_of_workers_chooses_between_runs(fit):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (output(8, factor=7 / 8, has_ranks=False), "no all-reduce but another collective"),
-        (output(8, factor=1.0), "no all-reduce but another collective"),
-        (output(2).replace("sum  -1", "sum  0"), "no all-reduce but another collective"),
-        ("# Collective test starting: sendrecv_perf\n" + output(2), "no all-reduce but sendrecv_perf"),
+        (output(8, factor=7 / 8, has_ranks=False), "is of another collective"),
+        (output(8, factor=1.0), "is of another collective"),
+        (output(2).replace("sum  -1", "sum  0"), "is of another collective"),
+        ("# Collective test starting: sendrecv_perf\n" + output(2), "is of sendrecv_perf"),
         (output(1), "measured with 1 rank.*MPI=1"),
         (output(4, sizes=(0,)), "no line with a time"),
         (output(4).replace(" time ", " cputime "), "line 7: the column time is missing"),

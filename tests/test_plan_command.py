@@ -1,4 +1,4 @@
-"""What `elastic-jax plan` takes and says. No input is ignored, and all that was assumed is printed."""
+"""The inputs and the output of `elastic-jax plan`. No input is ignored, and all that was assumed is printed."""
 
 import dataclasses
 import itertools
@@ -125,7 +125,7 @@ def test_the_law_knows_all_flags():
 def effect(monkeypatch):
     """Return a function that returns all that reaches the simulation and the decision; None for refused flags.
 
-    It stands in for the simulation, and keeps only what a variant can use.
+    It replaces the simulation, and keeps only what a variant can use.
     """
 
     def rows(name, periods, *, bound, buffer_bytes, link, clock, num_workers, **settings):
@@ -164,7 +164,7 @@ def effect(monkeypatch):
 
 
 def ignored(start, effect):
-    """Yield (flag, other flag) if the first is accepted beside the second, and changes nothing."""
+    """Yield (flag, other flag) if the first is accepted together with the second, and changes nothing."""
 
     def given(*names):
         replaced = [other for name in names for other in INSTEAD.get(name, ())]
@@ -181,7 +181,7 @@ def ignored(start, effect):
 @pytest.mark.ci
 @pytest.mark.usefixtures("runs")
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
-def test_each_flag_has_an_effect_beside_each_other_or_is_refused(start, effect):
+def test_each_flag_has_an_effect_with_each_other_or_is_refused(start, effect):
     assert effect({**CLUSTER, **start}) is not None
     assert list(ignored(start, effect)) == []
 

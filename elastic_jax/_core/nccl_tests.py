@@ -68,7 +68,7 @@ class _Table:
     unit: float = 1e-6
     rows: list[_Row] = field(default_factory=list)
     is_reduction: bool = True
-    """False if a row has no operation, as in an all-gather, or has a root, as in a broadcast."""
+    """False if a row lacks an operation, as in an all-gather, or has a root, as in a broadcast."""
 
     def ratio(self) -> tuple[float, float]:
         """Return the range of busbw/algbw that rounding allows; it is 2 (n - 1)/n for an all-reduce of n ranks."""
@@ -104,7 +104,7 @@ def read(path: Path, text: str, num_workers: int | None) -> Timings:
         num_workers: chooses between runs with different numbers of ranks; None if it is unknown.
 
     Raises:
-        ValueError: a line is damaged, or the file has no all-reduce between several ranks.
+        ValueError: a line is damaged, or the file does not have an all-reduce between several ranks.
     """
     tables = [table for table in _tables(path, text) if table.rows]
     if not tables:
@@ -120,7 +120,7 @@ def read(path: Path, text: str, num_workers: int | None) -> Timings:
             by_ranks.setdefault(_num_ranks(path, table, num_workers), []).append(table)
     if not by_ranks:
         measured = tables[0].program or "another collective operation, judged by its columns redop, root and busbw"
-        raise ValueError(f"{path} has no all-reduce but {measured}; it must be the output of all_reduce_perf")
+        raise ValueError(f"{path} is of {measured}; it must be the output of all_reduce_perf")
     if len(by_ranks) > 1 and num_workers not in by_ranks:
         raise ValueError(
             f"{path} has runs with {' and '.join(map(str, sorted(by_ranks)))} ranks; keep one of them, or plan for one "
@@ -164,7 +164,7 @@ def _tables(path: Path, text: str) -> Iterator[_Table]:
         elif rank:
             table.ranks[int(rank[1]), rank[2]] = rank[3]
         elif headings:
-            # the first versions have no line of units, and print milliseconds
+            # the first versions lack the line of units, and print milliseconds
             table.headings, table.unit = headings[0].split(), 1e-3 if headings[0].startswith("bytes") else 1e-6
             if "time" not in table.headings:
                 raise ValueError(f"{path}, line {number}: the column time is missing; measure without --report_cputime")

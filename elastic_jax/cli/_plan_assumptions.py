@@ -44,7 +44,7 @@ def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumptio
     """Yield all that was assumed."""
     yield from _of_link(flags, inputs)
     if flags.step_times is None:
-        text = "all gradients take equally long, so there are no stragglers; --step-times reads measured times"
+        text = "all gradients take equally long, without stragglers; --step-times reads measured times"
         yield Assumption("step_time_spread", 0.0, text)
     if inputs.bits_per_number == 32:
         yield Assumption("bits_per_number", 32, "32 bits per number; --bits-per-number 16 sends half precision")

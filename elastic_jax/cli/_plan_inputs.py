@@ -32,7 +32,7 @@ _FARTHEST = 1e12
 
 
 class Inputs(NamedTuple):
-    """What the flags say, checked and without units."""
+    """The values of the flags, checked and without units."""
 
     num_workers: int
     num_parameters: int | None

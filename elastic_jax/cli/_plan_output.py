@@ -1,4 +1,4 @@
-"""What `elastic-jax plan` prints of its inputs and predictions, and the same for JSON."""
+"""The inputs and predictions of `elastic-jax plan`, for the terminal and for JSON."""
 
 from __future__ import annotations
 

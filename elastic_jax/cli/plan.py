@@ -38,9 +38,9 @@ class Plan:
     loss: float | None = None
     """The loss to reach, with --runs or --curves; default: the lowest that all of them reach."""
     bandwidth: Annotated[float | str | None, tyro.conf.arg(metavar="RATE")] = None
-    """Of each worker's link, e.g. 10Gbit or 1.5GB/s; a bare number is bits per second. Default: unlimited."""
+    """Bandwidth of each worker, e.g. 10Gbit or 1.5GB/s; a bare number is bits per second. Default: unlimited."""
     latency: Annotated[float | str | None, tyro.conf.arg(metavar="TIME")] = None
-    """Of one hop, e.g. 5us; a bare number is seconds. Default with --bandwidth: as measured for PyTorch over TCP."""
+    """Time of one hop, e.g. 5us; a bare number is seconds. Default with --bandwidth: that of PyTorch over TCP."""
     link: str | None = None
     """The link in full, instead of --bandwidth and --latency.
     Example: 'groups(link(1us, 1Tbit), link(1ms, 1Gbit), 8)' for machines with 8 accelerators each."""

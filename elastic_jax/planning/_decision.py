@@ -36,7 +36,7 @@ class Decision(NamedTuple):
     is_rough: bool
     """True if the loss was reached between two measurements that are far apart."""
     limit: str | None
-    """What costs it the most time, if that is at least `LIMITING`: the bandwidth of the "link", its "latency", or
+    """The largest cause of lost time, if it costs at least `LIMITING`: the "link" by its bandwidth, "latency", or
     "stragglers". Otherwise "computing", or "waiting" if workers compute for less than half of the time."""
     worker: int | None
     """The straggler, if `limit` is "stragglers" and one worker causes most of the loss."""
@@ -66,7 +66,7 @@ def decide(
         names: one for each row, such as those of runs; default: `Row.label`.
 
     Raises:
-        TypeError, ValueError: there is no row, the lengths differ, or both `to_loss` and `num_steps` are given.
+        TypeError, ValueError: `rows` is empty, the lengths differ, or both `to_loss` and `num_steps` are given.
     """
     if not rows or (to_loss is not None and len(to_loss) != len(rows)):
         raise ValueError(f"rows has {len(rows)} rows; it must have at least one, and as many as to_loss")
