@@ -269,15 +269,18 @@ def from_csv(
 def groups(inner: Link, outer: Link, group_size: int) -> Link:
     """Make the links of groups with a fast network inside, such as machines with several accelerators each.
 
-    A mean is computed within each group first, and then between the groups. Other messages travel between groups.
+    A mean is computed within each group first, and then between the groups. Messages to neighbours take the inner link
+    if they stay in a group, and otherwise share its uplink. Those of servers always take the uplink.
 
     Args:
         inner: between the workers of a group.
-        outer: the uplink of each group.
+        outer: the uplink of each group; without groups of its own.
         group_size: g >= 1, workers in a group.
     """
     for name, each in (("inner", inner), ("outer", outer)):
         arguments.instance(name, each, Link, "e.g. links.link(1e-4, 1e9)")
+    if outer.inner is not None:
+        raise ValueError("outer has groups of its own; for three levels, nest the smaller groups in inner")
     return outer._replace(inner=inner, group_size=arguments.integer("group_size", group_size, low=1))
 
 

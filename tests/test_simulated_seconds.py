@@ -87,6 +87,8 @@ def test_groups_compute_a_mean_inside_first():
     link = links.groups(inner, outer, 8)
     expected = inner.all_reduce_seconds(BITS, 8) + outer.all_reduce_seconds(BITS, 4)
     assert link.all_reduce_seconds(BITS, 32) == pytest.approx(expected, rel=1e-12)
+    with pytest.raises(ValueError, match=r"^outer has groups of its own"):
+        links.groups(inner, link, 2)
     assert links.groups(inner, outer, 1).all_reduce_seconds(BITS, 4) == outer.all_reduce_seconds(BITS, 4)
 
 

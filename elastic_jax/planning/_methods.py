@@ -60,6 +60,8 @@ class Method(NamedTuple):
     def _build(self, case: Case) -> Algorithm:
         given = {name: value for name, value in case._asdict().items() if self.takes(name)}
         given |= {"oracle": oracle, "num_workers": self.num_workers}
+        if self.takes("leaf_stages") and self.takes("leaf_order"):  # stages take no time, so a guess needs no warning
+            given["leaf_order"] = "names"
         algorithm: Algorithm = by_name.call(self.build, self.bound, what=self.name, **given)
         return algorithm
 
@@ -92,10 +94,10 @@ def methods(
         asked = [([method for method in plain if method.name == name], name, own) for name, own in periods.items()]
     else:
         asked = [(plain, ", ".join(method.name for method in plain), periods)]
-    for named, names, own in asked:
-        if any(period != 1 for period in own) and not any(method.takes("period") for method in named):
+    for named, names, values in asked:
+        if any(period != 1 for period in values) and not any(method.takes("period") for method in named):
             cause = "takes no period" if named else "is not among the methods"
-            unused(f"period = {', '.join(map(str, own))} has no effect: {names} {cause}; leave it out")
+            unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
     for method in found:
         for name, value in method.bound.items():
             if name.endswith("period") and isinstance(value, int):

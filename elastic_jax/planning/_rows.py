@@ -69,7 +69,7 @@ def plan(
     variants: str | Sequence[str],
     *,
     num_workers: int,
-    num_parameters: int | None = None,
+    num_parameters: float | None = None,
     params: Params | None = None,
     clock: Clock,
     link: Link | None = None,
@@ -84,7 +84,8 @@ def plan(
     Args:
         variants: names as in `algorithms.variant`, e.g. ["local_sgd", "./my_sgd.py"], or a single one.
         num_workers: n in [1, `MOST_WORKERS`].
-        num_parameters: number of parameters of the model, >= 1, which are then one vector, or one for each fragment.
+        num_parameters: size of the model, a whole number in [1, `MOST_PARAMETERS`]. It is then one vector, or one for
+            each fragment.
         params: [...], instead; only the shapes matter, on which some messages depend. `shapes_of` returns those of a
             model.
         clock: time of one gradient, from `clocks`; its mean must be finite.

@@ -85,9 +85,10 @@ def _method(
     name = flags["algorithm"] if is_of_train else recorded["variant"]
     method = _methods.Method(name, algorithms.variant(name).build, num_workers, {})
     given = {argument: value for argument, value in bound.items() if method.takes(argument)}
+    unknown: list[str] = []
     if is_of_train:  # a file of recorded times need not exist any more
         texts = [text for text in flags["set"] if text.partition("=")[0] not in (*_methods.REPLACED, *given)]
-        own, unknown = by_name.assignments(texts, flag="--set"), []
+        own = by_name.assignments(texts, flag="--set")
     else:
         own, unknown = _recorded_arguments(method, recorded, given)
     if (own | given).get(
@@ -130,7 +131,8 @@ def _recorded_arguments(
         recorded = {"num_awaited": schedule["num_awaited"], **recorded}
     # an argument that today's records have is missing only if it was added later, and then had its default
     added = base.hyper_parameters(method.build(_simulation.oracle, num_workers=4)).keys() - recorded.keys()
-    own, unknown = {}, []
+    own: dict[str, Any] = {}
+    unknown = []
     for name in inspect.signature(method.build).parameters:
         if not (name in (*_methods.REPLACED, *given, *added) or name.endswith(_WITHOUT_EFFECT)):
             try:

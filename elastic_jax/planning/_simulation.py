@@ -236,7 +236,7 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
         def of_case(times: timing.Times, now: Array, seconds: Array, numbers: Array) -> tuple[timing.Times, Array]:
             return timing.step(times, now, moment, seconds, _with_numbers(cases[0].link, numbers))
 
-        times, now = jax.vmap(of_case)(times, sums.seconds, seconds, np.array([_numbers(case.link) for case in cases]))
+        times, now = jax.vmap(of_case)(times, sums.seconds, seconds, jnp.array([_numbers(case.link) for case in cases]))
         computing = expected if own else jnp.sum(seconds, axis=1, where=is_active[None])
     bits = jnp.sum(info.bits_sent, dtype=jnp.float64)
     added = computing, expected, jnp.sum(is_active, dtype=jnp.float64), bits, (bits > 0).astype(jnp.float64)
