@@ -12,7 +12,7 @@ from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.cli._plan_methods import Methods, takes_period
 from elastic_jax.cli._plan_output import num_parameters
 from elastic_jax.links import Link
-from elastic_jax.planning._methods import call_of
+from elastic_jax.planning._horizon import call_of
 
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
