@@ -88,8 +88,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
         _refuse_addresses(command, argv)
-        if isinstance(command, Plan):
-            _refuse_repeated(argv, ("--set", "--runs", "--period"))
+        _check_repeated(command, argv)
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
@@ -151,11 +150,15 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
                 files.check_local(name, value)
 
 
-def _refuse_repeated(argv: Sequence[str], flags: Sequence[str]) -> None:
-    """Raise a `ValueError` if a flag that takes a list is repeated: the parser would keep only its last values."""
-    for flag in flags:
-        if sum(word.partition("=")[0] == flag for word in argv) > 1:
-            raise ValueError(f"{flag} is given twice; give it once, with all its values")
+def _check_repeated(command: Any, argv: Sequence[str]) -> None:
+    """Warn if a flag that takes a list is repeated, since the parser keeps only its last values; `plan` refuses it."""
+    for field in fields(command):
+        flag = f"--{field.name.replace('_', '-')}"
+        is_list = isinstance(getattr(command, field.name), tuple) or field.name in ("algorithm", "period")
+        if is_list and sum(word.partition("=")[0] == flag for word in argv) > 1:
+            if isinstance(command, Plan):
+                raise ValueError(f"{flag} is given twice; give it once, with all its values")
+            warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
 
 
 def _check_writable(flag: str, file: Path) -> None:
