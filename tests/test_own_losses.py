@@ -14,7 +14,7 @@ from numpy.testing import assert_allclose
 
 from elastic_jax import oracles, run
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.problems import supervised
+from elastic_jax.problems import classification, supervised
 from elastic_jax.problems.supervised import Weighted
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
@@ -95,6 +95,10 @@ def alone(params, batch):
     return {"loss": (errors(params, batch) * batch["mask"]).sum(1) / batch["mask"].sum(1)}
 
 
+def with_weights(params, batch):
+    return {"loss": Weighted(alone(params, batch)["loss"], batch["mask"].sum(1))}
+
+
 MATRIX = {"init": lambda _: jnp.zeros((5, 2)), "examples": texts(0, 40)}
 NOT_A_MEAN = r"not the mean of the losses.*supervised\.Weighted.*measure="
 WRONG = {
@@ -106,6 +110,7 @@ WRONG = {
     "coupled": (lambda x, b: errors(x, {"x": b["x"] - b["x"].mean(0)}).mean(), {}, "batch_stats"),
     "measure of each alone": (masked, {"measure": alone}, NOT_A_MEAN),
     "measure without weights": (weighted, {"measure": alone}, "measure does not"),
+    "random": (lambda x, b, _: masked(x, b), {"measure": alone, "takes_key": True}, "divides by a total.*Weighted"),
     "sum": (lambda x, b: errors(x, b).sum(), {}, "as a sum does"),
 }
 RIGHT = {
@@ -116,6 +121,7 @@ RIGHT = {
     "full masks": (masked, {"examples": texts(0) | {"mask": np.ones((11, 5))}}),
     "sum of one": (lambda x, b: errors(x, b).sum(), {"batch_size": 1}),
     "measure over a constant": (masked, {"measure": lambda x, b: {"loss": (errors(x, b) * b["mask"]).sum(1) / 2.3}}),
+    "random, with weights": (lambda x, b, _: weighted(x, b), {"takes_key": True, "measure": with_weights}),
     "fixed features": (lambda x, b: errors(x, {"x": b["x"] @ jax.random.normal(KEY, (5, 3))}).mean(), {}),
     "init by NumPy": (weighted, {"init": lambda key: np.float32(jax.random.key_data(key)[0])}),
 }
@@ -177,6 +183,11 @@ def test_a_layer_whose_state_would_stand_still_is_refused(name, is_problem):
 
     with pytest.raises((TypeError, ValueError), match=f"(?s){message}.*'Dropout and batch normalisation'"):
         train()
+
+
+def test_a_classifier_with_dropout_is_referred_to_the_recipe():
+    with pytest.raises(ValueError, match=r"supervised\.build.*takes_key"):
+        classification.from_module(nn.Sequential([nn.Dropout(0.5, deterministic=False), nn.Dense(10)]), num_workers=1)
 
 
 def test_doubtful_states_give_a_warning():

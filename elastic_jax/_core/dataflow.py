@@ -20,6 +20,8 @@ class Operation(NamedTuple):
     sources: int
     is_call: bool
     """True if the operations that it consists of follow."""
+    operands: list[int]
+    """The sources of each operand."""
 
 
 def operations(program: Jaxpr, arguments: Sequence[int]) -> Generator[Operation, None, list[int]]:
@@ -33,7 +35,7 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> Generator[Operation,
     for equation in program.eqns:
         operands = [known.get(each, 0) if isinstance(each, Var) else 0 for each in equation.invars]
         sources, parts = reduce(operator.or_, operands, 0), _parts(equation)
-        yield Operation(equation, sources, bool(parts))
+        yield Operation(equation, sources, bool(parts), operands)
         results = [sources] * len(equation.outvars)
         for part in parts:
             returned = yield from operations(part, operands[len(operands) - len(part.invars) :])

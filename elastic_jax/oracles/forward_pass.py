@@ -70,11 +70,23 @@ def ranks(traced: Pass) -> tuple[int, ...]:
     """
     operations, waiting = traced.operations(), (1 << traced.num_leaves) - 1
     found = [len(operations)] * traced.num_leaves
-    for number, (_, sources, is_call) in enumerate(operations):
+    for number, (_, sources, is_call, _) in enumerate(operations):
         if not is_call and sources & traced.data and (new := sources & waiting):
             found = [number if new >> leaf & 1 else rank for leaf, rank in enumerate(found)]
             waiting &= ~new
     return tuple(found)
+
+
+def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
+    """Return whether there is a quotient of this shape, of something learnt over a number of the batch alone."""
+    return any(
+        each.equation.primitive.name == "div"
+        and _shape(each.equation) == shape
+        and each.operands[0] & ((1 << traced.num_leaves) - 1)
+        and each.operands[1]
+        and not each.operands[1] & ~traced.data
+        for each in traced.operations()
+    )
 
 
 def normalises_by_batch(traced: Pass) -> bool:
@@ -112,12 +124,16 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
     fixed = [each.equation for each in operations if not each.sources >> traced.num_leaves and _draws(each.equation)]
     if any(map(_is_dropout, fixed)):
         raise ValueError(f"the loss has dropout with a fixed key, so every step would have the same mask. {DROPOUT}")
-    if any(equation.outvars[0].aval.shape[:1] in sizes for equation in fixed):
+    if any(_shape(equation)[:1] in sizes for equation in fixed):
         warnings.warn(
             f"the loss draws random numbers for its examples from a fixed key, the same in every step. {DROPOUT}",
             UserWarning,
             stacklevel=stacklevel + 1,
         )
+
+
+def _shape(equation: Any) -> tuple[int, ...]:
+    return tuple(equation.outvars[0].aval.shape)
 
 
 def _draws(equation: JaxprEqn) -> bool:

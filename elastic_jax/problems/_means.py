@@ -143,8 +143,8 @@ def _random(shapes: Params) -> Params:
 def _resolution(traced: forward_pass.Pass) -> float:
     """Return the relative rounding error of the coarsest scalar that the loss computes, such as a sum over examples."""
     types = [
-        result.aval.dtype
-        for equation, sources, _ in traced.operations()
+        getattr(result.aval, "dtype", bool)
+        for equation, sources, *_ in traced.operations()
         for result in equation.outvars
         if sources & traced.data and getattr(result.aval, "shape", None) == ()
     ]

@@ -23,12 +23,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from flax import errors, traverse_util
 from flax import linen as nn
-from flax import traverse_util
 from jax import Array, lax
 
 from elastic_jax import keys, stacked
 from elastic_jax.base import Params, PyTree
+from elastic_jax.oracles import forward_pass
 from elastic_jax.problems import flax_modules
 
 KINDS = ("group", "batch", "none")
@@ -99,9 +100,14 @@ def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
 def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
     """Raise `ValueError` if a `BatchNorm` of `module` does not normalise by the mini-batch during training.
 
-    This only traces the module.
+    So it does if the module needs random numbers. This only traces the module.
     """
-    _, wrong_settings = _traced(module, inputs)
+    try:
+        _, wrong_settings = _traced(module, inputs)
+    except errors.InvalidRngError as error:
+        raise ValueError(
+            f"module draws random numbers, as dropout does; use supervised.build for it. {forward_pass.DROPOUT}"
+        ) from error
     if wrong_settings:
         raise ValueError(
             f"module has a BatchNorm that trains with {wrong_settings[0]}; it must normalise by the mini-batch, with "

@@ -225,7 +225,7 @@ def build(
     size = batch_size or 2
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), shards.examples)
     oracle.keywords["value_and_grad"].batch = batch
-    if not descriptions.is_ours(loss):  # tests check the library's own, which saves the time here
+    if not descriptions.is_ours(loss):  # the library's own are plain means, and keep no state
         _check(init, loss, batch, examples, takes_key=takes_key, measure=own_measure, is_prepared=prepare is not None)
     return base.Problem(
         oracle=oracle,
@@ -263,14 +263,24 @@ def _check(
         return
     forward_pass.check_state(traced, shapes, batch, stacklevel=4)
     measured = None if measure is None or is_prepared else forward_pass.trace(measure, shapes, batch)
-    fault = None
+    size, fault = jax.tree.leaves(batch)[0].shape[0], None
+    is_unweighted = (
+        measured and isinstance(measured.result, Mapping) and not isinstance(measured.result.get("loss"), Weighted)
+    )
     if measured and forward_pass.normalises_by_batch(traced) and not forward_pass.normalises_by_batch(measured):
         fault = f"measure uses running statistics that training never updates. {forward_pass.STATISTICS}"
-    elif measured and isinstance(traced.result, Weighted) and not isinstance(measured.result.get("loss"), Weighted):
+    elif is_unweighted and isinstance(traced.result, Weighted):
         fault = "the loss gives its weight, but measure does not: return {'loss': Weighted(float[b], weights [b])}"
     elif not takes_key and not is_prepared:
-        is_single = jax.tree.leaves(batch)[0].shape[0] == 1
-        fault = _means.fault(loss, traced, shapes, examples, measure=measure, is_sum_meant=is_single)
+        fault = _means.fault(loss, traced, shapes, examples, measure=measure, is_sum_meant=size == 1)
+    # the values of a random loss cannot be compared with those of `measure`, but their programs can
+    elif (
+        measured
+        and is_unweighted
+        and forward_pass.divides_by_data(traced, ())
+        and forward_pass.divides_by_data(measured, (size,))
+    ):
+        fault = f"the loss divides by a total of its batch, but measure by one of each example. {_means.WEIGHTS}"
     if fault is not None:
         warnings.warn(fault, UserWarning, stacklevel=4)
 

@@ -95,7 +95,7 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
 def _measured(measure: Callable[[Step], Comparison], declared: Mapping[str, Any], step: Step) -> Comparison:
     # a resumed run keeps the order of the layers that it began with, which the checks could not know
     running = {} if step.algorithm is None else cases.declared(step.algorithm)
-    kept = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
+    kept: dict[str, Any] = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
     return measure(step._replace(declared={**declared, **kept}))
 
 
