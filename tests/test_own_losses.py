@@ -122,6 +122,10 @@ RIGHT = {
     "sum of one": (lambda x, b: errors(x, b).sum(), {"batch_size": 1}),
     "measure over a constant": (masked, {"measure": lambda x, b: {"loss": (errors(x, b) * b["mask"]).sum(1) / 2.3}}),
     "random, with weights": (lambda x, b, _: weighted(x, b), {"takes_key": True, "measure": with_weights}),
+    "odd data": (
+        lambda x, b: jnp.abs(x - b[0] - b[1]).mean(),
+        {"examples": (np.ones(4, jnp.bfloat16), np.ones(4, "F"))},
+    ),
     "fixed features": (lambda x, b: errors(x, {"x": b["x"] @ jax.random.normal(KEY, (5, 3))}).mean(), {}),
     "init by NumPy": (weighted, {"init": lambda key: np.float32(jax.random.key_data(key)[0])}),
 }

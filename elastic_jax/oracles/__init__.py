@@ -198,7 +198,9 @@ def _batch(oracle: Any, data: PyTree) -> PyTree:
     if known is not None:
         return known
     rows, first, leading = (data, 1, ()) if size is None else (getattr(data, "examples", ()), 2, (size,))
-    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((*leading, *leaf.shape[first:]), leaf.dtype), rows)
+    return jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct((*leading, *jnp.shape(leaf)[first:]), jnp.result_type(leaf)), rows
+    )
 
 
 def _traced(oracle: Any, params: Params, data: PyTree) -> forward_pass.Pass | None:

@@ -34,7 +34,7 @@ class Pass(NamedTuple):
 
     program: Jaxpr
     num_leaves: int
-    """Of the parameters, which are its first arguments."""
+    """Leaves of the parameters, which are its first arguments."""
     num_data: int
     """Leaves of the batch, which follow."""
     result: Any

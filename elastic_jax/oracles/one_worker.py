@@ -29,14 +29,14 @@ _RECIPES = {
 class Weighted(NamedTuple):
     """A weighted mean, with the sum of its weights: the result of a loss over unmasked tokens, or with class weights.
 
-    The weight says how much a batch counts beside others when the loss on all data is measured. It does not scale the
+    The weight says how much a batch counts when the loss on all data is measured. It does not scale the
     gradient, except that a batch of weight 0 has the loss 0 and the gradient 0, even if its value is 0/0.
     """
 
     value: Array
     """float[]: Σ_j w_j loss_j / Σ_j w_j. In a `supervised.Measure`, [b]: that of each example."""
     weight: Array
-    """Of the same shape, >= 0: Σ_j w_j, such as the number of unmasked tokens."""
+    """The same shape, >= 0: Σ_j w_j, such as the number of unmasked tokens."""
 
 
 class OfLoss(partial[tuple[Array, Params]]):

@@ -84,7 +84,7 @@ def fault(
 
     if measured is not None and differ(measured, alone, LOOSE / 10):
         return None
-    # 0/0 for an example without tokens, which does no harm beside another one
+    # 0/0 for an example without tokens, which does no harm next to another one
     if differ(mixed, expected, tolerance) or np.any(np.isfinite(mixed) & np.isnan(expected)):
         return (
             "the loss of a batch is not the mean of the losses of its examples, so the objective and the test loss, "
@@ -122,7 +122,7 @@ def _pairs(examples: PyTree) -> np.ndarray:
     """
     leaves = jax.tree.leaves(examples)
     with np.errstate(all="ignore"):
-        sums = [leaf.sum(axis=tuple(range(1, leaf.ndim)), dtype=np.float64) for leaf in leaves]
+        sums = [leaf.real.sum(axis=tuple(range(1, leaf.ndim)), dtype=np.float64) for leaf in leaves]
     extremes = [(each.argmin(), each.argmax()) for each in sums]
     return np.array([*extremes, *np.random.default_rng(0).integers(len(leaves[0]), size=(NUM_RANDOM_PAIRS, 2))])
 
