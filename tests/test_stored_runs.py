@@ -143,7 +143,11 @@ oracle = oracles.from_loss(lambda x, batch: jnp.sum((x - batch) ** 2))
 
 def test_functions_in_records_of_format_1_are_known():
     """A private function can be renamed if `RENAMED` contains its former name."""
-    now = {text: json.loads(json.dumps(descriptions.as_data(eval(text)), default=repr)) for text in PARTS}
+
+    def recorded(part):
+        return _folder._of_format_1(part) if hasattr(part, "global_params") else descriptions.as_data(part)
+
+    now = {text: json.loads(json.dumps(recorded(eval(text)), default=repr)) for text in PARTS}
     assert [found for text in PARTS for found in _folder.differences(PARTS[text], now[text], text, now[text])] == []
 
 

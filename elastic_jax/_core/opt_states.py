@@ -94,7 +94,7 @@ def _reason_against(
 
 
 class Fixed(NamedTuple):
-    """What an optimiser never changes, whatever its gradients are."""
+    """The leaves that an optimiser never changes, whatever its gradients are."""
 
     updates: tuple[bool, ...]
     """For each leaf of the parameters, whether it is frozen: all its updates are 0."""
@@ -147,10 +147,7 @@ def split_hyperparams(
         _are_named_hyperparams(states) if optimizer is None or params is None else fixed(optimizer, params).state
     )
 
-    def put_back(others: PyTree) -> PyTree:
-        pairs = zip(leaves, treedef.flatten_up_to(others), strict=True)
-        return jax.tree.unflatten(treedef, [old if new is None else new for old, new in pairs])
-
+    put_back = partial(jax.tree.map, lambda old, new: old if new is None else new, states)
     others = [None if is_fixed else leaf for is_fixed, leaf in zip(are_fixed, leaves, strict=True)]
     return jax.tree.unflatten(treedef, others), put_back
 

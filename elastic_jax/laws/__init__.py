@@ -198,7 +198,8 @@ def law_oblivious_schedule(case: Case) -> None:
         f"the samples decide on {' and '.join(undeclared)} in `Info`; if that is the method, declare it in the module: "
         f"ADAPTIVE = {undeclared}"
     )
-    assert not np.any(np.all(one.grads == other.grads, axis=-1)), "the samples do not depend on their key"
+    is_same = np.all(one.grads == other.grads, axis=-1) & (one.workers >= 0) & (other.workers >= 0)
+    assert not np.any(is_same), "the samples do not depend on their key"
 
 
 def law_strategies(case: Case, dtype: Any = jnp.float64) -> None:

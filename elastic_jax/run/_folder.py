@@ -444,6 +444,8 @@ def _responses(params: Params) -> Describe:
 def _of_format_1(algorithm: Algorithm) -> dict[str, Any]:
     """Return the record of an algorithm in run folders of format 1, without fields that they do not have."""
     data: dict[str, Any] = _stripped(descriptions.as_data(algorithm), _NOT_IN_FORMAT_1)
+    if isinstance(bound := data["global_params"], dict) and bound.pop("optimizer", None):  # `step` has it, too
+        data["global_params"] = bound if len(bound) > 1 else bound["function"]
     return data
 
 

@@ -144,7 +144,7 @@ def test_an_outer_adam_does_not_move_entries_without_updates(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in algorithms.variants() if takes(name, "compressor", "quantizer")])
 def test_live_checks_accept_frozen_weights(name):
-    """What a compressor makes of a frozen leaf is dropped, and no identity is broken by that."""
+    """The compressed message of a frozen leaf is dropped, and no identity is broken by that."""
     given = taken(name, (*MOVING, ("error_feedback", True)), optimizer=FREEZING)
     algorithm = BUILDS[name](oracle, num_workers=N, **given)
     checks = live.checks(algorithm, PARAMS)
