@@ -284,6 +284,19 @@ def test_products_of_sizes_name_their_factors(build, given, start):
         assert callable(value) or f"{name} = {value}" in str(caught.value)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("share_schedule", [False, True])
+def test_many_seeds_get_the_same_keys_from_one_program(share_schedule, monkeypatch):
+    def given_to_lane(most):
+        monkeypatch.setattr(_launch, "MOST_STACKED", most)
+        monkeypatch.setattr(_launch, "start_lane", started := mock.Mock(side_effect=Begun))
+        with pytest.raises(Begun):
+            run.sweep(LOCAL, over={"step_size": [0.1, 0.2]}, seeds=3, share_schedule=share_schedule, **RUN)
+        return [jax.random.key_data(keys) for keys in started.call_args.args[2:4]]
+
+    np.testing.assert_equal(*jax.device_get([given_to_lane(most) for most in (2, 3)]))
+
+
 def test_a_sweep_counts_its_points_before_it_builds_them():
     refuses(
         "over has 10{20} values of period; .* at most 100000", run.sweep, begin, over={"period": range(10**20)}, **RUN

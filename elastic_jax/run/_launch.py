@@ -43,7 +43,9 @@ NOT_BATCHED = ("rbg", "unsafe_rbg")
 SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
 LANE_BYTES = 1024
-"""Less than the Python objects of a lane take, whatever its state."""
+"""Bytes that are counted for the keys, measurements and Python objects of a lane, whatever its state."""
+MOST_STACKED = 256
+"""Largest number of seeds whose keys are made one by one; stacking thousands of arrays takes minutes to compile."""
 
 
 class Options(NamedTuple):
@@ -286,13 +288,19 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
     apart = separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
     program = single._replace(is_batched=is_batched, apart=apart)
 
-    seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
-    starts = [start for start in [(point, params) for point in points] or [params] for _ in seed_keys]
-    lane_keys, lane_shapes = seed_keys * (len(points) or 1), layout.shapes
-    init_keys = [_init_key(lane_key) for lane_key in lane_keys]
+    lane_shapes, num_seeds = layout.shapes, options.seeds or 1
+    if is_batched and num_seeds > MOST_STACKED:
+        numbers = np.tile(np.arange(num_seeds, dtype=np.int32), len(points) or 1)
+        lane_keys, init_keys = ([each] for each in _keys_of_seeds(key, numbers, options.share_schedule))
+    else:
+        seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
+        lane_keys = seed_keys * (len(points) or 1)
+        init_keys = [_init_key(lane_key) for lane_key in lane_keys]
+        if is_batched:
+            lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
+    starts = [start for start in [(point, params) for point in points] or [params] for _ in range(num_seeds)]
     if is_batched:
-        lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
-        starts = [_points_stacked(starts, params)] if points else [params]
+        starts = [(_points_stacked(points, num_seeds), params)] if points else [params]
         lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
     lanes = [
         start_lane(program, lane_shapes, *lane, axes=(0, None) if points else None)
@@ -317,10 +325,21 @@ def seed_key(key: Array, seed: int, share_schedule: bool = False) -> Array:
     """
     arguments.keys("key", key)
     seed = arguments.integer("seed", seed, low=0, high=INIT)
-    if not arguments.flag("share_schedule", share_schedule):
+    return _seed_key(key, seed, arguments.flag("share_schedule", share_schedule))
+
+
+def _seed_key(key: Array, seed: int | Array, share_schedule: bool) -> Array:
+    if not share_schedule:
         return base.step_key(key, seed)
     schedule, samples = key if key.ndim else jax.random.split(key)
     return jnp.stack([schedule, jax.random.fold_in(samples, seed)])
+
+
+@partial(jax.jit, static_argnums=2)
+def _keys_of_seeds(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
+    """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
+    own = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
+    return own, jax.lax.map(_init_key, own)
 
 
 def _gathered(data: PyTree, mesh: Mesh | None) -> PyTree:
@@ -328,9 +347,9 @@ def _gathered(data: PyTree, mesh: Mesh | None) -> PyTree:
     return data if processes.num_in(mesh) == 1 else devices.gather(data)
 
 
-def _points_stacked(starts: Sequence[tuple[PyTree, Params]], params: Params) -> tuple[PyTree, Params]:
-    """Stack the points of all lanes; return them with the parameters, which all lanes share."""
-    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *(point for point, _ in starts)), params
+def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
+    """Return the points of all lanes, stacked."""
+    return jax.tree.map(lambda *leaves: jax.device_put(np.repeat(np.stack(leaves), num_seeds, axis=0)), *points)
 
 
 def _init_key(key: Array) -> Array:
