@@ -722,7 +722,7 @@ _MOST_UNROLLED = 64
 def _draw_in_a_row(key: Array, workers: Array, numbers: Array, *, clock: Clock, number: int | tuple[int, ...]) -> Array:
     """Draw the sum of H times for each job, or of H_i."""
     is_same = isinstance(number, int)
-    own = number if is_same else jnp.asarray(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
+    own: Any = number if is_same else jnp.asarray(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
     keys = jax.random.split(key, int(np.max(number)))
 
     def add(place: int | Array, total: Array) -> Array:

@@ -392,7 +392,7 @@ def test_what_no_estimate_foresaw_is_one_line_with_the_large_numbers(error, monk
     assert re.fullmatch(pattern, capsys.readouterr().err)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="Windows has no such limit")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads files of Linux")
 def test_the_memory_of_the_host_is_at_most_its_address_space(monkeypatch):
     assert 10**9 < OF_HOST().num_bytes < math.inf
     monkeypatch.setattr("resource.getrlimit", lambda _: (10**8, -1))

@@ -236,9 +236,9 @@ def _check_memory(
 
 def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
     """Return the number of workers, and the larger integers among the arguments of `build`, its parts and problem."""
-    asked = getattr(algorithm.step, "made_by", ("", {}))[1]
+    asked: dict[str, Any] = getattr(algorithm.step, "made_by", ("", {}))[1]
     given = {name: value for name, value in (asked | base.hyper_parameters(algorithm)).items() if name != "oracle"}
-    of_problem = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
+    of_problem: dict[str, Any] = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
     given |= {name: value for name, value in of_problem.items() if name not in (*given, "seed")}
     names: dict[int, str] = {}  # a value is passed on under several names, of which the first is the user's
     for name, value in given.items():
