@@ -42,7 +42,7 @@ from elastic_jax import (
     stacked,
     topologies,
 )
-from elastic_jax._core import by_name, limits, nonzeros, usual_names
+from elastic_jax._core import by_name, limits, nonzeros, text_blocks, usual_names
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._methods import timing
 from elastic_jax.cli import _runs
@@ -420,6 +420,7 @@ def test_the_page_states_the_limits_of_the_code():
         "iterations of `compressors.power`; `every` of `mixings.hierarchical`": limits.MOST_UNROLLED,
         "words of `sequences.chain`": limits.MOST_IN_CHAIN,
         "points of a sweep": limits.MOST_POINTS,
+        "bytes of a table in a file, unpacked": text_blocks.MOST_BYTES,
         "steps times workers in a log of members": members.LONGEST,
         "`plan`: parameters": _rows.MOST_PARAMETERS,
         "`plan`: workers": planning.MOST_WORKERS,

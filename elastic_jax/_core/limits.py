@@ -53,7 +53,7 @@ class Memory(NamedTuple):
 
     num_bytes: float
     source: str
-    """What sets this limit, in words."""
+    """The origin of this limit, in words."""
 
     def __str__(self) -> str:
         return f"{as_text(self.num_bytes)} ({self.source})"
@@ -75,7 +75,7 @@ def of_host() -> Memory:
     found = [of_addresses()]
     if sys.platform != "win32":
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        # macOS has no such file: it adds swap space as needed
+        # on macOS this file is missing, and the system adds swap space as needed
         swap = 1024 * _number_in("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
         found.append(Memory(installed + swap, "memory and swap space of this machine"))
         found.append(Memory(_number_in("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
@@ -105,12 +105,12 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Call
 
 
 def check_matrices(number: int, num_rows: int, sizes: Mapping[str, Any]) -> None:
-    """Raise a `ValueError` if there is no memory for `number` dense float64[num_rows, num_rows]."""
+    """Raise a `ValueError` if `number` dense float64[num_rows, num_rows] do not fit into memory."""
     check_memory(8 * number * num_rows**2, f"matrices of {num_rows} x {num_rows} numbers", sizes)
 
 
 def check_record(num_steps: int, bytes_per_step: int, **sizes: int) -> None:
-    """Raise a `ValueError` if there is no memory for what a part draws in `num_steps` steps, and their numbers."""
+    """Raise a `ValueError` if the draws of a part in `num_steps` steps, and their numbers, do not fit into memory."""
     check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, of_device)
 
 

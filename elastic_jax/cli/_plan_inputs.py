@@ -71,7 +71,9 @@ def read(flags: Plan) -> Inputs:
     link, calibration = _link(flags, num_workers)
     if num_workers is None and calibration is None:
         raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
-    buffer_bytes = arguments.integer("--buffer-bytes", units.num_bytes("--buffer-bytes", flags.buffer_bytes), low=0)
+    buffer_bytes = arguments.integer(
+        "--buffer-bytes", units.num_bytes("--buffer-bytes", flags.buffer_bytes), low=0, high=math.inf
+    )
     if buffer_bytes and math.isinf(link.bandwidth) and link.inner is None:
         raise ValueError("--buffer-bytes has no effect on a link with unlimited bandwidth; give --bandwidth, too")
     share = units.share("--compute-share", flags.compute_share)
