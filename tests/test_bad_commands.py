@@ -6,6 +6,7 @@ import io
 import shutil
 
 import pytest
+from commands import exit_status
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from quick import some

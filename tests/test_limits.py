@@ -139,8 +139,9 @@ def start(monkeypatch):
 
 
 def values_for(case):
-    """Return the first huge value beyond int32, the last within it, and one of the others, drawn by the case."""
-    return 2**31, 2**31 - 1, np.random.default_rng(list(case.encode())).choice([10**8, 10**9, 10**10, 10**20])
+    """Return the largest int32, a huge value below it and one above it; the name of the case seeds the draws."""
+    random = np.random.default_rng(list(case.encode()))
+    return HUGE[2], HUGE[random.integers(2)], HUGE[random.integers(3, 6)]
 
 
 OF_VARIANTS = [f"{variant}-{name}" for variant, build in BUILDS.items() for name in sizes_of(build)]
