@@ -366,7 +366,7 @@ FLAGS = [
 def test_sizes_of_commands(command, flag, place, capsys, tmp_path):  # noqa: F811
     for value in values_for(command + flag):
         more = ["--run-dir", tmp_path / str(value)] * (command in ("train", "sweep"))
-        more += ["--num-devices", 1] * (command == "bench")  # the tests have started JAX with other devices
+        more += ["--num-devices", 1] * (flag != "--num-devices" and command == "bench")  # JAX has started already
         with contextlib.suppress(Begun):
             status = exit_status(*command.split(), *COMMANDS[command][1], *more, flag, value)
             line = capsys.readouterr().err.strip()
