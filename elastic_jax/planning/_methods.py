@@ -60,7 +60,7 @@ class Method(NamedTuple):
     def _build(self, case: Case) -> Algorithm:
         given = {name: value for name, value in case._asdict().items() if self.takes(name)}
         given |= {"oracle": oracle, "num_workers": self.num_workers}
-        if self.takes("leaf_stages") and self.takes("leaf_order"):  # stages take no time, so a guess needs no warning
+        if self.takes("leaf_order"):  # shapes do not show the forward pass
             given["leaf_order"] = "names"
         algorithm: Algorithm = by_name.call(self.build, self.bound, what=self.name, **given)
         return algorithm

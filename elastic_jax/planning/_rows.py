@@ -161,6 +161,8 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
         steps_per_gradient=gradients / num_active,
     )
     how = algorithm.communication
+    if method.takes("leaf_order") and method.takes("deadline") and len(jax.tree.leaves(shapes)) > 1:
+        remarks += ("Its layers were taken in the order of their names, which decides what a late worker sends.",)
     if cluster.link.takes_time and how.collective == "none" and how.waits is None:
         remarks += ("Its workers share their memory, so that the link has no effect.",)
     if cluster.link.inner is not None and (own in ("clock", "schedule") or how.collective == "server"):
