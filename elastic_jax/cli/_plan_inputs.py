@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from elastic_jax import clocks, comparisons, links, planning
+from elastic_jax import clocks, links, planning
 from elastic_jax._core import arguments, by_name, files, units
 from elastic_jax.base import Params
 from elastic_jax.clocks import Clock
@@ -64,7 +64,7 @@ def read(flags: Plan) -> Inputs:
     variants = list(dict.fromkeys(name.strip() for name in flags.algorithm.split(",") if name.strip()))
     _check_together(flags, variants)
     _count("--num-workers", flags.num_workers, high=planning.MOST_WORKERS)
-    runs = comparisons.read(flags.runs) if flags.runs else {}
+    runs = _runs(flags)
     clock = _clock(flags)
     of_runs = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
     num_workers = next((n for n in (flags.num_workers, clock.num_workers, *of_runs) if n is not None), None)
@@ -108,6 +108,14 @@ def _check_together(flags: Plan, variants: list[str]) -> None:
             raise ValueError(f"{one} and {other} are both given; give one of them")
     if flags.loss is not None and not (flags.runs or flags.curves):
         raise ValueError("--loss has no effect without the losses of the methods; give --runs or --curves, too")
+
+
+def _runs(flags: Plan) -> dict[str, StoredRun]:
+    if not flags.runs:
+        return {}
+    from elastic_jax import comparisons  # which imports Matplotlib, and a refusal must be quick
+
+    return comparisons.read(flags.runs)
 
 
 def _clock(flags: Plan) -> Clock:

@@ -76,7 +76,7 @@ class Plan:
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables, what was assumed and the decision, and draw the figure; return the record and status 0."""
-        from elastic_jax import figures, planning
+        from elastic_jax import planning
         from elastic_jax._reports.console import counting_seconds, page
         from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods, _plan_output, _to_loss
 
@@ -95,6 +95,8 @@ class Plan:
         warnings = list(_plan_assumptions.warnings(self, inputs, methods))
         for line in ["assumed:", *(f"  {each.text}" for each in assumed), *(f"warning: {each}" for each in warnings)]:
             show(line, soft_wrap=True)
+        from elastic_jax import figures  # Matplotlib is slow to import, and a refusal must be quick
+
         with figures.paper(), counting_seconds("drawing"):
             files = figures.save_twice(planning.draw(rows, inputs.link, names), self.figure)
         show(f"compute share by bandwidth: {', '.join(map(str, files))}", soft_wrap=True)
