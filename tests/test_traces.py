@@ -51,7 +51,7 @@ def present(rows):
 READERS = {
     "step times": Reader(
         ["rank", "step_time_ms"],
-        lambda rng, index: [index % 2, real(rng)],
+        lambda rng, index: [index % 2, real(rng) if index else 980],
         times,
         lambda rows: [[row[1] * 1e-3 for row in rows[worker::2]] for worker in range(2)],
     ),
@@ -165,6 +165,16 @@ def test_a_table_gives_its_numbers_however_it_is_saved(reader, thousands, tmp_pa
         assert found is None or found == reader.expected(rows), path.read_bytes()
         are_read.append(found is not None)
     assert np.mean(are_read) >= (0.7 if thousands else 0.9)
+
+
+@every_reader
+def test_whole_numbers_with_separators_of_thousands_are_never_misread(reader, tmp_path, monkeypatch):
+    """No cell shows the decimal sign."""
+    path = tmp_path / "some.csv"
+    for rng, rows in cases(reader, monkeypatch):
+        rows = [[round(cell) if isinstance(cell, float) else cell for cell in row] for row in rows]
+        save(path, rng, reader.headings, rows, thousands=True)
+        assert read_or_doubted(reader, path) in (None, reader.expected(rows)), path.read_bytes()
 
 
 @every_reader
