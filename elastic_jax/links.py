@@ -30,7 +30,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, files, nccl_tests, texts, traces, units
+from elastic_jax._core import arguments, descriptions, files, nccl_tests, text_blocks, traces, units
 
 Numbers = float | Array | np.ndarray
 
@@ -203,7 +203,7 @@ def calibrate(
     n = None if num_workers is None else arguments.integer("num_workers", num_workers, low=2)
     given = None if latency is None else arguments.real("latency", _number(units.seconds, "latency", latency), low=0.0)
     file = files.expanded(path)
-    text = texts.read(file) if file.is_file() else ""
+    text = "".join(text_blocks.Blocks(file)) if file.is_file() else ""
     if is_of_nccl := nccl_tests.is_output(text):
         num_bytes, seconds, n, num_hosts = nccl_tests.read(file, text, n)
     else:
