@@ -312,7 +312,7 @@ def test_functions_of_earlier_releases_read_tables(tmp_path):
     ids=["step times", "irregular", "arrivals", "delays"],
 )
 def test_a_log_takes_at_most_three_times_its_size(read, heading, line, tmp_path, monkeypatch):
-    """Blocks and samples are as small beside this log as the real ones beside a large log."""
+    """Blocks and samples are as small, relative to this log, as the real ones are for a large log."""
     monkeypatch.setattr(text_blocks, "BLOCK", 2**11)
     monkeypatch.setattr(clocks, "NUM_JUDGED", 2**10)
     path = tmp_path / "log.csv"

@@ -1,7 +1,7 @@
 """Numbers in a table, with a decimal point or comma, and with or without separators of thousands.
 
 Only cells such as 1,250 and 1.250 can be read in two ways. The other cells of the columns that are read decide; where
-they do not, such a cell beside a whole number is an error.
+they do not, such a cell next to a whole number is an error.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def telling(columns: Sequence[np.ndarray]) -> list[int]:
 
 
 class Signs:
-    """What the cells so far say about points and commas. An example of a cell is (line, cell)."""
+    """The evidence of the cells so far on points and commas. An example of a cell is (line, cell)."""
 
     def __init__(self, path: object, separator: str, are_counts: Sequence[bool]) -> None:
         """Begin a table with this separator of columns; `are_counts` says which columns have whole numbers."""

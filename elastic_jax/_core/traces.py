@@ -35,16 +35,16 @@ _NO_WORKER = re.compile(rf"{STEP.pattern}|epoch|t|index|unnamed: 0|date|(date)?t
 
 
 class Column(NamedTuple):
-    """What a column of a table is called, and what it may contain."""
+    """The headings that a column may have, and its valid cells."""
 
     names: tuple[str, ...]
     """Headings in lower case. If a table has several of them, the first is read, with a warning."""
     kind: type = np.float64
-    """Of the result. Any but float64 needs whole numbers; `str` gives indices into `Table.words`."""
+    """Type of the result. Any but float64 needs whole numbers; `str` gives indices into `Table.words`."""
     low: float = -LARGEST
     high: float = LARGEST
     valid: str = ""
-    """What a cell must be, for errors; default: a number in [low, high]."""
+    """Description of a valid cell, for errors; default: a number in [low, high]."""
     aliases: str = "(?!)"
     """Pattern of the headings that count if none of `names` is there; one of `units` must follow."""
     units: Mapping[str, float] = {}
@@ -52,14 +52,14 @@ class Column(NamedTuple):
     word: Callable[[str], float] = lambda _: math.nan
     """Converts a cell that is not a number; NaN if it is wrong."""
     is_count: bool = False
-    """Whether the numbers are whole as a rule, though `kind` allows others: 1,000 is then a thousand, if plausible."""
+    """True if the numbers are usually whole, though `kind` allows others: 1,000 is then a thousand, if plausible."""
     is_optional: bool = False
     places: Sequence[int] = ()
     """Indices of its cells in a line. `Table.find` sets them, and the `factor` of the unit."""
     factor: float = 1.0
 
     def among(self, headings: Sequence[str]) -> list[str]:
-        """Return the headings that name this column, or failing that, those that only lack a unit."""
+        """Return the headings that name this column, or failing that, those that would with a unit."""
         unit = rf"([_ (\[]+|(?!s$))({'|'.join(self.units)})[)\]]?"  # the s of 'times' is not a unit
         patterns = [f"({self.aliases}){unit}"] * bool(self.units) + [f"({self.aliases})s?"]
         choices = ([name for name in headings if re.fullmatch(pattern, name)] for pattern in patterns)
@@ -321,7 +321,7 @@ def by_step(table: Table, column: Column) -> np.ndarray:
     numbered = [(re.sub(r"\d+", "", name), int(k[0]), at) for at, name in enumerate(names) if (k := _ID.findall(name))]
     numbered = sorted(each for each in numbered if not _NO_WORKER.fullmatch(names[each[2]]))
     leading = ["".join(row[places[0] :][:1]) for row in rows]
-    low = int(len(numbered) >= len(own) and all(each[1] for each in numbered))  # w0, w1 beside others, or only w1, w2
+    low = int(len(numbered) >= len(own) and all(each[1] for each in numbered))  # w0, w1 among others, or only w1, w2
     if len(numbered) > 1 and [each[:2] for each in numbered] == [
         (numbered[0][0], low + k) for k in range(len(numbered))
     ]:
