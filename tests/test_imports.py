@@ -134,3 +134,11 @@ def test_every_variant_is_an_attribute_of_its_family_and_of_algorithms():
         for name, module in variants.items():
             assert getattr(algorithms, name) is getattr(getattr(algorithms, family), name) is module
             assert algorithms.variant(name) is module
+
+
+@pytest.mark.slow
+def test_a_size_far_past_its_limit_is_refused_without_jax():
+    plan = "plan --algorithm local_sgd --num-parameters 9 --step-seconds 1"
+    lines = [f"{plan} --num-workers 4 --period 8,100000000", f"{plan} --num-workers 10000000"]
+    lines += ["train --algorithm local_sgd --problem quadratic --set period=10000000000"]
+    assert not any("jax" in names for names in imported(*(f"call({line!r})" for line in lines)))

@@ -425,6 +425,7 @@ def test_the_page_states_the_limits_of_the_code():
         "steps times workers in a log of members": members.LONGEST,
         "`plan`: parameters": _rows.MOST_PARAMETERS,
         "`plan`: workers": planning.MOST_WORKERS,
+        "`plan`: workers of variants with their own clock": math.isqrt(_horizon.MOST_WORK),
         "`plan`: workers that wait for single messages, as in gossip": _horizon.MOST_IN_GRAPH,
         "`plan`: steps of a period, a cycle of periods or a warm-up": planning.MOST_PERIOD,
         "`plan`: these steps times the workers, or their pairs": _horizon.MOST_WORK,

@@ -2,7 +2,6 @@
 
 import inspect
 import itertools
-import os
 import zlib
 from functools import partial
 
@@ -49,7 +48,10 @@ INPUTS = {
 }
 CLUSTER = {"clock": clocks.constant(1.0), "link": links.link(0.1, 1000.0)}
 NUM_STEPS = 30_000
-SEEDS = range(int(os.environ.get("NUM_SEEDS", "1")))
+
+
+def with_some_in_ci(cases, every):
+    return [pytest.param(case, marks=[pytest.mark.ci] * (place % every == 0)) for place, case in enumerate(cases)]
 
 
 def oracle(keys, views, data, workers):
@@ -99,10 +101,9 @@ def two_inputs(name, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("name", METHODS)
-def test_a_plan_of_a_run_gives_the_seconds_that_the_run_measures(name, seed, tmp_path):
-    given = two_inputs(name, seed)
+@pytest.mark.parametrize("name", with_some_in_ci(METHODS, 13))
+def test_a_plan_of_a_run_gives_the_seconds_that_the_run_measures(name, tmp_path):
+    given = two_inputs(name, 0)
     seconds = trained(name, tmp_path, **given)
     row = planning.plan_run(run.read(tmp_path), num_workers=N, params=PARAMS, clock=given["clock"], link=given["link"])
     assert row.seconds_per_step == pytest.approx(seconds, rel=0.02)
@@ -184,13 +185,14 @@ FORMS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", with_some_in_ci(FORMS, 4))
 def test_a_plan_gives_the_closed_form(form):
     name, link, bound, waiting = FORMS[form]
     row = planned(name, clocks.constant(1.0), link, num_workers=8, **bound)
     assert row.seconds_per_step - 1 == pytest.approx(waiting, rel=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_all_of_a_log_counts_and_its_slow_worker_is_named():
     row = planned("synchronous_sgd", clocks.recorded(LOG))
@@ -337,6 +339,8 @@ def test_an_input_without_an_effect_is_named(name, given, message):
         ("local_sgd", {"bound": {"warmup_steps": 10**9}}, "^warmup_steps of local_sgd: "),
         ("hierarchical_sgd", {"bound": {"period": 10**4, "global_period": 10**4}}, "period together of hier"),
         ("cocod_sgd", {"periods": (10**7,)}, "period, overlap or delay of cocod_sgd .* at most 1048575"),
+        ("asgd", {"num_workers": 10**6}, "^num_workers = 1000000 is out of range for asgd; .* at most 100000$"),
+        ("gossip_sgd", {"num_workers": 30_000}, "^num_workers = 30000 is out of range for gossip_sgd; .* 4096$"),
         ("asgd", {"bound": {"clock": clocks.constant()}}, "^clock is an input of the whole plan"),
     ],
 )

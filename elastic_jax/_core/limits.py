@@ -14,8 +14,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
-
 LARGEST = 2**31 - 1
 """The limit of all integers that `LIMITS` does not list. Steps are counted in int32, and no run reaches this one."""
 MOST_IN_STEP = 2**24
@@ -26,6 +24,10 @@ MOST_IN_CHAIN = 2**18
 """Largest number of words of a Markov chain, which draws a permutation of all words for each."""
 MOST_POINTS = 100_000
 """Largest number of points of a sweep; an algorithm is built for each before the first run."""
+MOST_PLANNED_WORKERS = 10**6
+"""Largest number of workers in a plan."""
+MOST_PLANNED_STEPS = 10**7
+"""Largest number of steps of a period, a cycle of several periods, or a warm-up in a plan."""
 ALWAYS_FITS = 2**26
 """Bytes below which the system is not asked for its memory."""
 LIMITS: Mapping[tuple[str, ...], float] = {
@@ -84,6 +86,8 @@ def of_host() -> Memory:
 
 def of_device() -> Memory:
     """Return the memory of the first device of this process; for a CPU, that of the host."""
+    import jax  # commands read the limits before they import it
+
     device = jax.local_devices()[0]
     if device.platform == "cpu":
         return of_host()

@@ -89,6 +89,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     try:
         _refuse_addresses(command, argv)
         _check_repeated(command, argv)
+        _refuse_large(command)
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
@@ -159,6 +160,21 @@ def _check_repeated(command: Any, argv: Sequence[str]) -> None:
             if isinstance(command, Plan):
                 raise ValueError(f"{flag} is given twice; give it once, with all its values")
             warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
+
+
+def _refuse_large(command: Any) -> None:
+    """Refuse too many workers and too long periods before JAX is imported, which can take two seconds by itself."""
+    from elastic_jax._core import limits
+
+    is_plan = isinstance(command, Plan)
+    longest = limits.MOST_PLANNED_STEPS if is_plan else limits.LARGEST
+    workers = limits.MOST_PLANNED_WORKERS if is_plan else limits.MOST_IN_STEP
+    most = {"--num-workers": workers, "period": longest, "global_period": longest}
+    given = [f"--num-workers={getattr(command, 'num_workers', '')}", *getattr(command, "set", ())]
+    given += [f"period={each}" for each in command.period.split(",")] if isinstance(command, Plan) else []
+    for name, _, text in (each.partition("=") for each in given):
+        if name in most and re.fullmatch(r"[0-9]{1,100}", text) and int(text) > most[name]:
+            raise ValueError(f"{name} = {text} is out of range; it must be an integer in [1, {most[name]}]")
 
 
 def _check_writable(flag: str, file: Path) -> None:

@@ -7,14 +7,15 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from elastic_jax import base
+from elastic_jax._core import limits
 from elastic_jax._methods import timing
 from elastic_jax.base import Algorithm
 
-MOST_WORKERS = 10**6
+MOST_WORKERS = limits.MOST_PLANNED_WORKERS
 """Largest number of workers in a plan."""
 MOST_IN_GRAPH = 4096
 """The same for methods whose workers wait for single messages, as in gossip: each step looks at all n² pairs."""
-MOST_PERIOD = 10**7
+MOST_PERIOD = limits.MOST_PLANNED_STEPS
 """Largest number of steps of a period, a cycle of several periods, or a warm-up."""
 MOST_WORK = 10**10
 """Largest product of these steps and the workers, or their pairs."""
@@ -47,8 +48,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     """
     n, how = algorithm.num_workers, algorithm.communication
     numbers = list(_numbers({**base.hyper_parameters(algorithm), **call_of(algorithm.step)}))
-    if how.waits is not None and n > MOST_IN_GRAPH:
-        raise ValueError(f"num_workers = {n} is out of range for {name}; a plan takes at most {MOST_IN_GRAPH}")
+    check_workers(name, algorithm, n)
     periods = {label: value for label, own, value in numbers if own.endswith("period") and isinstance(value, int)}
     traces = {label: len(value) for label, own, value in numbers if own == "recorded"}
     starts = {label: value + 1 for label, own, value in numbers if own in _STARTS}
@@ -74,6 +74,14 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
         cycle = together(cycle, steps)
     work = 4 + n // 32 if has_own_times else 24 + n + (width - n) // 8
     return Horizon(max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(rare, default=0)), work)
+
+
+def check_workers(name: str, algorithm: Algorithm, num_workers: int) -> None:
+    """Raise a `ValueError` if these are too many workers for a method of this kind."""
+    is_in_turn = timing.own_times(algorithm) in ("clock", "schedule")  # each of n arrivals looks at n workers
+    most = math.isqrt(MOST_WORK) if is_in_turn else MOST_IN_GRAPH if algorithm.communication.waits else MOST_WORKERS
+    if num_workers > most:
+        raise ValueError(f"num_workers = {num_workers} is out of range for {name}; a plan takes at most {most}")
 
 
 def call_of(part: Any) -> Mapping[str, Any]:

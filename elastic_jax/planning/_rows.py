@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -146,6 +147,12 @@ class _Checked(NamedTuple):
 
 
 def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) -> _Checked:
+    if method.num_workers > _horizon.MOST_IN_GRAPH:  # a large graph takes long to build, so ask a small one first
+        small = None
+        with contextlib.suppress(ValueError):  # its arguments may be for this number of workers only
+            small = method._replace(num_workers=8).make(cluster._replace(clock=clocks.constant()))
+        if small is not None:
+            _horizon.check_workers(method.name, small, method.num_workers)
     algorithm = method.make(cluster)
     period, n = _methods.period_of(algorithm), algorithm.num_workers
     shapes, remarks = _methods.as_vectors(algorithm, shapes) if is_vector else (shapes, ())
