@@ -42,6 +42,7 @@ VALUES: Mapping[str, Any] = {
     "group_optimizer": optax.sgd(0.5),
     "group_size": 2,
     "leaf_delays": 3,
+    "leaf_order": "names",
     "leaf_stages": {"0": 3, "": 0},
     "link": links.link(0.3),
     "local_steps": 3,

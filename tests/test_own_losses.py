@@ -14,8 +14,8 @@ from numpy.testing import assert_allclose
 
 from elastic_jax import oracles, run
 from elastic_jax.algorithms import local_sgd
+from elastic_jax.oracles import Weighted
 from elastic_jax.problems import classification, supervised
-from elastic_jax.problems.supervised import Weighted
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 KEY = jax.random.key(0)

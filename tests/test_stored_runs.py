@@ -22,7 +22,7 @@ from stored_runs import HALF
 import elastic_jax
 from elastic_jax import algorithms, clocks, compressors, delays, mixings, oracles, run, topologies  # noqa: F401
 from elastic_jax._core import descriptions
-from elastic_jax.run import _folder
+from elastic_jax.run import _folder, _old_rules
 
 HOME = Path(elastic_jax.__file__).parent
 STORED = Path(__file__).parent / "stored"
@@ -67,10 +67,16 @@ def assert_close(found, expected, **tolerance):
                 np.testing.assert_allclose(one, other, err_msg=field, **tolerance)
 
 
+@pytest.mark.filterwarnings("ignore:.*continues by its old rule")
 @pytest.mark.parametrize(("kind", "name"), quick.some(FOLDERS, every=len(FOLDERS)))
 def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
     folder = copied(name, tmp_path, unpacked[kind])
-    found, whole = stored_runs.start(name, END, folder), uninterrupted(name)
+    algorithm = stored_runs.algorithm_of(name)
+    rules = _old_rules.of_folder(folder, algorithm)
+    whole = (
+        stored_runs.start(name, END, algorithm=_old_rules.applied(algorithm, rules)) if rules else uninterrupted(name)
+    )
+    found = stored_runs.start(name, END, folder)
     if HALF in name:  # earlier versions rounded more often, so their results differ
         leaves, others = (jax.tree.leaves((result.state, result.params)) for result in (found, whole))
         for one, other in zip(leaves, others, strict=True):

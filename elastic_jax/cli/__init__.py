@@ -152,12 +152,11 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
 
 
 def _check_repeated(command: Any, argv: Sequence[str]) -> None:
-    """Warn if a flag that takes a list is repeated, since the parser keeps only its last values; `plan` refuses it."""
-    for field in fields(command):
-        flag = f"--{field.name.replace('_', '-')}"
-        is_list = isinstance(getattr(command, field.name), tuple) or field.name in ("algorithm", "period")
-        if is_list and sum(word.partition("=")[0] == flag for word in argv) > 1:
-            if isinstance(command, Plan):
+    """Warn if --set is repeated, since the parser keeps only its last values; `plan` refuses any repeated list."""
+    is_plan = isinstance(command, Plan)
+    for flag in ("--set", "--runs", "--period", "--algorithm") if is_plan else ("--set", "--problem-set"):
+        if sum(word.partition("=")[0] == flag for word in argv) > 1:
+            if is_plan:
                 raise ValueError(f"{flag} is given twice; give it once, with all its values")
             warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
 

@@ -29,7 +29,7 @@ LOOSE = 0.05
 """Relative, for results of two programs, whose layers may round differently."""
 
 WEIGHTS = (
-    "If it is a mean over unmasked tokens or has class weights, return supervised.Weighted(mean, sum of the weights) "
+    "If it is a mean over unmasked tokens or has class weights, return oracles.Weighted(mean, sum of the weights) "
     "from the loss, and from measure= if there is one. See 'Masks and class weights' in docs/start.md"
 )
 

@@ -27,8 +27,7 @@ from elastic_jax import base, data, oracles
 from elastic_jax._core import arguments, arrays, convolutions, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
-from elastic_jax.oracles import Weighted as Weighted
-from elastic_jax.oracles import forward_pass
+from elastic_jax.oracles import Weighted, forward_pass
 from elastic_jax.problems import _means
 
 Measure = Callable[[Any, PyTree], Mapping[str, Array | Weighted]]
