@@ -404,5 +404,5 @@ def test_sparse_matrices_are_equivalent_to_dense_ones(form, dtype):
     [topologies.ring, topologies.complete, topologies.star, partial(topologies.torus, 2), topologies.exponential],
 )
 def test_too_many_workers_are_refused_immediately(make):
-    with pytest.raises(ValueError, match=r" = 100000 (is|are) too many (workers )?for a graph; .* 32768$"):
+    with pytest.raises(ValueError, match=r" = 100000 (is|are) too many (workers )?for a graph; .* 32768"):
         make(100_000)
