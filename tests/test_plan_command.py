@@ -312,7 +312,7 @@ def test_a_slow_rank_is_named_and_none_has_its_reason(plan):
     lines, record = plan(f"--algorithm local_sgd {flags} --num-steps 1M")
     assert re.search(r"takes 3.47 days for 1,000,000 gradients .* limited by rank 2 \(.* 50% ", lines[-1])
     assert record["smallest_periods"] == {"local_sgd": None}
-    assert f"period none for local_sgd: {record['rows'][0]['why_no_period']}" in lines
+    assert f"none for local_sgd, since {record['rows'][0]['why_no_period']}" in lines
 
 
 @pytest.mark.slow

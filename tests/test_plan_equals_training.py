@@ -302,7 +302,7 @@ def test_the_smallest_period_fits_the_other_arguments(name, bound, period):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"clock": clocks.recorded([[1.0], [1.0], [3.0], [1.0]]), "link": None}, "worker 2 is slower"),
+        ({"clock": clocks.recorded([[1.0], [1.0], [3.0], [1.0]]), "link": None}, "rank 2 is slower"),
         ({"most": 16}, "the latency is too long: even with period 16, workers compute for 21.1%"),
         ({"bound": {"num_sampled": 2}}, "only some of the workers"),
     ],

@@ -100,7 +100,7 @@ def _percent(share: float, error: float) -> str:
 def missing_periods(methods: Methods) -> list[str]:
     """Return a line for each "none" in the table, with its reason."""
     lines = (
-        f"period none for {name if methods.to_loss and name != row.label else row.algorithm}: {smallest.reason}"
+        f"none for {name if methods.to_loss and name != row.label else row.algorithm}, since {smallest.reason}"
         for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True)
         if smallest is not None and smallest.period is None
     )

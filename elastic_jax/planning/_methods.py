@@ -136,7 +136,7 @@ def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Para
         ratio = (bits(vector) / vector.size) / (bits(matrix) / matrix.size)
         if not 2 / 3 < ratio < 3 / 2:
             remarks.append(
-                f"Its messages depend on the layers, and the model was taken for one vector: that sends {ratio:.3g} "
+                f"Its messages depend on the layers, and the model was taken for one vector: that sends {ratio:,.1f} "
                 f"times the bits of {_MATRIX} × {_MATRIX} matrices. Give the model itself."
             )
     number = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1

@@ -76,17 +76,17 @@ def period_for(
         low, high = (low, row.period) if row.compute_share >= share else (row.period, high)
         # if a round waits equally long for any H, then H (1/share - 1) is constant
         guess = math.ceil(row.period * (1 / row.compute_share - 1) / (1 / share - 1))
-        if attempt >= 3 and high > most:
-            guess = max(guess, 8 * low)
+        if attempt >= 2 and high > most and guess > 1.1 * low:  # it is not, as with stragglers
+            guess = most
         elif attempt >= 4 and attempt % 2 == 0:
-            guess = (low + high) // 2
+            guess = math.isqrt(low * high)
     assert row is not None
     return SmallestPeriod(high) if high <= most else SmallestPeriod(None, _reason(row))
 
 
 def _reason(row: Row) -> str:
     """Return why workers do not compute for longer, given the row of the largest period."""
-    slow = "workers wait for the slowest" if row.slowest_worker is None else f"worker {row.slowest_worker} is slower"
+    slow = "workers wait for the slowest" if row.slowest_worker is None else f"rank {row.slowest_worker} is slower"
     causes = {slow: row.straggler_share, "the latency is too long": row.latency_share}
     causes |= {"the link is too slow": row.bandwidth_share}
     rest = 1 - row.compute_share / max(1 - sum(causes.values()), row.compute_share)

@@ -28,12 +28,12 @@ from elastic_jax.planning._horizon import Horizon
 NUM_STEPS = 4096
 """Smallest number of steps that means are taken over, unless there are very many workers."""
 MIN_ROUNDS = 16
-"""Smallest number of averagings that means are taken over, unless they are very far apart."""
+"""Smallest number of averagings that means are taken over, unless they are all alike or very far apart."""
 TOLERANCE = 0.002
 """Standard error of the seconds per step, as a fraction of them, at which a simulation ends."""
 _WORK = 15 * 10**6
 """`Horizon.work` after which a simulation ends: a few seconds."""
-_WORK_OF_LOG = 16
+_WORK_OF_LOG = 2
 """Multiple of that work which one pass through recorded times may take."""
 
 
@@ -132,7 +132,9 @@ def simulate(
         take(horizon.start + max(2 * horizon.cycle, unsettled))
         batches = [take(batch), take(batch)]
         most = max(2, affordable // batch)
-        while len(batches) < most and not _is_exact(batches, TOLERANCE / effort, is_alone=algorithm.num_workers == 1):
+        while len(batches) < most and not _is_exact(
+            batches, batch, TOLERANCE / effort, is_alone=algorithm.num_workers == 1
+        ):
             batches += [take(batch) for _ in range(min(len(batches), most - len(batches)))]
     if has_losses:
         remarks.append("Its time depends on its losses, which were held constant; a run in which they fall differs.")
@@ -144,9 +146,11 @@ def simulate(
     ]
 
 
-def _is_exact(batches: list[_Sums], tolerance: float, *, is_alone: bool) -> bool:
-    has_exchanges = is_alone or sum(each.exchanges for each in batches) >= MIN_ROUNDS
-    return len(batches) >= MIN_ROUNDS and has_exchanges and _relative_error(batches) <= tolerance
+def _is_exact(batches: list[_Sums], length: int, tolerance: float, *, is_alone: bool) -> bool:
+    exchanges, error = MIN_ROUNDS if is_alone else sum(each.exchanges for each in batches), _relative_error(batches)
+    if error == 0 and exchanges and length * len(batches) >= NUM_STEPS:  # the batches repeat, as passes of a log do
+        return True
+    return min(len(batches), exchanges) >= MIN_ROUNDS and error <= tolerance
 
 
 def _relative_error(batches: list[_Sums]) -> float:
