@@ -1,4 +1,4 @@
-"""How many steps a simulation must take before its means are those of a long run."""
+"""The number of steps that a simulation must take before its means are those of a long run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MOST_IN_FLIGHT = 2**22
 _STARTS = ("first_exchange", "warmup_steps", "at")
 """Arguments of variants and parts that are a step, before which a run is different."""
 _CHANCES = ("leaving", "returning", "rate")
-"""What parts bind as the probability of an event in a step."""
+"""Names under which parts bind the probability of an event in a step."""
 
 
 class Horizon(NamedTuple):

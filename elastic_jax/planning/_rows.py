@@ -61,7 +61,7 @@ class Row(NamedTuple):
     num_steps: int = 0
     """Number of simulated steps that the means are taken over."""
     standard_error: float = 0.0
-    """Of `seconds_per_step`, from the random numbers of the simulation; 0 if none matter."""
+    """Seconds: the standard error of `seconds_per_step` in the simulation; 0 if nothing is random."""
     remarks: tuple[str, ...] = ()
     """Sentences on what was assumed for this method."""
 

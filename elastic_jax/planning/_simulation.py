@@ -132,9 +132,8 @@ def simulate(
         take(horizon.start + max(2 * horizon.cycle, unsettled))
         batches = [take(batch), take(batch)]
         most = max(2, affordable // batch)
-        while len(batches) < most and not _is_exact(
-            batches, batch, TOLERANCE / effort, is_alone=algorithm.num_workers == 1
-        ):
+        is_exact = partial(_is_exact, length=batch, tolerance=TOLERANCE / effort, is_alone=algorithm.num_workers == 1)
+        while len(batches) < most and not is_exact(batches):
             batches += [take(batch) for _ in range(min(len(batches), most - len(batches)))]
     if has_losses:
         remarks.append("Its time depends on its losses, which were held constant; a run in which they fall differs.")
