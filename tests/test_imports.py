@@ -70,7 +70,12 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         *FAMILIES,
     }
     assert text == {"elastic_jax._core.texts", "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
-    assert listed == {"elastic_jax._reports", "elastic_jax._reports.console", "elastic_jax._core.compiled_programs"}
+    assert listed == {
+        "elastic_jax._reports",
+        "elastic_jax._reports.console",
+        "elastic_jax._core.compiled_programs",
+        "elastic_jax._core.limits",
+    }
     assert names & set(SLOW) == {"jax"}
     assert loop & set(SLOW) == set()
     assert trained & set(SLOW) == {"orbax"}

@@ -100,7 +100,7 @@ def with_weights(params, batch):
 
 
 MATRIX = {"init": lambda _: jnp.zeros((5, 2)), "examples": texts(0, 40)}
-NOT_A_MEAN = r"not the mean of the losses.*supervised\.Weighted.*measure="
+NOT_A_MEAN = r"not the mean of the losses.*oracles\.Weighted.*measure="
 WRONG = {
     "mask": (masked, {}, NOT_A_MEAN),
     "one empty example": (masked, {"examples": one_empty()}, NOT_A_MEAN),

@@ -273,6 +273,7 @@ def test_a_model_may_have_more_parameters_than_int32_counts(name):
 @pytest.mark.slow
 def test_what_one_vector_assumes_is_said():
     power, streamed, plain = sized(["power_sgd", "streaming_diloco", "diloco"], num_parameters=10**8)
+    assert "buffers" in sized("local_sgd", params=PARAMS, buffer_bytes=8)[0].remarks[0]
     assert "depend on the layers" in power.remarks[0]
     assert "equal size" in streamed.remarks[0]
     assert (streamed.bits_per_step, plain.remarks) == (pytest.approx(32e8 / 100), ())
@@ -322,7 +323,6 @@ def test_no_period_comes_with_its_reason(changes, reason):
         ("synchronous_sgd", {"periods": (8,)}, "period = 8 has no effect: synchronous_sgd takes no period"),
         ("local_sgd", {"periods": {"diloco": (8,)}}, "diloco is not among the methods"),
         ("local_sgd", {"periods": (8,), "bound": {"period": 4}}, "period = 4 is given besides"),
-        ("local_sgd", {"buffer_bytes": 8}, "buffer_bytes = 8 has no effect"),
     ],
 )
 def test_an_input_without_an_effect_is_named(name, given, message):

@@ -235,15 +235,15 @@ def test_a_run_from_python_is_planned_as_its_variant(tmp_path):
     run.run(algorithm, np.zeros(5, np.float32), centres, num_steps=1, key=jax.random.key(0), run_dir=tmp_path / "run")
     stored = run.read(tmp_path / "run")
     assert planning.plan_run(stored, **settings) == one("outer_optimizer_sgd", bound=own, **settings)
-    del stored.config["arguments"]["first_exchange"]  # as in the record of an earlier version
+    del stored.config["asked"]["arguments"]["first_exchange"]  # as in the record of an earlier version
     assert planning.plan_run(stored, **settings) == one("outer_optimizer_sgd", bound=own, **settings)
     with pytest.raises(ValueError, match=r"has 3 workers; it must have 4"):
         planning.plan_run(stored, **{**settings, "num_workers": 4})
-    stored.config["arguments"]["compressor"] = {"function": "mine"}
+    stored.config["asked"]["arguments"]["compressor"] = {"function": "mine"}
     with pytest.raises(ValueError, match=r"does not record compressor of outer_optimizer_sgd .* --set compressor="):
         planning.plan_run(stored, **settings)
     assert planning.plan_run(stored, bound=own, **settings).period == 3
-    stored.config["arguments"]["variant"] = "mine"
+    stored.config["asked"]["arguments"]["variant"] = "mine"
     with pytest.raises(ValueError, match=r"does not say which variant"):
         planning.plan_run(stored, **settings)
 

@@ -68,7 +68,7 @@ class _Table:
     unit: float = 1e-6
     rows: list[_Row] = field(default_factory=list)
     is_reduction: bool = True
-    """False if a row lacks an operation, as in an all-gather, or has a root, as in a broadcast."""
+    """False if a row does not have an operation, as in an all-gather, or has a root, as in a broadcast."""
 
     def ratio(self) -> tuple[float, float]:
         """Return the range of busbw/algbw that rounding allows; it is 2 (n - 1)/n for an all-reduce of n ranks."""
@@ -164,7 +164,7 @@ def _tables(path: Path, text: str) -> Iterator[_Table]:
         elif rank:
             table.ranks[int(rank[1]), rank[2]] = rank[3]
         elif headings:
-            # the first versions lack the line of units, and print milliseconds
+            # the first versions do not have the line of units, and print milliseconds
             table.headings, table.unit = headings[0].split(), 1e-3 if headings[0].startswith("bytes") else 1e-6
             if "time" not in table.headings:
                 raise ValueError(f"{path}, line {number}: the column time is missing; measure without --report_cputime")

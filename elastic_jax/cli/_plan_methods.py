@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -79,8 +78,7 @@ def _of_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
 
 
 def _of_runs(flags: Plan, inputs: Inputs) -> Methods:
-    with warnings.catch_warnings(action="ignore", category=planning.UnusedInputWarning):  # it is an error below
-        planned = planning.plan_runs(list(inputs.runs.values()), has_shares=True, **inputs.settings())
+    planned = planning.plan_runs(list(inputs.runs.values()), has_shares=True, **inputs.settings())
     rows = dict(zip(inputs.runs, planned, strict=True))
     if inputs.periods:
         present = sorted({row.period for row in rows.values()})

@@ -67,7 +67,7 @@ def _merged(rows: Sequence[Row], names: Sequence[str]) -> list[tuple[np.ndarray,
     curves: list[tuple[np.ndarray, list[str]]] = []
     for row, name in zip(rows, names, strict=True):
         if row.shares is None:
-            raise ValueError(f"the row of {name} lacks its shares; it must be planned with has_shares=True")
+            raise ValueError(f"the row of {name} does not have shares; it must be planned with has_shares=True")
         equal = next((own for shares, own in curves if np.abs(shares - row.shares).max() <= SAME), None)
         if equal is None:
             curves.append((row.shares, [name]))

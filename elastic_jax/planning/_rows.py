@@ -104,7 +104,7 @@ def plan(
             gradients.
 
     Warns:
-        UnusedInputWarning: `periods` or `buffer_bytes` has no effect on any of the variants.
+        UnusedInputWarning: `periods` has no effect on any of the variants.
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=_horizon.MOST_WORKERS)
     if (num_parameters is None) == (params is None):
@@ -125,8 +125,6 @@ def plan(
         periods=periods,
         bound=arguments.mapping("bound", bound, "{argument: value}") if bound else {},
     )
-    if buffer_bits and not any(map(broadcasts_buffers, (method.name for method in methods))):
-        _methods.unused(f"buffer_bytes = {buffer_bytes} has no effect: it counts only for the synchronous variants")
     checked = [_checked(method, cluster, shapes, is_vector=num_parameters is not None) for method in methods]
     return [_row(each, cluster, buffer_bits, has_shares=has_shares) for each in checked]
 
@@ -199,6 +197,7 @@ def _row(checked: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool
     else:
         results = checked.simulate(list(cases.values()))
     bits = buffer_bits * (n > 1) * broadcasts_buffers(method.name)
+    unused = ("It does not broadcast buffers, so that their bytes do not count.",) * (buffer_bits > bits and n > 1)
     found = {
         name: own._replace(seconds=own.seconds + bits / _among(case.link, n).bandwidth)
         for (name, case), own in zip(cases.items(), results, strict=True)
@@ -227,7 +226,7 @@ def _row(checked: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool
         slowest_worker=slowest if saved("slowest") > max(0.01, saved("steady") / 2) and saved("steady") else None,
         num_steps=given.num_steps,
         standard_error=given.error,
-        remarks=checked.remarks + given.remarks,
+        remarks=checked.remarks + unused + given.remarks,
     )
 
 

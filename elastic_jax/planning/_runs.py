@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from elastic_jax import algorithms, base
 from elastic_jax._core import by_name, descriptions
 from elastic_jax._methods import cuts
-from elastic_jax.planning import _horizon, _methods, _rows, _simulation
+from elastic_jax.planning import _horizon, _methods, _simulation
 from elastic_jax.planning._periods import SmallestPeriod, period_for
 from elastic_jax.planning._rows import Row, plan
 
@@ -41,17 +41,14 @@ def plan_runs(
     *,
     num_workers: int,
     bound: Mapping[str, Any] | None = None,
-    buffer_bytes: int = 0,
     **settings: Any,
 ) -> list[Row]:
-    """Do the same for several runs; `bound` and `buffer_bytes` count for those whose variants take them."""
+    """Do the same for several runs; each argument in `bound` counts for those whose variants take it."""
     methods = [_method(stored, num_workers, bound or {}, settings) for stored in runs]
     _methods.check_bound(bound or {}, [method for method, _ in methods])
-    has_buffers = [_rows.broadcasts_buffers(method.name) for method, _ in methods]
     rows = []
-    for (method, replaced), counts in zip(methods, has_buffers, strict=True):
-        own = buffer_bytes if counts or not any(has_buffers) else 0
-        (row,) = plan([method.name], num_workers=num_workers, bound=method.bound, buffer_bytes=own, **settings)
+    for method, replaced in methods:
+        (row,) = plan([method.name], num_workers=num_workers, bound=method.bound, **settings)
         remark = f"Its steps to a loss are those of the run, with the run's own {' and '.join(replaced)}."
         rows.append(row._replace(remarks=row.remarks + (remark,) * bool(replaced)))
     return rows
@@ -62,8 +59,6 @@ def period_for_run(
 ) -> SmallestPeriod:
     """Call `period_for` with the variant and the arguments of a run; the others are as in `plan_run`."""
     method, _ = _method(stored, num_workers, bound or {}, settings)
-    if not _rows.broadcasts_buffers(method.name):
-        settings = {**settings, "buffer_bytes": 0}
     return period_for(share, method.name, num_workers=num_workers, bound=method.bound, **settings)
 
 

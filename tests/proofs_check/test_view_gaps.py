@@ -77,7 +77,7 @@ def test_a_mark_says_what_a_field_does_to_views():
 
 ABOUT_METHODS = ("assignments", "stale_gradients")
 """Families of statements each of which is about a method that a paper names, or about two of them."""
-LISTS = ("METHODS", "RATES")
+LISTS = ("METHODS", "RATES", "_ELASTIC")
 """Names of lists of methods, with their arguments."""
 
 
