@@ -114,6 +114,6 @@ def _check_used(inputs: Inputs, variants: Sequence[str]) -> None:
 
 
 def _settings_of(variant: str, inputs: Inputs) -> dict[str, Any]:
-    """Return the settings without those that are meant for other variants."""
+    """Return the settings without the arguments that are meant for other variants."""
     bound = {name: value for name, value in inputs.bound.items() if name in arguments_of(variant)}
-    return {**inputs.settings(), "bound": bound, "buffer_bytes": inputs.buffer_bytes * broadcasts_buffers(variant)}
+    return {**inputs.settings(), "bound": bound}
