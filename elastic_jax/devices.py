@@ -6,9 +6,15 @@
     step = jax.jit(algorithm.step, donate_argnums=1, out_shardings=(devices.shardings(state, mesh), None))
     state, info = step(devices.replicate(key, mesh), state, data)
 
-Workers are split evenly over the devices; arrays that are not stacked over workers are replicated. Place *everything*
-before the first step, including the key: a leaf left on the default device causes a second compilation. With
-`out_shardings` as above the state stays where it was placed, so that the step is compiled exactly once.
+Workers are split evenly over the devices; arrays that are not stacked over workers are replicated. With
+`make_mesh(devices_per_worker=m)`, groups of m devices take the place of devices, and split every large array further.
+
+Place *everything* before the first step, including the key: a leaf left on the default device causes a second
+compilation. With `out_shardings` as above the state stays where it was placed, so that the step is compiled exactly
+once. If the state does not fit on one device, create it in place:
+
+    placed = devices.shardings(jax.eval_shape(algorithm.init, key, params), mesh)
+    state = jax.jit(algorithm.init, out_shardings=placed)(key, params)
 
 With several processes, each must call all of this with the same values, after `jax.distributed.initialize`. On CPUs,
 first call `jax.config.update("jax_cpu_collectives_implementation", "gloo")`. `gather` reads the results.
@@ -17,7 +23,8 @@ first call `jax.config.update("jax_cpu_collectives_implementation", "gloo")`. `g
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 import jax
@@ -27,12 +34,14 @@ from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import base
-from elastic_jax._core import arguments, limits
+from elastic_jax._core import arguments, layouts, limits
 from elastic_jax._core.jax_internals import compile_collectives_again, process_allgather
 from elastic_jax.base import PyTree, Stacked, StackedSlots
 
-AXIS = "workers"
-"""Name of the only mesh axis."""
+AXIS = layouts.AXIS
+"""Name of the mesh axis over which workers are split."""
+MODEL_AXIS = layouts.MODEL_AXIS
+"""Name of the second mesh axis, if there is one: the devices that share a worker."""
 
 _DEVICE_BYTES = 24 * 2**20
 """Address space for each virtual device: two threads with stacks of 8 MiB, and a margin for the rest of XLA."""
@@ -76,11 +85,13 @@ start_exactly = use_float64_on_cpu
 """Alias for programs of earlier versions."""
 
 
-def make_mesh(num_devices: int | None = None) -> Mesh:
-    """Return a mesh with the single axis `workers`, partitioned automatically; devices are ordered by process.
+def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) -> Mesh:
+    """Return a mesh with the axis `workers`, partitioned automatically; devices are ordered by process.
 
     Args:
         num_devices: in [1, number of devices of all processes]; None: all.
+        devices_per_worker: m >= 1, a divisor of `num_devices`. If m > 1, the mesh has a second axis, `model`: m
+            consecutive devices share the parameters, optimiser state and batch of a worker, see `shardings`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -93,9 +104,17 @@ def make_mesh(num_devices: int | None = None) -> Mesh:
             f"num_devices = {num_devices} is out of range; it must be an integer in [1, {len(available)}], the number "
             f"of available {_name_of_kind(available[0])}"
         )
+    size = arguments.integer("devices_per_worker", devices_per_worker, low=1, high=limits.LARGEST)
+    if num_devices % size:
+        divisors = [str(each) for each in range(1, num_devices + 1) if num_devices % each == 0]
+        raise ValueError(
+            f"devices_per_worker = {size} does not divide the {num_devices} devices of the mesh; it must be one of "
+            f"{', '.join(divisors)}"
+        )
     compile_collectives_again()
+    grid = np.array(available[:num_devices]).reshape((-1, size) if size > 1 else -1)
     # JAX's default axis type, Explicit, does not allow reading rows at traced indices, or rolling over workers
-    return Mesh(np.array(available[:num_devices]), (AXIS,), axis_types=(AxisType.Auto,))
+    return Mesh(grid, (AXIS, MODEL_AXIS)[: grid.ndim], axis_types=(AxisType.Auto,) * grid.ndim)
 
 
 def _in_order_of_processes(found: Sequence[jax.Device]) -> list[jax.Device]:
@@ -116,21 +135,25 @@ def check_mesh(name: str, mesh: Any) -> Mesh:
     """Return `mesh`; raise a `TypeError` or `ValueError` unless it is like those of `make_mesh`."""
     hint = "make one with devices.make_mesh()"
     arguments.instance(name, mesh, Mesh, hint)
-    if mesh.axis_names != (AXIS,):
-        raise ValueError(f"{name} has the axes {mesh.axis_names}; it must have the one axis {AXIS!r}: {hint}")
-    if mesh.axis_types != (AxisType.Auto,):
-        raise ValueError(f"{name} has {mesh.axis_types[0]} axes; they must be of type Auto: {hint}")
+    if mesh.axis_names not in ((AXIS,), (AXIS, MODEL_AXIS)):
+        wanted = f"the one axis {AXIS!r}, or {(AXIS, MODEL_AXIS)}"
+        raise ValueError(f"{name} has the axes {mesh.axis_names}; it must have {wanted}: {hint}")
+    for kind in mesh.axis_types:
+        if kind != AxisType.Auto:
+            raise ValueError(f"{name} has {kind} axes; they must be of type Auto: {hint}")
     compile_collectives_again()
     return mesh
 
 
 def check_divisible(name: str, num_workers: int, mesh: Mesh) -> None:
-    """Raise `ValueError` unless the workers can be split evenly over the devices of the mesh."""
-    if num_workers % mesh.size:
+    """Raise `ValueError` unless the workers can be split evenly over the devices of the mesh, or their groups."""
+    size, fitting = layouts.num_groups(mesh), np.gcd(num_workers, mesh.size)
+    if num_workers % size:
+        what = "devices" if size == mesh.size else f"groups of {layouts.devices_per_worker(mesh)} devices"
         raise ValueError(
-            f"{name} = {num_workers} cannot be split evenly over the {mesh.size} devices of the mesh; "
-            f"it must be a multiple of {mesh.size}, or the mesh smaller: "
-            f"make_mesh({np.gcd(num_workers, mesh.size)})"
+            f"{name} = {num_workers} cannot be split evenly over the {size} {what} of the mesh; it must be a multiple "
+            f"of {size}, or the mesh smaller: make_mesh({fitting}); or let devices share a worker: "
+            f"make_mesh({mesh.size}, devices_per_worker={mesh.size // fitting})"
         )
 
 
@@ -143,7 +166,9 @@ def shardings(state: PyTree, mesh: Mesh) -> PyTree:
 
     Returns:
         shardings that split fields annotated `Stacked` on their first axis and those annotated `StackedSlots` on their
-        second, and replicate everything else.
+        second, and replicate everything else over `workers`. Over `model`, a leaf is split along the axis that its
+        flax box names (`nn.with_partitioning`, `nnx.with_partitioning`). Without a box, a leaf of at least 4,096
+        entries is split along its longest axis that the devices divide, unless it holds keys or indices.
 
     Raises:
         TypeError: a leaf is not an array of numbers; the message names it.
@@ -172,12 +197,15 @@ def place(state: PyTree, mesh: Mesh) -> PyTree:
 def place_data(data: PyTree, mesh: Mesh) -> PyTree:
     """Split data whose leaves are [n, ...] (as in `base.Shards`) over the devices of a mesh by worker.
 
+    Devices that share a worker each hold all of its data.
+
     Raises:
         TypeError, ValueError: a leaf is not an array of numbers, or the size of its first axis is not a multiple of the
             number of devices; the message names it.
     """
     check_mesh("mesh", mesh)
-    return jax.tree.map(_put, data, _split(arguments.arrays("data", data), mesh, "data"))
+    _check_rows(arguments.arrays("data", data), mesh, "data")
+    return jax.tree.map(partial(_put, sharding=NamedSharding(mesh, PartitionSpec(AXIS))), data)
 
 
 def place_own(data: PyTree, mesh: Mesh) -> PyTree:
@@ -216,7 +244,7 @@ def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
     if isinstance(tree, dict):
         return {key: _shardings(value, mesh, f"{name}[{key!r}]") for key, value in tree.items()}
     if not (isinstance(tree, tuple) and hasattr(tree, "_fields")):
-        return jax.tree.map(lambda _: NamedSharding(mesh, PartitionSpec()), tree)
+        return jax.tree.map(partial(NamedSharding, mesh), layouts.specs(tree, mesh))
     placed = {}
     for field, value in zip(tree._fields, tree, strict=True):
         marks = base.marks(type(tree), field)
@@ -226,28 +254,35 @@ def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
     return type(tree)(**placed)
 
 
-def _split(tree: PyTree, mesh: Mesh, name: str, *, axis: int = 0) -> PyTree:
-    which = ("first", "second")[axis]
+def _split(tree: PyTree, mesh: Mesh, name: str, *, axis: int) -> PyTree:
+    _check_rows(tree, mesh, name, axis=axis)
+    return jax.tree.map(partial(NamedSharding, mesh), layouts.specs(tree, mesh, (*[None] * axis, AXIS)))
 
-    def of_leaf(path: Any, leaf: Any) -> NamedSharding:
+
+def _check_rows(tree: PyTree, mesh: Mesh, name: str, *, axis: int = 0) -> None:
+    which = ("first", "second")[axis]
+    for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
         where = name + jax.tree_util.keystr(path)
         if np.ndim(leaf) <= axis:
             raise ValueError(f"{where} has {np.ndim(leaf) or 'no'} axes; its {which} must be that of the workers")
         check_divisible(f"the {which} axis of {where}", leaf.shape[axis], mesh)
-        return NamedSharding(mesh, PartitionSpec(*[None] * axis, AXIS))
-
-    return jax.tree_util.tree_map_with_path(of_leaf, tree)
 
 
 def _put(leaf: Any, sharding: NamedSharding) -> Array:
     if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
         wrap = jax.jit(_wrap, static_argnums=1)
         return wrap(_put(jax.random.key_data(leaf), sharding), jax.random.key_impl(leaf))
-    if sharding.is_fully_addressable:
-        # copy first: device_put may share the memory of the original, which donation would then delete
-        return jax.device_put(jnp.array(leaf, copy=True), sharding)
+    if sharding.is_fully_addressable or not getattr(leaf, "is_fully_addressable", True):
+        # device_put may share the memory of the original, which donation would then delete; copying before it would
+        # put the whole leaf on one device
+        return _copier(sharding)(jax.device_put(leaf, sharding))
     values = np.asarray(leaf)
     return jax.make_array_from_callback(values.shape, sharding, lambda index: values[index])
+
+
+@lru_cache(maxsize=256)
+def _copier(sharding: NamedSharding) -> Callable[[Array], Array]:
+    return jax.jit(jnp.copy, out_shardings=sharding)
 
 
 def _wrap(data: Array, implementation: Any) -> Array:

@@ -23,7 +23,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, layouts
 from elastic_jax._core.jax_internals import process_allgather
 
 HEARTBEAT_SECONDS = 30
@@ -114,7 +114,7 @@ def spreading(mesh: Mesh | None) -> Iterator[None]:
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
     """Return the mesh of `spreading`; None if there is none, or if the workers cannot be split evenly over it."""
     mesh = _spread_over.get()
-    return None if mesh is None or (num_workers or 0) % mesh.size else mesh
+    return None if mesh is None or (num_workers or 0) % layouts.num_groups(mesh) else mesh
 
 
 usual_mesh = get_default_mesh

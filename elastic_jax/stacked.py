@@ -22,8 +22,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array, lax
+from jax.sharding import PartitionSpec
 
-from elastic_jax._core import arguments, arrays, limits, products
+from elastic_jax._core import arguments, arrays, layouts, limits, products
 from elastic_jax._core.opt_states import at_step as at_step
 from elastic_jax._core.opt_states import init_optimizer as init_optimizer
 from elastic_jax._core.opt_states import init_optimizers as init_optimizers
@@ -302,10 +303,21 @@ def update_one_optimizer(
 
 
 def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool) -> PyTree:
-    """Apply `function` to every row: one after the other, or all at once by `vmap`."""
-    if in_turn:
-        return lax.map(lambda row: function(*row), rows)
-    return jax.vmap(function)(*rows)
+    """Apply `function` to every row: one after the other, or all at once by `vmap`.
+
+    On a mesh each device does so for its own rows. XLA would send all rows to all devices for a loop or a top-k.
+    Devices that share a worker each get its whole row: a cumulative sum along a split axis takes quadratic time.
+    """
+
+    def mapped(*rows: PyTree) -> PyTree:
+        return lax.map(lambda row: function(*row), rows) if in_turn else jax.vmap(function)(*rows)
+
+    mesh = layouts.mesh_of(rows)
+    if mesh is None or num_rows(rows) % layouts.num_groups(mesh):
+        return mapped(*rows)
+    own = PartitionSpec(layouts.AXIS)
+    spread = jax.shard_map(mapped, mesh=mesh, in_specs=own, out_specs=own, check_vma=False)
+    return jax.jit(spread, inline=True)(*rows)
 
 
 def num_elements(params: PyTree) -> int:

@@ -156,6 +156,21 @@ def without_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
     return ClosedJaxpr(program, closed.consts)
 
 
+def pruned(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return `function` without the operations that its result does not need.
+
+    JAX does not remove them from the body of a `while_loop`, and XLA does not remove all from a conditional in it.
+    """
+
+    def call(given: Any) -> Any:
+        closed, shapes = jax.make_jaxpr(function, return_shape=True)(given)
+        needed = without_dead_code(closed)
+        results = eval_jaxpr(needed.jaxpr, needed.consts, *jax.tree.leaves(given))
+        return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+    return call
+
+
 def needed_part(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list[bool], list[bool]]:
     """Reduce the body of a loop, (carry, others) -> carry, to what the first entries of the carry need in any pass.
 

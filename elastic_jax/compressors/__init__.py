@@ -59,6 +59,8 @@ def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTr
     Large messages are compressed one after the other, because a batched selection scatters and does not fit into the
     cache.
     """
+    if is_identity(compressor):
+        return messages
     num_elements = stacked.num_elements(messages) // stacked.num_rows(messages)
     return stacked.map_rows(partial(compress, compressor), keys, messages, in_turn=num_elements > LARGE)
 

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple, TypeGuard
 
 import jax
 import jax.numpy as jnp
-from jax import Array, lax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax import Array
+from jax.sharding import Mesh
 
 from elastic_jax import devices, stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, layouts
 from elastic_jax.base import Oracle, Params, PyTree
-from elastic_jax.oracles import batches, forward_pass, one_worker, strategies
+from elastic_jax.oracles import batches, forward_pass, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
 
 
@@ -57,8 +57,9 @@ def from_loss(
             at a time.
         mesh: from `devices.make_mesh`. If all n workers are active, each device draws batches and evaluates gradients
             for its own workers, with `strategy`. If k < n are active, the batches are sent to the devices, which
-            evaluate k / devices workers each; if k is not divisible, the mesh is not used. Cannot be combined with
-            strategy "pmap".
+            evaluate k / devices workers each. If k is not divisible, all devices compute each gradient together, as do
+            the devices that share a worker: they split the first axis of its batch, if they divide it. Cannot be
+            combined with strategy "pmap".
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range. Errors in the data (a batch larger than the
@@ -351,23 +352,14 @@ def _evaluate(
     num_devices = _num_devices(k, data, strategy, mesh)
     draw = partial(batches.draw, batch_size=batch_size, takes_key=takes_key)
     evaluate = partial(strategies.evaluate, value_and_grad, strategy=strategy, chunk=chunk, is_spread=num_devices > 1)
-    if num_devices == 1:
-        return evaluate((views, *draw(keys, data, workers)))
-    if mesh is None:  # strategy "pmap", which chooses its own devices
-        return strategies.pmap(evaluate, (views, *draw(keys, data, workers)), num_devices)
-    own = PartitionSpec(devices.AXIS)
-    # without vma, because a scan in the user's loss that starts from a constant would be a type error
-    spread = partial(jax.shard_map, mesh=mesh, in_specs=own, out_specs=own, check_vma=False)
-    if batches.count_workers(data) in (None, k):
-        # all workers are active: each device has the data of its own workers, and draws only from them
-        return spread(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
-    # replicate these few numbers, because every leaf of the views needs them
-    workers = lax.with_sharding_constraint(workers, NamedSharding(mesh, PartitionSpec()))
-    return spread(evaluate)((views, *draw(keys, data, workers)))
+    if mesh is not None:
+        return on_mesh.spread(evaluate, draw, mesh, keys, views, data, workers)
+    rows = (views, *draw(keys, data, workers))
+    return evaluate(rows) if num_devices == 1 else strategies.pmap(evaluate, rows, num_devices)
 
 
 def _num_devices(k: int, data: PyTree, strategy: str, mesh: Mesh | None) -> int:
-    """Return the number of devices over which k workers are spread, or 1."""
+    """Return the number of devices, or groups of devices, over which k workers are spread, or 1."""
     if strategy == "pmap":
         return strategies.num_pmap_devices(k)
     if mesh is None:
@@ -375,4 +367,4 @@ def _num_devices(k: int, data: PyTree, strategy: str, mesh: Mesh | None) -> int:
     n = batches.count_workers(data)  # None without data
     if n is not None:
         devices.check_divisible("num_workers", n, mesh)
-    return mesh.size if k % mesh.size == 0 else 1
+    return 1 if k % layouts.num_groups(mesh) else layouts.num_groups(mesh)

@@ -29,7 +29,7 @@ from jax import Array
 from jax.sharding import Mesh
 from jax.stages import Compiled
 
-from elastic_jax import devices, processes
+from elastic_jax import devices, processes, stacked
 from elastic_jax._core import arguments, arrays
 from elastic_jax._core.opt_states import with_own_keys
 from elastic_jax._reports import console
@@ -409,16 +409,25 @@ def start_lane(
     program: Program, given: Shapes, keys: Array, init_keys: Array, params: Params, *, axes: Any = None
 ) -> Lane:
     """Return a lane before its first step; `axes` are the seed axes of `params`, None if all start the same."""
-    init = program.algorithm.init
-    state = jax.jit(jax.vmap(init, (0, axes)))(init_keys, params) if program.is_batched else init(init_keys, params)
-    if keys.ndim > program.is_batched:  # one key for the schedule, from which that of `init` comes, and one for samples
-        own = _with_own_keys
-        state = jax.vmap(own)(state, keys[:, 1]) if program.is_batched else own(state, keys[1])
-    core, rows = _program.start(program, given, state)
-    if program.mesh is not None:
-        core, rows = devices.place(core, program.mesh), devices.place(rows, program.mesh)
-        keys = devices.replicate(keys, program.mesh)
-    return Lane(keys, core, rows)
+    init, mesh = program.algorithm.init, program.mesh
+
+    def first_state(keys: Array, init_keys: Array, params: Params) -> PyTree:
+        state = jax.jit(jax.vmap(init, (0, axes)))(init_keys, params) if program.is_batched else init(init_keys, params)
+        if keys.ndim == program.is_batched:
+            return state
+        # one key for the schedule, from which that of `init` comes, and one for samples
+        return jax.vmap(_with_own_keys)(state, keys[:, 1]) if program.is_batched else _with_own_keys(state, keys[1])
+
+    # A large state is created by one program, once and where it belongs: no device has room for all workers.
+    is_large = stacked.num_bytes(params) * program.algorithm.num_workers > arrays.SMALL_BYTES
+    if mesh is None:
+        state = (jax.jit(first_state) if is_large else first_state)(keys, init_keys, params)
+        return Lane(keys, *_program.start(program, given, state, is_owned=is_large))
+    placed = devices.shardings(jax.eval_shape(first_state, keys, init_keys, params), mesh)
+    keys, init_keys = devices.replicate((keys, init_keys), mesh)
+    state = jax.jit(first_state, out_shardings=placed)(keys, init_keys, devices.place(params, mesh))
+    core, rows = _program.start(program, given, state, is_owned=True)
+    return Lane(keys, devices.place(core._replace(state=()), mesh)._replace(state=state), devices.replicate(rows, mesh))
 
 
 def _with_own_keys(state: PyTree, key: Array) -> PyTree:

@@ -15,7 +15,7 @@ from jax.stages import Wrapped
 
 from elastic_jax import base, devices, stacked
 from elastic_jax._core import arguments, arrays
-from elastic_jax._core.jax_internals import Var, jit_fast_compile
+from elastic_jax._core.jax_internals import Var, jit_fast_compile, pruned
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
@@ -366,8 +366,8 @@ class Core(NamedTuple):
 Carry: TypeAlias = tuple[Core, dict[str, PyTree]]
 
 
-def start(program: Program, given: Shapes, state: PyTree) -> tuple[Core, dict[str, PyTree]]:
-    """Return the core and buffers before the first step, in newly allocated memory."""
+def start(program: Program, given: Shapes, state: PyTree, *, is_owned: bool = False) -> tuple[Core, dict[str, PyTree]]:
+    """Return the core and buffers before the first step, in newly allocated memory unless the state `is_owned`."""
     seeds = given.losses.shape[:1] if program.is_batched else ()
     totals: dict[str, PyTree] = {}
     for name, metric in program.metrics:
@@ -379,7 +379,7 @@ def start(program: Program, given: Shapes, state: PyTree) -> tuple[Core, dict[st
             totals[name] = (*totals.get(name, ()), carried) if isinstance(metric.measure, Total) else carried
     core = Core(
         num_steps=arrays.zeros((), jnp.int32),
-        state=jax.tree.map(arrays.copied, state),
+        state=state if is_owned else jax.tree.map(arrays.copied, state),
         totals=totals,
         losses=_zeros_like(given.losses),
         workers=_zeros_like(given.workers),
@@ -471,6 +471,8 @@ def _measure_and_step(
     core, rows = carry
     apart = [(name, metric) for name, metric in program.metrics if name in program.apart]
     one_step = partial(_step, program, keys, data, begin, last)
+    if program.mesh is not None:  # an unused field of `Info` could cost an all-reduce
+        one_step = pruned(one_step)
     if not apart:
         return one_step(carry)
     t = core.num_steps
@@ -501,7 +503,7 @@ def _measure_apart(
     for name, metric in program.metrics:
         if name in program.apart:
             value = value_if_due(program, metric, t, last, keys, core.state, new_state, info, data)
-            written[name] = stacked.put_row(rows[name], num_rows(metric.every, begin, t), value)
+            written[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
     # Without the barrier XLA sees the core as a constant of the loop, and copies it twice.
     return jnp.zeros((), bool), lax.optimization_barrier(core), {**rows, **written}
 
@@ -529,7 +531,7 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
             high, low = (jnp.where(_remainder(t, metric.every) == 0, jnp.zeros_like(part), part) for part in value)
             totals[name] = (high, low, *carried)
         # written at every step: a condition would keep XLA from updating the buffer in place
-        written[name] = stacked.put_row(rows[name], num_rows(metric.every, begin, t), value)
+        written[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
     new_core = Core(
         num_steps=t + 1,
         state=new_state,
@@ -539,6 +541,14 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         num_failures=core.num_failures + jnp.sum(info.num_failures, dtype=jnp.int32),
     )
     return _kept_in_place(program, new_core, {**rows, **written})
+
+
+def _written(program: Program, buffer: PyTree, row: Array, value: PyTree) -> PyTree:
+    """Write a row. On a mesh, first replicate the value, or XLA splits the buffer and gathers it at every step."""
+    if program.mesh is None:
+        return stacked.put_row(buffer, row, value)
+    everywhere = partial(lax.with_sharding_constraint, shardings=NamedSharding(program.mesh, PartitionSpec()))
+    return everywhere(stacked.put_row(everywhere(buffer), row, everywhere(value)))
 
 
 def _zeros_like(shapes: PyTree) -> PyTree:
@@ -554,7 +564,7 @@ def _kept_in_place(program: Program, core: Core, rows: dict[str, PyTree]) -> Car
     """Keep core and buffers sharded as `devices.place` does, so that the next chunk can use the same program."""
     if program.mesh is None:
         return core, rows
-    placed = devices.shardings(core, program.mesh), devices.shardings(rows, program.mesh)
+    placed = devices.shardings(core, program.mesh), NamedSharding(program.mesh, PartitionSpec())
     return lax.with_sharding_constraint((core, rows), placed)
 
 

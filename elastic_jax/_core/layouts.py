@@ -1,0 +1,96 @@
+"""The axes of a mesh, and along which of its axes an array is split over the devices of a worker.
+
+The rules read only shapes, dtypes and flax's boxes. So parameters, gradients, moments and memories are split alike,
+whatever the tree that holds them.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import AbstractMesh, Mesh, PartitionSpec
+
+PyTree = Any
+
+AXIS = "workers"
+"""Name of the mesh axis over which workers are split."""
+MODEL_AXIS = "model"
+"""Name of the second mesh axis, if there is one: the devices that share a worker."""
+SMALLEST_SPLIT = 2**12
+"""Number of entries from which a leaf is split over the devices of a worker, unless the model says otherwise."""
+
+
+def num_groups(mesh: Mesh | AbstractMesh | None) -> int:
+    """Return the number of groups of devices over which workers are split; 1 without a mesh."""
+    return 1 if mesh is None else mesh.shape[AXIS]
+
+
+def devices_per_worker(mesh: Mesh | AbstractMesh | None) -> int:
+    """Return the number of devices that share a worker; 1 without a mesh."""
+    return 1 if mesh is None else mesh.shape.get(MODEL_AXIS, 1)
+
+
+def mesh_of(tree: PyTree) -> AbstractMesh | None:
+    """Return the mesh in the types of the leaves, if it has several devices over which XLA may split workers."""
+    meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
+    return next((mesh for mesh in meshes if AXIS in mesh.auto_axes and mesh.size > 1), None)
+
+
+def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ...] = ()) -> PyTree:
+    """Return a `PartitionSpec` for each leaf: its first axes as `leading` says, and one more split over "model".
+
+    That is the axis which the leaf's flax box names "model"; else the longest one with any name; none if the box names
+    none. Without a box it is the longest axis of a large leaf, the first of equal ones. Only axes whose size is a
+    multiple of the number of devices count.
+    """
+    of_leaf = partial(_spec, size=devices_per_worker(mesh), leading=leading)
+    return jax.tree.map(lambda part: jax.tree.map(partial(of_leaf, names=_names(part)), part), tree, is_leaf=_is_box)
+
+
+def _spec(leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple[Any, ...] | None) -> PartitionSpec:
+    shape = np.shape(leaf)[len(leading) :]
+    axes = [axis for axis, length in enumerate(shape) if size > 1 and length and length % size == 0]
+    if names is not None and len(names) <= len(shape):  # a factored moment has fewer axes than its box names
+        named = dict(zip(range(len(shape) - len(names), len(shape)), names, strict=True))  # after slots of a ring
+        declared = [axis for axis in axes if named.get(axis)]
+        if declared or not any(names):
+            axes = [axis for axis in declared if MODEL_AXIS in jax.tree.leaves(named[axis])] or declared
+            return _split(leading, shape, axes)
+    return _split(leading, shape, axes if math.prod(shape) >= SMALLEST_SPLIT and not _is_index(leaf.dtype) else [])
+
+
+def _split(leading: tuple[str | None, ...], shape: tuple[int, ...], axes: list[int]) -> PartitionSpec:
+    own = (*[None] * max(axes, key=shape.__getitem__), MODEL_AXIS) if axes else ()
+    return PartitionSpec(*leading, *own)
+
+
+def _is_index(dtype: Any) -> bool:
+    """Return whether an array holds keys or indices, which all devices need; narrow integers are codes or masks."""
+    return jnp.issubdtype(dtype, jax.dtypes.prng_key) or (jnp.issubdtype(dtype, jnp.integer) and dtype.itemsize >= 4)
+
+
+def _is_box(part: Any) -> bool:
+    return _names(part) is not None
+
+
+def _names(part: Any) -> tuple[Any, ...] | None:
+    """Return the mesh axes that a box of flax declares, after its logical rules; None if `part` is no such box."""
+    linen, nnx = sys.modules.get("flax.linen"), sys.modules.get("flax.nnx")  # without them there are no boxes
+    if linen is not None and isinstance(part, linen.Partitioned):
+        names, rules = part.names, getattr(part, "rules", None)
+    elif nnx is not None and isinstance(part, nnx.Variable):
+        metadata = part.get_metadata()
+        names = metadata.get("out_sharding") or metadata.get("sharding_names")
+        names, rules = getattr(names, "spec", names), metadata.get("sharding_rules")
+    else:
+        return None
+    if names is None:
+        return None
+    meaning = dict(reversed([*(rules or ()), *sys.modules["flax.core.spmd"].get_logical_axis_rules()]))
+    return tuple(meaning.get(name, name) for name in names)

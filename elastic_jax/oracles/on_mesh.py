@@ -1,0 +1,79 @@
+"""How the devices of a mesh share the gradients of k workers.
+
+Each group of devices evaluates its own workers. Within a group, the examples of a batch are split, and views and
+gradients keep the layout of the state. Only the places of the numbers are given, and XLA adds what devices must
+exchange. So a loss may be any function of its batch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import TypeAlias
+
+import jax
+from jax import Array, lax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from elastic_jax import stacked
+from elastic_jax._core import layouts
+from elastic_jax.base import PyTree
+from elastic_jax.oracles import batches
+
+Evaluate: TypeAlias = Callable[[tuple[PyTree, ...]], tuple[Array, PyTree]]
+"""(views, batches) or (views, batches, keys), all [k, ...] -> losses [k] and gradients [k, ...]."""
+
+
+def spread(
+    evaluate: Evaluate,
+    draw: Callable[[Array, PyTree, Array | None], tuple[PyTree, ...]],
+    mesh: Mesh,
+    keys: Array,
+    views: PyTree,
+    data: PyTree,
+    workers: Array,
+) -> tuple[Array, PyTree]:
+    """Draw the batches of k workers and evaluate them; if they do not divide over the groups, all devices do each."""
+    k, num_groups = keys.shape[0], layouts.num_groups(mesh)
+    if num_groups == 1 or k % num_groups:
+        rows = (views, *draw(keys, data, workers))
+        is_large = stacked.num_elements(views) >= k * layouts.SMALLEST_SPLIT  # else exchanging takes longer
+        if layouts.devices_per_worker(mesh) > 1:
+            with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # a loss may constrain its activations
+                return _together(evaluate, mesh, mesh.axis_names, rows)
+        return _together(evaluate, mesh, mesh.axis_names, rows) if is_large and mesh.size > 1 else evaluate(rows)
+    own = PartitionSpec(layouts.AXIS)
+    # without vma, because a scan in the user's loss that starts from a constant would be a type error
+    by_group = partial(
+        jax.shard_map, mesh=mesh, in_specs=own, out_specs=own, axis_names={layouts.AXIS}, check_vma=False
+    )
+    if layouts.devices_per_worker(mesh) > 1:
+        evaluate = partial(_together, evaluate, mesh, (layouts.MODEL_AXIS,))
+    if batches.count_workers(data) in (None, k):
+        # all workers are active: each group has the data of its own workers, and draws only from them
+        return by_group(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
+    # replicate these few numbers, because every leaf of the views needs them
+    workers = lax.with_sharding_constraint(workers, NamedSharding(mesh, PartitionSpec()))
+    return by_group(evaluate)((views, *draw(keys, data, workers)))
+
+
+def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
+    """Return `evaluate(rows)`, with the examples of each batch split over as many of these mesh axes as divide them."""
+    views, batch, *rest = rows
+    inside = jax.sharding.get_abstract_mesh()  # in `shard_map`, the mesh whose first axis is manual
+
+    def put(leaf: Array, spec: PartitionSpec) -> Array:
+        return lax.with_sharding_constraint(leaf, NamedSharding(mesh if inside.empty else inside, spec))
+
+    def as_state(tree: PyTree) -> PyTree:
+        return jax.tree.map(put, tree, layouts.specs(tree, mesh, (None,)))
+
+    def by_example(leaf: Array) -> Array:
+        for over in (axes, axes[-1:]) * (leaf.ndim > 1):
+            if leaf.shape[1] % math.prod(mesh.shape[axis] for axis in over) == 0:
+                return put(leaf, PartitionSpec(None, over))
+        return leaf
+
+    losses, grads = evaluate((as_state(views), jax.tree.map(by_example, batch), *rest))
+    return losses, as_state(grads)
