@@ -2,7 +2,9 @@
 
 import gzip
 import math
+from functools import partial
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -215,6 +217,49 @@ def test_sizes_have_the_stated_number_of_parameters(size, num_tokens, millions):
     module = language_model.LanguageModel(num_tokens, **language_model.SIZES[size])
     shapes = jax.eval_shape(module.init, jax.random.key(0), jnp.zeros((1, 4), jnp.int32))
     assert sum(leaf.size for leaf in jax.tree.leaves(shapes)) / 1e6 == pytest.approx(millions, rel=0.1)
+
+
+def stack_layers(params):
+    """Return the tree of the scanned model with the numbers of one of two separate layers."""
+    names = {name.removesuffix("_0") for name in params if name.endswith("_0")}
+    layers = [{name: params[f"{name}_{number}"] for name in names} for number in range(2)]
+    others = {name: value for name, value in params.items() if not name[-1].isdigit()}
+    return others | {"layers": jax.tree.map(lambda *leaves: jnp.stack(leaves), *layers)}
+
+
+def loss_and_grad(problem):
+    batch = DATASET.train_inputs[:4], DATASET.train_targets[:4]
+    return jax.jit(lambda params: problem.oracle.keywords["value_and_grad"](params, batch))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_rematerialized", "is_scanned"), [(True, False), (False, True), (True, True)])
+def test_rematerialised_and_scanned_layers_compute_the_same_function(is_rematerialized, is_scanned, key):
+    """Separate layers also start from the same values; scanned ones each draw their own."""
+    build = partial(language_model.build, num_workers=1, dataset=DATASET, width=8, hidden_width=12, num_layers=2)
+    plain, other = build(), build(is_rematerialized=is_rematerialized, is_scanned=is_scanned)
+    params, own = plain.init(key), other.init(key)
+    arrange = stack_layers if is_scanned else lambda tree: tree
+    chex.assert_trees_all_equal_shapes_and_dtypes(own, arrange(params))
+    if is_scanned:
+        assert np.abs(np.diff(own["layers"]["dense_in"]["kernel"], axis=0)).max() > 0.1
+    else:
+        chex.assert_trees_all_equal(own, params)
+    params = jax.tree.map(lambda leaf: np.asarray(leaf, float), params)
+    loss, grad = loss_and_grad(plain)(params)
+    # JAX's attention computes its softmax in float32
+    chex.assert_trees_all_close(loss_and_grad(other)(arrange(params)), (loss, arrange(grad)), rtol=0, atol=1e-6)
+
+
+@pytest.mark.slow
+def test_rematerialised_layers_need_less_memory(key):
+    def temporary_bytes(**given):
+        problem = language_model.build(num_workers=1, num_layers=8, is_scanned=True, **given)
+        batch = (jax.ShapeDtypeStruct((64, 16), jnp.int32),) * 2
+        program = jax.jit(problem.oracle.keywords["value_and_grad"]).lower(jax.eval_shape(problem.init, key), batch)
+        return program.compile().memory_analysis().temp_size_in_bytes
+
+    assert temporary_bytes(is_rematerialized=True) < temporary_bytes() / 3
 
 
 def test_invalid_sizes_are_named():

@@ -25,7 +25,7 @@ from jax.sharding import Mesh
 from elastic_jax import devices, stacked
 from elastic_jax._core import arguments, descriptions, layouts
 from elastic_jax.base import Oracle, Params, PyTree
-from elastic_jax.oracles import batches, forward_pass, on_mesh, one_worker, strategies
+from elastic_jax.oracles import batches, forward_pass, microbatches, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
 
 
@@ -37,6 +37,7 @@ def from_loss(
     takes_key: bool = False,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> Oracle:
     """Build an oracle from the loss of one worker, which is differentiated with respect to its first argument.
@@ -55,6 +56,12 @@ def from_loss(
         chunk: >= 1, evaluate the workers in groups of this size, one group after the other, to save memory. The last
             group is smaller if k is not a multiple. Cannot be combined with strategy "map", which evaluates one worker
             at a time.
+        num_microbatches: m >= 1, a divisor of the b examples of a worker's batch, whose leaves must all be [b, ...].
+            The batch is evaluated in m parts, one after the other and each with its own key, so activations take 1/m of
+            the memory. Gradients are summed in float32 or wider, which takes the memory of one more gradient. The
+            result is that of the whole batch if the loss is a mean over examples, or a `Weighted`; a sum would be
+            divided by m. Flax's batch normalisation is refused. If devices share a worker, b/m should be a multiple of
+            their number.
         mesh: from `devices.make_mesh`. If all n workers are active, each device draws batches and evaluates gradients
             for its own workers, with `strategy`. If k < n are active, the batches are sent to the devices, which
             evaluate k / devices workers each. If k is not divisible, all devices compute each gradient together, as do
@@ -74,7 +81,8 @@ def from_loss(
         [[-1.0], [-3.0]]
     """
     arguments.function("loss", loss, "(params, batch) -> float[]")
-    return _build(one_worker.OfLoss(one_worker.from_loss, loss=loss), batch_size, takes_key, strategy, chunk, mesh)
+    checked = one_worker.OfLoss(one_worker.from_loss, loss=loss, **_in_parts(num_microbatches, batch_size))
+    return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
 
 
 @descriptions.part(name="oracles.from_value_and_grad")
@@ -85,6 +93,7 @@ def from_value_and_grad(
     takes_key: bool = False,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> Oracle:
     """Build an oracle from the loss and the gradient of one worker.
@@ -95,13 +104,16 @@ def from_value_and_grad(
         takes_key: the function takes a key.
         strategy: how the workers are evaluated.
         chunk: workers evaluated at a time.
+        num_microbatches: parts of a worker's batch; the result is the mean of theirs.
         mesh: devices over which the workers are split.
 
     Raises:
         TypeError, ValueError: as `from_loss`.
     """
     arguments.function("value_and_grad", value_and_grad, "(params, batch) -> (loss, grad)")
-    checked = partial(one_worker.from_value_and_grad, value_and_grad=value_and_grad)
+    checked = partial(
+        one_worker.from_value_and_grad, value_and_grad=value_and_grad, **_in_parts(num_microbatches, batch_size)
+    )
     return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
 
 
@@ -113,6 +125,7 @@ def from_grad(
     takes_key: bool = False,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> Oracle:
     """Build an oracle from the gradient of one worker; its losses are 0, or NaN if the gradient is not finite.
@@ -123,13 +136,15 @@ def from_grad(
         takes_key: the function takes a key.
         strategy: how the workers are evaluated.
         chunk: workers evaluated at a time.
+        num_microbatches: parts of a worker's batch; the result is the mean of theirs.
         mesh: devices over which the workers are split.
 
     Raises:
         TypeError, ValueError: as `from_loss`.
     """
     arguments.function("grad", grad, "(params, batch) -> gradient")
-    return _build(partial(one_worker.from_grad, grad=grad), batch_size, takes_key, strategy, chunk, mesh)
+    checked = partial(one_worker.from_grad, grad=grad, **_in_parts(num_microbatches, batch_size))
+    return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
 
 
 def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
@@ -296,6 +311,14 @@ def time_strategies(oracle: Oracle, params: Params, data: PyTree, *, num_workers
 def _median_seconds(evaluate: Callable[[], Any]) -> float:
     jax.block_until_ready(evaluate())  # compiles
     return statistics.median(timeit.repeat(lambda: jax.block_until_ready(evaluate()), number=1, repeat=7))
+
+
+def _in_parts(num_microbatches: int, batch_size: int | None) -> dict[str, Any]:
+    """Return the checked argument for `one_worker`; none if it is 1, since old records list all that is bound."""
+    num_microbatches = arguments.integer("num_microbatches", num_microbatches, low=1)
+    if batch_size is not None:
+        microbatches.check_size(num_microbatches, arguments.integer("batch_size", batch_size, low=1))
+    return {} if num_microbatches == 1 else {"num_microbatches": num_microbatches}
 
 
 def _build(

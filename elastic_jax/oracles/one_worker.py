@@ -15,7 +15,7 @@ from jax import Array, lax
 
 from elastic_jax._core import arguments
 from elastic_jax.base import Params, PyTree
-from elastic_jax.oracles import forward_pass
+from elastic_jax.oracles import forward_pass, microbatches
 
 _RECIPES = {
     "InvalidRngError": forward_pass.DROPOUT,
@@ -30,7 +30,8 @@ class Weighted(NamedTuple):
     """A weighted mean, with the sum of its weights: the result of a loss over unmasked tokens, or with class weights.
 
     The weight says how much a batch counts when the loss on all data is measured. It does not scale the
-    gradient, except that a batch of weight 0 has the loss 0 and the gradient 0, even if its value is 0/0.
+    gradient, except that a batch of weight 0 has the loss 0 and the gradient 0, even if its value is 0/0. Micro-batches
+    count by their weights, which therefore must not depend on the parameters.
     """
 
     value: Array
@@ -48,37 +49,54 @@ class OfLoss(partial[tuple[Array, Params]]):
     """The paths and shapes of the last parameters that were asked about, and their `forward_pass.ranks`."""
 
 
-def from_loss(params: Params, *batch: Any, loss: Callable[..., Any]) -> tuple[Array, Params]:
+def from_loss(params: Params, *batch: Any, loss: Callable[..., Any], num_microbatches: int = 1) -> tuple[Array, Params]:
     """Return the loss and gradient of `loss(params, *batch) -> float[]`; `batch` may be followed by a key."""
-    (value, is_empty), grad = jax.value_and_grad(partial(_loss, loss), has_aux=True)(params, *batch)
-    if is_empty is None:
-        return value, grad
-    return jax.tree.map(lambda leaf: lax.select(is_empty, jnp.zeros_like(leaf), leaf), (value, grad))
+
+    def of_batch(params: Params, *batch: Any) -> tuple[Array, Params, Array | None]:
+        (value, weight), grad = jax.value_and_grad(partial(_loss, loss), has_aux=True)(params, *batch)
+        if weight is not None:
+            is_empty = weight == 0
+            value, grad = jax.tree.map(lambda leaf: lax.select(is_empty, jnp.zeros_like(leaf), leaf), (value, grad))
+        return value, grad, weight
+
+    return microbatches.mean(of_batch, num_microbatches, params, *batch)
 
 
-def from_value_and_grad(params: Params, *batch: Any, value_and_grad: Callable[..., Any]) -> tuple[Array, Params]:
+def from_value_and_grad(
+    params: Params, *batch: Any, value_and_grad: Callable[..., Any], num_microbatches: int = 1
+) -> tuple[Array, Params]:
     """Return the checked result of `value_and_grad(params, *batch) -> (float[], [...])`."""
-    result = _call("value_and_grad", value_and_grad, params, *batch)
-    loss, grad = arguments.pair("value_and_grad(params, batch)", result, "(loss, grad)")
-    return arguments.floats("loss", loss, ()), arguments.like("grad", grad, params, "params")
+
+    def of_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
+        result = _call("value_and_grad", value_and_grad, params, *batch)
+        loss, grad = arguments.pair("value_and_grad(params, batch)", result, "(loss, grad)")
+        return arguments.floats("loss", loss, ()), arguments.like("grad", grad, params, "params"), None
+
+    return microbatches.mean(of_batch, num_microbatches, params, *batch)
 
 
-def from_grad(params: Params, *batch: Any, grad: Callable[..., Params]) -> tuple[Array, Params]:
+def from_grad(
+    params: Params, *batch: Any, grad: Callable[..., Params], num_microbatches: int = 1
+) -> tuple[Array, Params]:
     """Return 0 as the loss, or NaN if the gradient is not finite, and the gradient `grad(params, *batch)`."""
-    gradient = arguments.like("grad(params, batch)", _call("grad", grad, params, *batch), params, "params")
-    leaves = jax.tree.leaves(gradient)
-    is_finite = jnp.stack([jnp.all(jnp.isfinite(leaf)) for leaf in leaves]).all()
-    dtype = jnp.result_type(leaves[0])
-    return jnp.where(is_finite, jnp.zeros((), dtype), jnp.full((), jnp.nan, dtype)), gradient
+
+    def of_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
+        gradient = arguments.like("grad(params, batch)", _call("grad", grad, params, *batch), params, "params")
+        leaves = jax.tree.leaves(gradient)
+        is_finite = jnp.stack([jnp.all(jnp.isfinite(leaf)) for leaf in leaves]).all()
+        dtype = jnp.result_type(leaves[0])
+        return jnp.where(is_finite, jnp.zeros((), dtype), jnp.full((), jnp.nan, dtype)), gradient, None
+
+    return microbatches.mean(of_batch, num_microbatches, params, *batch)
 
 
 def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array, Array | None]:
-    """Return the loss, and whether its weight is 0; None if it has none."""
+    """Return the loss, and its weight; None if it has none."""
     result = _call("loss", loss, params, *batch)
     if isinstance(result, Weighted):
         if jnp.shape(result.weight) != ():
             raise TypeError(f"the loss has the weight {arguments.describe(result.weight)}; it must be one number")
-        return arguments.floats("loss(params, batch).value", result.value, ()), jnp.asarray(result.weight) == 0
+        return arguments.floats("loss(params, batch).value", result.value, ()), jnp.asarray(result.weight)
     if isinstance(result, tuple):
         raise TypeError(
             f"loss(params, batch) = {arguments.describe(result)}; it must be a floating-point array of shape (), or "

@@ -98,6 +98,7 @@ def from_module(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     is_bfloat16: bool = False,
     weight_decay: float = 0.0,
@@ -119,6 +120,7 @@ def from_module(
         seed: of the split and of the choice of calibration examples.
         strategy: see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         is_bfloat16: whether layers compute in bfloat16 during training. Parameters, gradients, the loss and evaluation
             keep the dtype of the parameters.
@@ -165,6 +167,7 @@ def from_module(
         seed=seed,
         strategy=strategy,
         chunk=chunk,
+        num_microbatches=num_microbatches,
         mesh=mesh,
     )
 

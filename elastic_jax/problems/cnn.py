@@ -49,6 +49,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     channels: Sequence[int] = (8, 16),
     norm: str = "none",
@@ -68,6 +69,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         channels: each >= 1, channels of each convolution.
         norm: "group", "batch" or "none", see `normalization`.

@@ -54,7 +54,7 @@ def enumerate_grads(problem: Problem, params: Params) -> Params:
     value_and_grad = problem.oracle.keywords["value_and_grad"]  # type: ignore[attr-defined]  # of oracles.from_loss
 
     def of_example(example: PyTree) -> Params:
-        return value_and_grad(params, jax.tree.map(lambda leaf: leaf[None], example))[1]
+        return value_and_grad(params, jax.tree.map(lambda leaf: leaf[None], example), num_microbatches=1)[1]
 
     return jax.vmap(jax.vmap(of_example))(problem.data.examples)
 

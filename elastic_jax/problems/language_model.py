@@ -39,8 +39,11 @@ SIZES: dict[str, dict[str, int]] = {
     "small": {"width": 96, "num_heads": 4, "num_layers": 3, "hidden_width": 384},
     "medium": {"width": 384, "num_heads": 6, "num_layers": 6, "hidden_width": 1536},
     "large": {"width": 1024, "num_heads": 16, "num_layers": 10, "hidden_width": 4096},
+    "1b": {"width": 2048, "num_heads": 16, "num_layers": 20, "hidden_width": 8192},
+    "10b": {"width": 4096, "num_heads": 32, "num_layers": 50, "hidden_width": 16384},
 }
-"""Arguments of `build` for about 0.7, 14 and 150 million parameters with a vocabulary of 4,000, 8,000 and 24,000."""
+"""Arguments of `build` for about 0.7, 14 and 150 million parameters with a vocabulary of 4,000, 8,000 and 24,000, and
+for 1.07 and 10.2 billion with one of 32,000."""
 
 
 class LanguageModel(nn.Module):
@@ -58,11 +61,14 @@ class LanguageModel(nn.Module):
     """Tokens per row, for learnt positions."""
     is_bfloat16: bool = False
     """If True, layers compute in bfloat16; parameters, norms and logits keep the dtype of the parameters."""
+    is_rematerialized: bool = False
+    """If True, the backward pass computes each layer again from its input."""
+    is_scanned: bool = False
+    """If True, the layers are a loop over the parameters "layers", whose leaves are [num_layers, ...]."""
 
     @nn.compact
     def __call__(self, tokens: Array) -> Array:
         """See the class."""
-        dtype = jnp.bfloat16 if self.is_bfloat16 else None
         embedding = nn.Embed(
             self.num_tokens, self.width, embedding_init=nn.initializers.normal(self.width**-0.5), name="embedding"
         )
@@ -70,14 +76,41 @@ class LanguageModel(nn.Module):
         if self.positions == "learnt":
             places = self.param("positions", nn.initializers.normal(0.02), (self.max_length, self.width), jnp.float32)
             hidden = hidden + places[None, : tokens.shape[1]]
-        for number in range(self.num_layers):
-            attention = Attention(self.num_heads, self.positions == "rotary", dtype, name=f"attention_{number}")
-            hidden = hidden + attention(nn.RMSNorm(name=f"attention_norm_{number}")(hidden)).astype(hidden.dtype)
-            normed = nn.RMSNorm(name=f"dense_norm_{number}")(hidden)
-            inner = nn.Dense(self.hidden_width, use_bias=False, dtype=dtype, name=f"dense_in_{number}")(normed)
-            outer = nn.Dense(self.width, use_bias=False, dtype=dtype, name=f"dense_out_{number}")(nn.gelu(inner))
-            hidden = hidden + outer.astype(hidden.dtype)
+        dtype = jnp.bfloat16 if self.is_bfloat16 else None
+        sizes = (self.num_heads, self.hidden_width, self.positions == "rotary", dtype)
+        # in a loop, XLA cannot merge the second computation with the first, so nothing has to prevent that
+        kind: Any = nn.remat(Layer, prevent_cse=not self.is_scanned) if self.is_rematerialized else Layer
+        if self.is_scanned:
+            kind = nn.scan(kind, variable_axes={"params": 0}, split_rngs={"params": True}, length=self.num_layers)
+            hidden, _ = kind(*sizes, name="layers")(hidden)
+        else:
+            for number in range(self.num_layers):
+                layer = kind(*sizes, suffix=f"_{number}")
+                nn.share_scope(self, layer)
+                hidden, _ = layer(hidden)
         return embedding.attend(nn.RMSNorm(name="last_norm")(hidden))
+
+
+class Layer(nn.Module):
+    """Attention and then a feed-forward sublayer, each added to its input."""
+
+    num_heads: int
+    hidden_width: int
+    is_rotary: bool
+    dtype: Any = None
+    suffix: str = ""
+    """Ends the names of the parameters."""
+
+    @nn.compact
+    def __call__(self, hidden: Array) -> tuple[Array, None]:
+        """[b, t, width] -> ([b, t, width], None), as the body of a scan."""
+        attention = Attention(self.num_heads, self.is_rotary, self.dtype, name=f"attention{self.suffix}")
+        hidden = hidden + attention(nn.RMSNorm(name=f"attention_norm{self.suffix}")(hidden)).astype(hidden.dtype)
+        dense = partial(nn.Dense, use_bias=False, dtype=self.dtype)
+        normed = nn.RMSNorm(name=f"dense_norm{self.suffix}")(hidden)
+        inner = dense(self.hidden_width, name=f"dense_in{self.suffix}")(normed)
+        outer = dense(hidden.shape[-1], name=f"dense_out{self.suffix}")(nn.gelu(inner))
+        return hidden + outer.astype(hidden.dtype), None
 
 
 class Attention(nn.Module):
@@ -140,6 +173,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     width: int = 32,
     num_heads: int = 2,
@@ -147,6 +181,8 @@ def build(
     hidden_width: int = 128,
     positions: str = "rotary",
     is_bfloat16: bool = False,
+    is_rematerialized: bool = False,
+    is_scanned: bool = False,
 ) -> base.Problem:
     """Build a language model; `evaluate` gives values per token of the test set, and exp(loss) is its perplexity.
 
@@ -161,6 +197,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         width: features per token, a multiple of `num_heads`, or of 2 `num_heads` for rotary positions.
         num_heads: >= 1, heads of each attention.
@@ -168,6 +205,15 @@ def build(
         hidden_width: >= 1, units of the feed-forward sublayers; see `SIZES` for usual values of these four.
         positions: "rotary" or "learnt".
         is_bfloat16: whether layers compute in bfloat16; parameters keep their dtype.
+        is_rematerialized: whether the backward pass computes each layer again (`jax.checkpoint`), so that only the
+            inputs of the layers are kept. Parameters and gradients are the same, for a third more operations.
+        is_scanned: whether the layers are one loop (`lax.scan`), which takes as long to compile for any `num_layers`.
+            The function is the same, but a key draws other initial values, and "dense_in_0", "dense_in_1", ... become
+            one leaf [num_layers, ...] of `params["layers"]["dense_in"]`. What acts per leaf then acts on all layers at
+            once: a compressor by leaves has one scale or one top k for them, and an optimiser or compressor for
+            matrices sees one more axis. Layers that are sent separately and the stages of a pipeline are whole leaves,
+            so they cannot divide the model by depth: leave it False for those. Streamed fragments are whole leaves,
+            too, unless `fragments` gives a number for each row of a leaf.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -200,6 +246,8 @@ def build(
         positions=positions,
         max_length=length if positions == "learnt" else 0,
         is_bfloat16=arguments.flag("is_bfloat16", is_bfloat16),
+        is_rematerialized=arguments.flag("is_rematerialized", is_rematerialized),
+        is_scanned=arguments.flag("is_scanned", is_scanned),
     )
     train_tokens, test_tokens = (
         float(sequences.lengths(targets).mean()) for targets in (dataset.train_targets, dataset.test_targets)
@@ -221,5 +269,6 @@ def build(
         seed=seed,
         strategy=strategy,
         chunk=chunk,
+        num_microbatches=num_microbatches,
         mesh=mesh,
     )

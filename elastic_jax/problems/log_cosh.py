@@ -35,6 +35,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
 ) -> Problem:
     """Build a linear regression with the log-cosh loss.
@@ -51,6 +52,7 @@ def build(
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
 
     Returns:
@@ -80,7 +82,9 @@ def build(
         seed=seed,
         min_size=batch_size,
     )
-    oracle = oracles.from_loss(loss, batch_size=batch_size, strategy=strategy, chunk=chunk, mesh=mesh)
+    oracle = oracles.from_loss(
+        loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
+    )
     size = samples.features.shape[1]
     spans = np.linalg.matrix_rank(samples.features) == size
     optimum, value = finite_sum.minimise_if_small(loss, shards, (size,)) if spans else (None, None)

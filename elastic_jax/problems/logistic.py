@@ -43,6 +43,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     intercept: bool = False,
     init_scale: float = 0.0,
@@ -64,6 +65,7 @@ def build(
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         intercept: whether the last row of the parameters is an intercept b.
         init_scale: >= 0, standard deviation of the normally distributed starting point; with 0, training starts at 0.
@@ -112,7 +114,9 @@ def build(
     chosen: dict[str, Any] = {"reg": reg, **({"intercept": True} if intercept else {})}
     loss = partial(binary_loss if is_binary else multinomial_loss, **chosen)
     start = partial(finite_sum.normal, scale=init_scale) if init_scale else finite_sum.zeros
-    oracle = oracles.from_loss(loss, batch_size=batch_size, strategy=strategy, chunk=chunk, mesh=mesh)
+    oracle = oracles.from_loss(
+        loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
+    )
     solved = loss if is_binary or not intercept else partial(_centred_loss, loss=loss)
     optimum, value = finite_sum.minimise_if_small(solved, shards, shape) if reg > 0 else (None, None)
     return Problem(

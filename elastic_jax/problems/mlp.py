@@ -45,6 +45,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     widths: Sequence[int] = (128, 128),
     is_bfloat16: bool = False,
@@ -60,6 +61,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         widths: each >= 1, units of each hidden layer; () is logistic regression.
         is_bfloat16: layers compute in bfloat16, see `classification.from_module`.

@@ -43,6 +43,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
 ) -> Problem:
     """Build a binary logistic regression with the term reg Σ x²/(1 + x²).
@@ -60,6 +61,7 @@ def build(
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
 
     Returns:
@@ -95,7 +97,9 @@ def build(
     convex = logistic.certified(shards, slope_sq=1.0, curvature=0.25, batch_size=batch_size)
     steepest = math.sqrt(convex.grad_second_moment or 0.0) + reg * STEEPEST * math.sqrt(size)
     return Problem(
-        oracle=oracles.from_loss(loss, batch_size=batch_size, strategy=strategy, chunk=chunk, mesh=mesh),
+        oracle=oracles.from_loss(
+            loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
+        ),
         init=partial(ones, size=size),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),

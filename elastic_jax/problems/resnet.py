@@ -77,6 +77,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     depth: int = 20,
     width: int = 16,
@@ -97,6 +98,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         depth: 6 k + 2 >= 8, layers with weights: 20, 32, 44, 56 or 110 in the source.
         width: >= 1, channels of the first stage; 16 in the source.

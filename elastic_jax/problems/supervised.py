@@ -103,6 +103,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
 ) -> base.Problem:
     """Build a problem from the loss of one worker and a data set.
@@ -135,6 +136,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: devices to spread the workers over, see `oracles.from_loss`.
 
     Raises:
@@ -219,7 +221,13 @@ def build(
             evaluate, examples=on_device("test_examples", test_examples), measure=test_measure or measure, **bound
         )
     oracle: Any = oracles.from_loss(
-        loss, batch_size=batch_size, takes_key=takes_key, strategy=strategy, chunk=chunk, mesh=mesh
+        loss,
+        batch_size=batch_size,
+        takes_key=takes_key,
+        strategy=strategy,
+        chunk=chunk,
+        num_microbatches=num_microbatches,
+        mesh=mesh,
     )
     size = batch_size or 2
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), shards.examples)

@@ -198,6 +198,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     width: int = 32,
     num_heads: int = 2,
@@ -219,6 +220,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         width: features per token, a multiple of `num_heads`; 512 in the source.
         num_heads: >= 1, heads of each attention; 8 in the source.
@@ -282,5 +284,6 @@ def build(
         seed=seed,
         strategy=strategy,
         chunk=chunk,
+        num_microbatches=num_microbatches,
         mesh=mesh,
     )

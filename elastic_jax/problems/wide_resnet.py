@@ -73,6 +73,7 @@ def build(
     seed: int = 0,
     strategy: str = "auto",
     chunk: int | None = None,
+    num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
     depth: int = 28,
     widen_factor: int = 2,
@@ -93,6 +94,7 @@ def build(
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
+        num_microbatches: see `oracles.from_loss`.
         mesh: see `oracles.from_loss`.
         depth: 6 j + 4 >= 10, layers with weights; 28 for WRN-28-k.
         widen_factor: k >= 1; 10 for WRN-28-10.
