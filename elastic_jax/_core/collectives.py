@@ -1,0 +1,165 @@
+"""The bytes that devices receive in a compiled program, read from its text.
+
+In a group of g devices, each receives from each of the g - 1 others:
+
+    all-reduce of S bytes                       2 S / g, as in a ring
+    all-gather, all-to-all with a result of S   S / g
+    reduce-scatter with a result of S           S
+
+In a collective-permute, a device receives S from its source. An asynchronous operation counts where it starts.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+from typing import NamedTuple
+
+import numpy as np
+
+_FROM_EACH = {
+    "all-reduce": lambda size: 2 / size,
+    "all-gather": lambda size: 1 / size,
+    "all-to-all": lambda size: 1 / size,
+    "ragged-all-to-all": lambda size: 1 / size,
+    "reduce-scatter": lambda size: 1,
+    "collective-broadcast": lambda size: 1 / np.maximum(size - 1, 1),
+    "collective-permute": lambda size: 1,
+}
+"""{operation: the share of its result that a device receives from each peer, by the size of their group}."""
+
+_COMPUTATION = re.compile(r"^(ENTRY )?%?([\w.\-]+) [^\n]*\{\n(.*?)^\}", re.MULTILINE | re.DOTALL)
+_INSTRUCTION = re.compile(r"^\s*(?:ROOT )?\S+ = (.*?) ([a-z][a-z\-]*)\((.*)$", re.MULTILINE)
+_IOTA = r"\[([\d,]+)\](?:T\(([\d,]+)\))?"
+
+
+class Received(NamedTuple):
+    """Bytes that the busiest device receives in one pass through a program."""
+
+    least: int
+    """If every conditional takes its cheapest branch."""
+    most: int
+    """If every conditional takes its dearest branch."""
+
+
+class Traffic(NamedTuple):
+    """What a device receives, by where it comes from."""
+
+    between_workers: Received
+    within_worker: Received
+
+
+def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic:
+    """Return what a device receives in a program.
+
+    A loop counts as often as it runs, or once if the compiler does not know how often: so the loop of a run counts as
+    one step. A loop whose condition only reads a flag counts as a conditional.
+
+    Args:
+        text: the optimised program, of `Compiled.as_text()`.
+        num_devices: that run it.
+        devices_per_worker: so many consecutive devices of the mesh share a worker.
+
+    Raises:
+        NotImplementedError: the text has a form that is not known.
+    """
+    found = _COMPUTATION.findall(text)
+    bodies = {name: _INSTRUCTION.findall(body) for _, name, body in found}
+    entries = [name for is_entry, name, _ in found if is_entry]
+    if len(entries) != 1:
+        raise NotImplementedError(f"the text of the compiled program has {len(entries)} entry computations, not one")
+    workers = np.arange(num_devices) // devices_per_worker
+    is_within = workers[:, None] == workers
+
+    @functools.cache
+    def of(name: str) -> np.ndarray:
+        """Return float[2, 2, num_devices]: (least, most) of (between, within) for each device."""
+        total = np.zeros((2, 2, num_devices))
+        for shape, operation, rest in bodies[name]:
+            if (kind := operation.removesuffix("-start")) in _FROM_EACH:
+                peers = _peers(rest, num_devices)
+                each = _result_bytes(shape, operation) * _FROM_EACH[kind](1 + peers.sum(axis=1))
+                total += each * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
+            elif operation == "conditional":
+                branches = np.stack([of(one) for one in _called(rest, r"(?:branch|true|false)_computations?")])
+                total += np.stack([branches[:, 0].min(axis=0), branches[:, 1].max(axis=0)])
+            elif operation == "while":
+                [condition], [body] = _called(rest, "condition"), _called(rest, "body")
+                known = re.search(r'known_trip_count\W+n\W+(\d+)', rest)
+                is_flag = {each for _, each, _ in bodies[condition]} <= {"parameter", "get-tuple-element", "copy"}
+                passes = np.array([int(known[1])] * 2 if known else [not is_flag, 1])
+                total += passes[:, None, None] * (of(condition) + of(body))
+            elif kind in ("call", "fusion", "async"):
+                total += sum(of(one) for one in _called(rest, "to_apply|calls"))
+        return total
+
+    between, within = np.rint(of(entries[0]).max(axis=2).T).astype(np.int64).tolist()
+    return Traffic(Received(*between), Received(*within))
+
+
+def _called(attributes: str, which: str) -> list[str]:
+    """Return the names of the computations in the attributes that match `which`."""
+    values = re.findall(rf", (?:{which})=(\{{.*?\}}|[^\s,]+)", attributes)
+    return re.findall(r"[\w.\-]+", " ".join(values))
+
+
+def _result_bytes(shape: str, operation: str) -> float:
+    """Return the bytes of a collective's result; the shape of a start is (operands, result, ...)."""
+    shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", shape)  # layouts and comments
+    if operation.endswith("-start") and (operation != "all-reduce-start" or shape.startswith("((")):
+        shape = re.findall(r"\([^()]*\)|\w+\[.*?\]", shape[1:-1])[1]
+    arrays = re.findall(r"\b[a-z]+(\d*)\w*\[(.*?)\]", shape)  # the first number in a type's name is its bits
+    return sum(int(bits or 8) / 8 * math.prod(_numbers(sizes)) for bits, sizes in arrays)
+
+
+def _peers(attributes: str, num_devices: int) -> np.ndarray:
+    """Return bool[num_devices, num_devices]: whether device i receives from device j, by their places in the mesh."""
+    peers = np.zeros((num_devices, num_devices), bool)
+    if pairs := re.search(r"source_target_pairs=\{([\d,{} ]*)\}", attributes):
+        sources, targets = np.array(_numbers(pairs[1]), int).reshape(-1, 2).T
+        peers[targets, sources] = True
+    else:
+        for group in _groups(attributes.partition("replica_groups=")[2], num_devices):
+            peers[np.ix_(group, group)] = True
+    np.fill_diagonal(peers, val=False)
+    return peers
+
+
+def _groups(text: str, num_devices: int) -> list[list[int]]:
+    """Return the groups of devices with which `text` begins, in any of XLA's three notations."""
+    if not text or text.startswith(("{}", "{{0}}")):  # the one replica, with all its partitions
+        return [list(range(num_devices))]
+    if listed := re.match(r"\{(\{[\d,{} ]*\})\}", text):
+        return [_numbers(group) for group in re.findall(r"\{.*?\}", listed[1])]
+    if iota := re.match(rf"\[([\d,]+)\]<={_IOTA}", text):
+        return list(_iota(iota[2], iota[3]).reshape(_numbers(iota[1])).tolist())
+    if mesh := re.match(rf"mesh\[(.*?)\](?:,? device_ids=\((?:{_IOTA}|([\d, ]+))\))? \{{(.*?)\}}", text):
+        places = _along_axes(mesh[1], mesh[5])
+        ids = _iota(mesh[2], mesh[3]) if mesh[2] else np.array(_numbers(mesh[4] or "") or range(places.size))
+        return list(ids[places].tolist())
+    raise NotImplementedError(f"the compiled program has groups of devices in an unknown notation: {text[:80]}")
+
+
+def _along_axes(mesh: str, axes: str) -> np.ndarray:
+    """Return int[groups, size]: the places in a mesh, `'a'=4,'b'=2`, that differ only along some axes, `'b','a':(2)2`.
+
+    `'a':(p)s` is the middle axis if 'a' is reshaped to [p, s, -1].
+    """
+    sizes = {name: int(size) for name, size in re.findall(r"([^,=\s]+)=(\d+)", mesh)}
+    places = first = np.arange(math.prod(sizes.values()))
+    for name, before, size in re.findall(r"([^,:\s]+)(?::\((\d+)\)(\d+))?", axes):
+        length = int(size or sizes[name])
+        stride = math.prod(list(sizes.values())[list(sizes).index(name) :]) // (int(before or 1) * length)
+        first = first - places // stride % length * stride
+    return np.argsort(first, kind="stable").reshape(len(set(first)), -1)
+
+
+def _iota(shape: str, order: str | None) -> np.ndarray:
+    """Return the numbers 0, 1, ... as they lie in an array of this shape after it is transposed."""
+    sizes = _numbers(shape)
+    return np.arange(math.prod(sizes)).reshape(sizes).transpose(_numbers(order) if order else range(len(sizes))).ravel()
+
+
+def _numbers(text: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", text)]
