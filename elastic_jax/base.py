@@ -283,6 +283,9 @@ class Algorithm(NamedTuple):
     """`message_bits(params)`: bits of one message, if they differ from those of the compressor or the parameters."""
     communication: Communication = Communication()
     """The messages that workers wait for."""
+    extra_traffic: str | None = None
+    """Why the devices of a mesh exchange more than the method sends, and more than one dense average, if they must. The
+    law of traffic then asks that they do; see docs/devices.md."""
 
     def __repr__(self) -> str:
         lines = [f"    {name}={descriptions.as_text(value)},\n" for name, value in hyper_parameters(self).items()]
@@ -380,6 +383,7 @@ def bind(
     update_rule: str | None = None,
     message_bits: Callable[[Params], int] | None = None,
     communication: Communication | None = None,
+    extra_traffic: str | None = None,
     asked: Mapping[str, Any] | None = None,
     **given: Any,
 ) -> Algorithm:
@@ -392,6 +396,7 @@ def bind(
         update_rule: as in `Algorithm`.
         message_bits: as in `Algorithm`.
         communication: as in `Algorithm`; default `Communication()`.
+        extra_traffic: as in `Algorithm`; default that of a part in `given` with an attribute of this name.
         asked: checked arguments of `build` that the functions only get in another form, such as a clock inside a
             schedule. Run folders record them.
         given: hyper-parameters by name.
@@ -418,6 +423,7 @@ def bind(
         update_rule,
         message_bits,
         communication or Communication(),
+        extra_traffic or next(filter(None, (getattr(part, "extra_traffic", None) for part in given.values())), None),
     )
 
 

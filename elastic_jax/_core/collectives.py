@@ -23,9 +23,9 @@ _FROM_EACH = {
     "all-gather": lambda size: 1 / size,
     "all-to-all": lambda size: 1 / size,
     "ragged-all-to-all": lambda size: 1 / size,
-    "reduce-scatter": lambda size: 1,
+    "reduce-scatter": lambda _: 1,
     "collective-broadcast": lambda size: 1 / np.maximum(size - 1, 1),
-    "collective-permute": lambda size: 1,
+    "collective-permute": lambda _: 1,
 }
 """{operation: the share of its result that a device receives from each peer, by the size of their group}."""
 
@@ -86,7 +86,7 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
                 total += np.stack([branches[:, 0].min(axis=0), branches[:, 1].max(axis=0)])
             elif operation == "while":
                 [condition], [body] = _called(rest, "condition"), _called(rest, "body")
-                known = re.search(r'known_trip_count\W+n\W+(\d+)', rest)
+                known = re.search(r"known_trip_count\W+n\W+(\d+)", rest)
                 is_flag = {each for _, each, _ in bodies[condition]} <= {"parameter", "get-tuple-element", "copy"}
                 passes = np.array([int(known[1])] * 2 if known else [not is_flag, 1])
                 total += passes[:, None, None] * (of(condition) + of(body))

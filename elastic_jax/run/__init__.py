@@ -24,6 +24,8 @@ from elastic_jax.metrics import Metric
 from elastic_jax.run._folder import ConfigMismatch as ConfigMismatch
 from elastic_jax.run._folder import InUse as InUse
 from elastic_jax.run._folder import NewerFormat as NewerFormat
+from elastic_jax.run._footprint import Footprint as Footprint
+from elastic_jax.run._footprint import footprint as footprint
 from elastic_jax.run._launch import INIT as INIT
 from elastic_jax.run._launch import SETTINGS as SETTINGS
 from elastic_jax.run._launch import SMALL_STATE_BYTES as SMALL_STATE_BYTES

@@ -1,21 +1,101 @@
-"""The loop of a run, compiled from shapes alone."""
+"""What a run needs of each device: read from its loop, which is compiled from shapes alone."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import NamedTuple
 
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Compiled
 
-from elastic_jax import devices, keys, stacked
-from elastic_jax._core import layouts
+from elastic_jax import base, devices, keys, oracles, stacked
+from elastic_jax._core import arguments, collectives, layouts, units
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
-from elastic_jax.run._launch import SMALL_STATE_BYTES
+from elastic_jax.run._launch import SMALL_STATE_BYTES, check_metrics
+from elastic_jax.run._loop import is_host_fed
+
+
+class Footprint(NamedTuple):
+    """The memory and traffic of a run, all in bytes of one device. Printing it shows a table."""
+
+    state: int
+    """Its share of the algorithm's state."""
+    memory: int
+    """All buffers of the loop: state, data, measurements, gradients, activations and other temporaries."""
+    between_workers: int
+    """Received from the devices of other workers, in a step in which everything is due that is not due in every step:
+    averages, measurements. If these never meet in one step, it is an upper bound."""
+    between_workers_always: int
+    """The part of this that is received in every step."""
+    within_worker: int
+    """Received from the devices with which it shares a worker, in the same step as `between_workers`."""
+
+    def __str__(self) -> str:
+        labels = (
+            "state",
+            "memory in all",
+            "received from other workers, dearest step",
+            "received from other workers, every step",
+            "received within its worker, dearest step",
+        )
+        rows = [f"  {label:42}{units.as_bytes(size):>10}" for label, size in zip(labels, self, strict=True)]
+        return "\n".join(["On each device:", *rows])
+
+
+def footprint(
+    algorithm: Algorithm,
+    params: Params,
+    data: PyTree = (),
+    *,
+    mesh: Mesh | None = None,
+    metrics: Mapping[str, Metric] | None = None,
+) -> Footprint:
+    """Return the memory and traffic of one device in `run` with these arguments, without allocating or taking a step.
+
+    The figures are those of the loop that `run` compiles for the devices at hand. Virtual CPU devices can stand in for
+    many accelerators, whose compilers may choose other temporaries and collectives. An all-reduce of S bytes among g
+    devices counts 2 S (g - 1) / g, an all-gather with a result of S bytes S (g - 1) / g.
+
+    Args:
+        algorithm: of a variant's `build`.
+        params: [...], arrays or `jax.ShapeDtypeStruct`s, as from `jax.eval_shape(problem.init, key)`.
+        data: the data that every step gets, or one batch from the host, for all workers; arrays or their shapes.
+        mesh: of `devices.make_mesh`, the same as the oracle's.
+        metrics: {name: metric}, of `metrics`.
+
+    Raises:
+        TypeError, ValueError: naming the argument, its value and its range.
+        NotImplementedError: the compiler does not report its memory, or prints collectives in an unknown form.
+    """
+    arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
+    params = jax.eval_shape(partial(arguments.float_params, "params"), arguments.arrays("params", params))
+    if is_host_fed(data):
+        raise TypeError(f"data is a {type(data).__name__}; it must be arrays or their shapes: pass one of its batches")
+    if mesh is not None:
+        devices.check_divisible("num_workers", algorithm.num_workers, devices.check_mesh("mesh", mesh))
+    data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
+    oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
+    loop = compile_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
+    text, buffers = loop.as_text(), loop.memory_analysis()
+    if text is None or buffers is None:
+        raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
+    state = jax.eval_shape(algorithm.init, keys.unrolled(jax.random.key(0)), params)
+    if mesh is not None:
+        state = jax.tree.map(_share, state, devices.shardings(state, mesh))
+    between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
+    results = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
+    return Footprint(
+        state=stacked.num_bytes(state),
+        memory=buffers.argument_size_in_bytes + results + buffers.temp_size_in_bytes,
+        between_workers=between.most,
+        between_workers_always=between.least,
+        within_worker=within.most,
+    )
 
 
 def compile_loop(
@@ -26,11 +106,11 @@ def compile_loop(
     mesh: Mesh | None = None,
     metrics: Mapping[str, Metric] | None = None,
 ) -> Compiled:
-    """Compile the loop of `run.run` with `check="every_step"`; only the shapes of `params` and `data` matter."""
+    """Compile the loop of `run.run` with its default options; only the shapes of `params` and `data` matter."""
     key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
     state = jax.eval_shape(algorithm.init, key, params)
-    program = _program.Program(algorithm, tuple((metrics or {}).items()), False, True, mesh)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
+    program = _program.Program(algorithm, tuple((metrics or {}).items()), False, not is_small, mesh)
     program = program._replace(apart=_program.separately_evaluated(program, key, state, data, is_small=is_small))
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, key, state, data)), state)
     if mesh is not None:
@@ -42,3 +122,7 @@ def compile_loop(
 
 def _on(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
+
+
+def _share(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(sharding.shard_shape(leaf.shape), leaf.dtype)

@@ -138,7 +138,7 @@ def _checked(given: Options, algorithm: Algorithm) -> Options:
         chunk=None if given.chunk is None else arguments.integer("chunk", given.chunk, low=1),
         run_dir=None if given.run_dir is None else arguments.folder("run_dir", given.run_dir),
         checkpoint_every=None if every is None else arguments.integer("checkpoint_every", every, low=1),
-        metrics=_check_metrics(arguments.mapping("metrics", given.metrics, "{name: metric}")),
+        metrics=check_metrics(arguments.mapping("metrics", given.metrics, "{name: metric}")),
         config=arguments.mapping("config", given.config, "of plain data"),
         config_defaults=arguments.mapping("config_defaults", given.config_defaults, "of plain data"),
     )
@@ -370,7 +370,8 @@ def _ran_batched(folder: Path | None) -> bool:
     return earlier is not None and earlier.get("run", {}).get("seed_strategy") == "vmap"
 
 
-def _check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
+def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
+    """Return the metrics; raise a `TypeError` or `ValueError` that names a wrong one."""
     for name, metric in metrics.items():
         if not isinstance(name, str) or not name.isidentifier():
             raise ValueError(f"metrics has the name {name!r}; it must be a Python identifier")
