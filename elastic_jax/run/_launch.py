@@ -17,17 +17,16 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, costs, devices, dry_run, keys, oracles, processes, stacked
+from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._core import arguments, convolutions, descriptions, limits
 from elastic_jax.base import Algorithm, Params, PyTree
-from elastic_jax.costs import Cost
 from elastic_jax.metrics import Metric, check_measure
-from elastic_jax.run import _folder, _old_rules, _program
+from elastic_jax.run import _dry_runs, _folder, _old_rules, _program
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._history import History, stored_labels
 from elastic_jax.run._loop import Feed, Loop, execute, resume, start_lane, together
-from elastic_jax.run._program import Program, Shapes, measured_step, separately_evaluated, shapes, traced_once
+from elastic_jax.run._program import Program, Shapes, separately_evaluated, shapes, traced_once
 from elastic_jax.run._results import Result, record_divergence
 
 INIT = 2**31 - 1
@@ -114,7 +113,7 @@ def launch(
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
-        return plan(recorder, program, given, key, state, params, feed.data, **sizes)
+        return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
     with _opened(layout, described or ruled, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options)
         if checkpoints is not None:
@@ -380,97 +379,3 @@ def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
         arguments.integer(f"{where}.every", metric.every, low=1, high=INIT)
         check_measure(f"{where}.measure", metric.measure)
     return metrics
-
-
-# Dry runs: the cost of a run is recorded instead of taking its steps, see `elastic_jax.dry_run`.
-
-
-def plan(
-    recorder: dry_run.Recorder,
-    program: Program,
-    given: Shapes,
-    keys: Array,
-    state: PyTree,
-    params: Params,
-    data: PyTree,
-    *,
-    num_steps: int,
-    num_lanes: int | None,
-    strategy: str | None,
-) -> Result:
-    """Record the cost of a run of all lanes, and return a result in which every measurement is 1.
-
-    Args:
-        recorder: gets the record.
-        program: of one lane.
-        given: shapes of the results of one of its steps.
-        keys: of one lane.
-        state: shapes of the state of one lane.
-        params: the starting point.
-        data: the data that every step gets.
-        num_steps: T.
-        num_lanes: S, or None for a run without seeds.
-        strategy: "vmap" or "loop", or None for a run without seeds.
-    """
-    measured_steps = {name: _measured_steps(metric.every, num_steps) for name, metric in program.metrics}
-    shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (keys, state, data))
-    leaves, treedef = jax.tree.flatten((given, shapes))
-    kind = program, treedef, tuple(leaves)
-    if kind not in recorder.known:
-        recorder.known[kind] = _costs(*kind, recorder)
-    step, measured = recorder.known[kind]
-    total = step.times(num_steps)
-    for name, steps in measured_steps.items():
-        total = total.then(measured[name].times(len(steps)))
-    lanes = num_lanes or 1
-    whole = total.times(lanes)
-    if strategy == "vmap":
-        whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
-    held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
-    name = base.module_of(program.algorithm).__name__.rpartition(".")[2]
-    recorder.programs.append(dry_run.Planned(name, num_steps, whole, held))
-    leading = () if num_lanes is None else (num_lanes,)
-
-    def stack(shapes: Any, *more: int) -> Any:
-        return dry_run.ones(jax.tree.map(lambda leaf: leaf.update(shape=(*leading, *more, *leaf.shape)), shapes))
-
-    return Result(
-        state=stack(state),
-        params=jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (*leading, *leaf.shape)), params),
-        history={name: (steps, stack(given.values[name], len(steps))) for name, steps in measured_steps.items()},
-        num_steps=num_steps,
-        seconds=0.0,
-        compile_seconds=0.0,
-        divergence=None,
-        seed_strategy=strategy,
-        num_failures=0,
-    )
-
-
-def _costs(
-    program: Program, treedef: Any, leaves: tuple[Any, ...], recorder: dry_run.Recorder
-) -> tuple[Cost, dict[str, Cost]]:
-    """Return the cost of a step, and of each metric; also have the whole program lowered."""
-    given, (keys, state, data) = jax.tree.unflatten(treedef, leaves)
-
-    def cost(metrics: tuple[Any, ...]) -> Cost:
-        """Return the cost of a step with these metrics."""
-        own = program._replace(metrics=metrics)
-        return costs.of(jax.make_jaxpr(partial(measured_step, own))(keys, state, data))
-
-    step = cost(())
-    measured = {metric[0]: cost((metric,)).then(step.times(-1)) for metric in program.metrics}
-
-    def whole() -> Any:
-        core, rows = jax.eval_shape(partial(_program.start, program, given), state)
-        number, flag = jax.ShapeDtypeStruct((), jnp.int32), jax.ShapeDtypeStruct((), jnp.bool_)
-        advance = partial(_program.advance, program)
-        return jax.make_jaxpr(advance)(core, rows, keys, data, number, number, number, flag)
-
-    recorder.lower((base.module_of(program.algorithm), step, tuple(measured.items()), leaves), whole)
-    return step, measured
-
-
-def _measured_steps(every: int, num_steps: int) -> np.ndarray:
-    """Return int64[m]: the steps at which a metric is measured."""
-    return np.unique([*range(0, num_steps, every), num_steps - 1])
