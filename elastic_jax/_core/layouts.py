@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import jax
@@ -51,6 +51,26 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
     """
     of_leaf = partial(_spec, size=devices_per_worker(mesh), leading=leading)
     return jax.tree.map(lambda part: jax.tree.map(partial(of_leaf, names=_names(part)), part), tree, is_leaf=_is_box)
+
+
+def without_constraints(tree: PyTree) -> PyTree:
+    """Return the tree with boxes of flax linen that do not constrain their values when a module opens them.
+
+    `specs` has placed the values already, and JAX would refuse the names of axes that the mesh does not have.
+    """
+    linen = sys.modules.get("flax.linen")
+    if linen is None:
+        return tree
+
+    def is_box(part: Any) -> bool:
+        return isinstance(part, linen.Partitioned)
+
+    return jax.tree.map(lambda part: _quiet(type(part))(**vars(part)) if is_box(part) else part, tree, is_leaf=is_box)
+
+
+@cache
+def _quiet(box: Any) -> Any:
+    return type(box.__name__, (box,), {"unbox": lambda self, apply_constraint=True: self.value})
 
 
 def _spec(leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple[Any, ...] | None) -> PartitionSpec:

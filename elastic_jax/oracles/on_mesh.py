@@ -36,6 +36,7 @@ def spread(
 ) -> tuple[Array, PyTree]:
     """Draw the batches of k workers and evaluate them; if they do not divide over the groups, all devices do each."""
     k, num_groups = keys.shape[0], layouts.num_groups(mesh)
+    evaluate = partial(_with_quiet_boxes, evaluate)
     if num_groups == 1 or k % num_groups:
         rows = (views, *draw(keys, data, workers))
         is_large = stacked.num_elements(views) >= k * layouts.SMALLEST_SPLIT  # else exchanging takes longer
@@ -56,6 +57,12 @@ def spread(
     # replicate these few numbers, because every leaf of the views needs them
     workers = lax.with_sharding_constraint(workers, NamedSharding(mesh, PartitionSpec()))
     return by_group(evaluate)((views, *draw(keys, data, workers)))
+
+
+def _with_quiet_boxes(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
+    views, *rest = rows
+    losses, grads = evaluate((layouts.without_constraints(views), *rest))
+    return losses, jax.tree.unflatten(jax.tree.structure(views), jax.tree.leaves(grads))
 
 
 def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:

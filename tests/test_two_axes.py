@@ -1,0 +1,298 @@
+"""A worker on several devices takes the same steps as on one, and its arrays are split as the rules say."""
+
+import functools
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax.sharding import AxisType, Mesh, PartitionSpec
+from laws import majority_vote_sgd
+from laws.cases import COMBINED, DEFAULTS
+from trajectories import FIRST_OF_FAMILIES
+
+from elastic_jax import algorithms, base, devices, metrics, oracles, run
+from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd, parameter_server_sgd
+from elastic_jax.laws.cases import Case
+from elastic_jax.laws.quick_keys import quick_key
+from elastic_jax.problems import cnn, language_model
+
+draw = np.random.default_rng(0).standard_normal
+PARAMS = {"bias": 0.1 * draw(2), "weight": 0.02 * draw((2, 2048))}
+"""The names and first axes of the laws' parameters, to which some cases refer; the weight is large enough to be split."""
+DATA = base.Shards(draw((4, 6, 2048)), np.array([4, 5, 6, 6], np.int32))
+
+
+def loss(params, batch, key):
+    """Not a mean over examples: they are normalised together, and get noise."""
+    hidden = (batch + 0.1 * jax.random.uniform(key, batch.shape, batch.dtype)) @ params["weight"].T
+    return 0.01 * jnp.mean((jnp.tanh(hidden - hidden.mean(0, keepdims=True) + params["bias"][None]) - 0.5) ** 2)
+
+
+@functools.cache
+def mesh_of(groups, size):
+    return devices.make_mesh(groups * size, devices_per_worker=size)
+
+
+def trained(algorithm, params, data, mesh, num_steps=9, **options):
+    measured = {"loss": metrics.loss(1), "apart": metrics.consistency_distance_sq(2)}
+    options = {"key": quick_key(1), "check": "every_step", "metrics": measured, "progress": False} | options
+    return run.run(algorithm, params, data, num_steps=num_steps, mesh=mesh, **options)
+
+
+def assert_same(found, expected, start, tolerance):
+    """The distance between the runs is small against the distance travelled, and so is that between their losses."""
+    distance, travelled = (
+        np.sqrt(sum(np.sum((np.asarray(a, float) - np.asarray(b, float)) ** 2) for a, b in zip(*pair, strict=True)))
+        for pair in (map(jax.tree.leaves, (each, expected.params)) for each in (found.params, start))
+    )
+    assert 0 < travelled < np.inf
+    assert distance <= tolerance * travelled
+    np.testing.assert_allclose(found.history["loss"][1], expected.history["loss"][1], rtol=tolerance)
+
+
+def on(mesh, case):
+    oracle = oracles.from_loss(loss, batch_size=4, takes_key=True, mesh=mesh)
+    return trained(case.build(oracle), PARAMS, DATA, mesh)
+
+
+def named(cases, is_in_ci=lambda case: False):
+    return [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * is_in_ci(case)) for case in cases]
+
+
+OWN = Case("a user's variant", majority_vote_sgd)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", named([*DEFAULTS, *COMBINED, OWN], lambda case: case.name in FIRST_OF_FAMILIES))
+def test_two_axes_give_the_trajectory_of_one_device(case):
+    """Law 8 on a 2 x 2 mesh, for every variant with its defaults and with its parts; no large array is whole."""
+    if case.refusal():
+        pytest.skip(case.refusal())
+    split, alone = on(mesh_of(2, 2), case), on(None, case)
+    assert_same(split, alone, PARAMS, 1e-9)
+    np.testing.assert_allclose(split.history["apart"][1], alone.history["apart"][1], rtol=1e-7, atol=1e-25)
+    large = [leaf for leaf in jax.tree.leaves(split.state) if leaf.shape[-2:] == (2, 2048)]
+    assert large
+    assert {leaf.addressable_shards[0].data.shape[-1] for leaf in large} == {1024}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [(1, 4), (4, 1), (1, 3)], ids=str)
+@pytest.mark.parametrize("case", named(case for case in DEFAULTS if case.name in FIRST_OF_FAMILIES))
+def test_other_meshes_give_it_too(case, shape):
+    """One group for all workers; one axis, on which few active workers share all devices; devices that divide nothing."""
+    assert_same(on(mesh_of(*shape), case), on(None, case), PARAMS, 1e-9)
+
+
+def operations(mesh, variant):
+    """Return the floating-point operations of one device in a step."""
+    oracle = oracles.from_loss(lambda x, batch: jnp.mean(jnp.tanh(batch @ x) ** 2), mesh=mesh)
+    algorithm, key = variant.build(oracle, num_workers=4), quick_key(0)
+    state, data = algorithm.init(key, jnp.ones((128, 128))), jnp.ones((4, 256, 128))
+    if mesh is not None:
+        state, data = devices.place(state, mesh), devices.place_data(data, mesh)
+    return jax.jit(lambda *given: algorithm.step(*given)[0]).lower(key, state, data).compile().cost_analysis()["flops"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [(4, 1), (2, 2), (1, 4)], ids=str)
+@pytest.mark.parametrize("variant", [parameter_server_sgd, algorithms.variant("swarm_sgd"), local_sgd])
+def test_no_device_repeats_the_work_of_another(variant, shape):
+    """With one, two or all workers active, each of four devices does a quarter, and a little for the update."""
+    assert operations(mesh_of(*shape), variant) < 0.3 * operations(None, variant)
+
+
+def split_axes(tree, mesh):
+    return [tuple(each.spec) for each in jax.tree.leaves(devices.shardings(tree, mesh))]
+
+
+@pytest.mark.parametrize(
+    ("shape", "dtype", "expected"),
+    [
+        ((64, 128), "float32", (None, "model")),
+        ((64, 64), "bfloat16", ("model",)),
+        ((50257, 768), "float32", (None, "model")),
+        ((12, 64, 256), "int8", (None, None, "model")),
+        ((63, 64), "float32", ()),
+        ((101, 101), "float32", ()),
+        ((8192,), "int32", ()),
+    ],
+)
+def test_the_longest_axis_that_the_devices_divide_is_split(shape, dtype, expected):
+    assert split_axes(jax.ShapeDtypeStruct(shape, dtype), mesh_of(2, 2)) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("box", "expected"),
+    [
+        (lambda x: nn.Partitioned(x, ("model", None)), ("model",)),
+        (lambda x: nn.Partitioned(x, ("tensor", None)), ("model",)),
+        (lambda x: nn.Partitioned(x, ("model", "data")), ("model",)),
+        (lambda x: nn.Partitioned(x, (("data", "model"), "other")), ("model",)),
+        (lambda x: nn.Partitioned(x, (None, None)), ()),
+        (lambda x: nn.Partitioned(x[None], ("model", None)), (None, "model")),
+        (lambda x: nn.Partitioned(x[0], ("model", None)), ()),
+        (lambda x: nn.LogicallyPartitioned(x, ("embed", "mlp")), (None, "model")),
+        (lambda x: nn.LogicallyPartitioned(x, ("embed", "mlp"), rules=(("embed", "model"),)), ("model",)),
+        (lambda x: nn.LogicallyPartitioned(x, ("a", "b"), rules=(("a", None), ("b", None))), ()),
+        (lambda x: nnx.Param(x, out_sharding=("model", None), eager_sharding=False), ("model",)),
+        (nnx.Param, (None, "model")),
+    ],
+)
+def test_the_axis_that_flax_declares_is_split(box, expected):
+    assert split_axes({"kernel": box(np.zeros((64, 128)))}, mesh_of(2, 2)) == [expected]
+
+
+class Declared(nn.Module):
+    """Two layers whose shorter axes are declared, which the library would not choose."""
+
+    partitioning: object
+    axis: str
+
+    @nn.compact
+    def __call__(self, inputs):
+        def layer(width, names):
+            return nn.Dense(width, kernel_init=self.partitioning(nn.initializers.lecun_normal(), names), use_bias=False)
+
+        hidden = jnp.tanh(layer(128, (self.axis, None))(inputs))
+        return layer(32, (None, self.axis))(hidden)
+
+
+def of_linen(partitioning, axis):
+    model = Declared(partitioning, axis)
+    return model.init(jax.random.key(0), jnp.ones((1, 32), "float32")), model.apply
+
+
+def of_nnx(axis):
+    def layer(inputs, outputs, names):
+        start = nnx.with_partitioning(nnx.initializers.lecun_normal(), names, eager_sharding=False)
+        return nnx.Linear(inputs, outputs, kernel_init=start, use_bias=False, rngs=nnx.Rngs(0))
+
+    graph, params = nnx.split(nnx.Sequential(layer(32, 128, (axis, None)), jnp.tanh, layer(128, 32, (None, axis))))
+    return params, lambda params, inputs: nnx.merge(graph, params)(inputs)
+
+
+MODELS = {
+    "linen": lambda: of_linen(nn.with_partitioning, "model"),
+    "linen, another name": lambda: of_linen(nn.with_partitioning, "tensor"),
+    "linen, with its mesh": lambda: of_linen(functools.partial(nn.with_partitioning, mesh=mesh_of(2, 2)), "model"),
+    "linen, logical": lambda: of_linen(nn.with_logical_partitioning, "embed"),
+    "nnx": lambda: of_nnx("model"),
+    "nnx, another name": lambda: of_nnx("tensor"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [(2, 2), (1, 4), (4, 1)], ids=str)
+@pytest.mark.parametrize("name", MODELS)
+def test_a_model_that_declares_its_partitioning_trains_with_it(name, shape):
+    """Parameters and moments are split as declared; on one axis the declaration does no harm."""
+    (params, apply), data = MODELS[name](), draw((4, 8, 32)).astype("float32")
+
+    def on(mesh):
+        oracle = oracles.from_loss(lambda x, batch: jnp.mean((apply(x, batch) - batch) ** 2), mesh=mesh)
+        algorithm = local_sgd.build(oracle, num_workers=4, period=2, optimizer=optax.sgd(0.1, momentum=0.9))
+        return trained(algorithm, params, data, mesh, num_steps=3)
+
+    split = on(mesh_of(*shape))
+    assert_same(split, on(None), params, 1e-5)
+    rows, part = 4 // shape[0], 32 // shape[1]
+    held = [leaf.addressable_shards[0].data.shape for leaf in jax.tree.leaves(split.state) if leaf.ndim == 3]
+    assert held == [(rows, part, 128), (rows, 128, part)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", [local_sgd, parameter_server_sgd])
+def test_a_model_that_was_created_under_the_mesh_trains_under_it(variant):
+    """Nnx wants `jax.set_mesh` for a model that declares its partitioning, and a loss may constrain its activations."""
+    mesh, data = mesh_of(2, 2), draw((4, 8, 32)).astype("float32")
+
+    def on(mesh, params):
+        def loss(params, batch):
+            outputs = nnx.merge(graph, params)(batch)
+            outputs = outputs if mesh is None else jax.lax.with_sharding_constraint(outputs, PartitionSpec("model"))
+            return jnp.mean((outputs - batch) ** 2)
+
+        return trained(variant.build(oracles.from_loss(loss, mesh=mesh), num_workers=4), params, data, mesh, 3)
+
+    with jax.set_mesh(mesh):
+        start = nnx.with_partitioning(nnx.initializers.lecun_normal(), (None, "model"))
+        graph, params = nnx.split(nnx.Linear(32, 32, kernel_init=start, rngs=nnx.Rngs(0)))
+        inside = on(mesh, params)
+    on_host = jax.tree.map(np.asarray, params)
+    for split in (inside, on(mesh, params)):
+        assert_same(split, on(None, on_host), on_host, 1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"strategy": "vmap"}, {"strategy": "map"}, {"strategy": "unrolled", "chunk": 1}])
+def test_every_strategy_works_on_two_axes(options):
+    def on(mesh):
+        oracle = oracles.from_loss(loss, batch_size=4, takes_key=True, mesh=mesh, **options)
+        return trained(local_sgd.build(oracle, num_workers=4), PARAMS, DATA, mesh, key=jax.random.key(0))
+
+    assert_same(on(mesh_of(2, 2)), on(None), PARAMS, 1e-9)
+
+
+@pytest.mark.slow
+def test_parameters_in_bfloat16_differ_by_less_than_their_rounding_does():
+    """Sums over examples are rounded in another order, so the measure is the distance from float32."""
+
+    def on(mesh, dtype):
+        oracle = oracles.from_loss(lambda x, batch: jnp.mean((jnp.tanh(batch @ x) - 0.5) ** 2), mesh=mesh)
+        algorithm = outer_optimizer_sgd.build(oracle, num_workers=4, period=3, step_size=0.5)
+        result = trained(algorithm, jnp.zeros((64, 64), dtype), jnp.asarray(DATA.examples[:, :4, :64], dtype), mesh)
+        assert result.params.dtype == dtype
+        return np.asarray(result.params, float)
+
+    alone = on(None, jnp.bfloat16)
+    assert np.linalg.norm(on(mesh_of(2, 2), jnp.bfloat16) - alone) <= 2 * np.linalg.norm(on(None, jnp.float32) - alone)
+
+
+def test_a_mesh_has_consecutive_devices_for_a_worker():
+    mesh = mesh_of(2, 2)
+    assert (mesh.axis_names, mesh.device_ids.tolist()) == (("workers", "model"), [[0, 1], [2, 3]])
+    assert devices.make_mesh(4, devices_per_worker=1) == devices.make_mesh(4)
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda: devices.make_mesh(4, devices_per_worker=3), r"devices_per_worker = 3 .* 4 devices .* 1, 2, 4"),
+        (lambda: devices.make_mesh(4, devices_per_worker=0), "devices_per_worker = 0"),
+        (lambda: devices.place_data(np.ones(2), mesh_of(4, 1)), r"make_mesh\(4, devices_per_worker=2\)"),
+        (lambda: devices.place_data(np.ones(3), mesh_of(2, 2)), r"2 groups of 2 devices .*devices_per_worker=4"),
+        (
+            lambda: devices.place((), Mesh(mesh_of(2, 2).devices, ("model", "workers"), (AxisType.Auto,) * 2)),
+            r"\('workers', 'model'\)",
+        ),
+    ],
+)
+def test_errors_say_which_mesh_would_fit(call, message):
+    with pytest.raises(ValueError, match=message):
+        call()
+
+
+MODEL_PROBLEMS = {
+    "convolutions": lambda mesh: cnn.build(num_workers=4, batch_size=4, channels=(16, 32), mesh=mesh),
+    "batch normalisation": lambda mesh: cnn.build(num_workers=4, batch_size=4, norm="batch", mesh=mesh),
+    "attention": lambda mesh: language_model.build(num_workers=4, batch_size=4, mesh=mesh),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", [outer_optimizer_sgd, parameter_server_sgd])
+@pytest.mark.parametrize("name", MODEL_PROBLEMS)
+def test_networks_take_the_same_steps_on_two_axes(name, variant):
+    def on(mesh):
+        problem = MODEL_PROBLEMS[name](mesh)
+        params = problem.init(jax.random.key(0))
+        algorithm = variant.build(problem.oracle, num_workers=4, step_size=0.05)
+        return trained(algorithm, params, problem.data, mesh, num_steps=5), params
+
+    alone, params = on(None)
+    assert_same(on(mesh_of(2, 2))[0], alone, params, 1e-4)
