@@ -114,6 +114,21 @@ def _may_deadlock(program: Any) -> bool:
     return sum(len(COLLECTIVE.findall(module.to_string())) for module in program.hlo_modules()) > 1
 
 
+@functools.cache
+def spare_cpu_devices(number: int) -> list[Any]:
+    """Return CPU devices besides those that JAX has started with, to compile programs for.
+
+    Raises:
+        NotImplementedError: the installed JAX cannot make them.
+    """
+    try:
+        from jax._src.lib import xla_client  # imported here, so that a release without it breaks only this function
+
+        return list(xla_client.make_cpu_client(num_devices=number).devices())
+    except (ImportError, AttributeError, TypeError) as error:
+        raise NotImplementedError(f"JAX {jax.__version__} cannot make further virtual devices") from error
+
+
 def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
     """Yield the equations of a program, each followed by those nested in it."""
     for equation in jaxpr.eqns:

@@ -27,13 +27,15 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._methods import cuts, view_gaps
-from elastic_jax.laws import quick_keys, runs, settings
+from elastic_jax.laws import quick_keys, runs, settings, traffic
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module
 from elastic_jax.laws.cases import Case as Case
 from elastic_jax.laws.runs import DoesNotApply as DoesNotApply
 from elastic_jax.laws.settings import STEP_SIZE
 
 HOLDS, BROKEN, UNMET = "holds", "broken", "does not apply"
+OF_MESSAGES = frozenset({"compressor", "quantizer", "mixing", "topology", "shares"})
+"""The arguments of `build` with which `check` applies the law of traffic, besides the defaults."""
 
 
 class Finding(NamedTuple):
@@ -71,6 +73,8 @@ def findings(module: ModuleType, *, name: str | None = None) -> Iterator[Finding
             refusal = case.refusal()
             for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:
                 yield _finding(law, case, refusal)
+            if case.is_default or case.arguments.keys() & OF_MESSAGES:  # it compiles three programs
+                yield _finding(law_traffic, case, refusal)
         for case in at_its_limit(name, module):
             yield _finding(law_sgd_limit, case)
 
@@ -671,6 +675,24 @@ def law_bits(case: Case) -> None:
     assert messages.min() >= 0
     assert messages.max() <= max(1, case.num_workers), f"{messages.max()} messages of one worker in one step"
     assert messages.max() > 0, "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
+
+
+def law_traffic(case: Case) -> None:
+    """On a mesh, devices exchange what the method sends, or one dense average, however many workers there are.
+
+    In a step in which the method sends nothing, nothing large moves between workers. An algorithm for which this is
+    impossible gives the reason as `extra_traffic`; if it does so without need, the law is broken, too.
+    """
+    faults = list(traffic.faults(case))
+    for fault, reason in faults:
+        assert reason, (
+            f"{fault} (P: its share of the parameters). Mark the fields of `State` with a row for each worker as "
+            "`Stacked`; if the traffic cannot be avoided, say why: base.bind(..., extra_traffic=...)"
+        )
+    if faults:
+        raise DoesNotApply(f"extra traffic is declared: {faults[0][1]}")
+    reason = case.build().extra_traffic
+    assert not reason, f"extra_traffic = {reason!r} is declared, but devices exchange no more than they may"
 
 
 # Half precision: rounding errors do not accumulate.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -105,8 +105,9 @@ def compile_loop(
     *,
     mesh: Mesh | None = None,
     metrics: Mapping[str, Metric] | None = None,
+    options: Mapping[str, Any] | None = None,
 ) -> Compiled:
-    """Compile the loop of `run.run` with its default options; only the shapes of `params` and `data` matter."""
+    """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter."""
     key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
     state = jax.eval_shape(algorithm.init, key, params)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
@@ -117,7 +118,11 @@ def compile_loop(
         core = jax.tree.map(_on, core, devices.shardings(core, mesh))
         rows, key = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
         data = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
-    return _program.compiled(program).lower(core, rows, key, data, *[np.int32(0)] * 3, np.True_).compile()
+    return (
+        _program.compiled(program)
+        .lower(core, rows, key, data, *[np.int32(0)] * 3, np.True_)
+        .compile(dict(options or {}))
+    )
 
 
 def _on(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:

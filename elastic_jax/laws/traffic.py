@@ -1,0 +1,160 @@
+"""What devices exchange in the loop of `run.run`, compared with what the method sends.
+
+The loop is compiled for virtual CPU devices, however many devices JAX has, and never run. Traffic is what a device
+receives from those of other workers, in units of its share of one set of parameters.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jax.sharding import AxisType, Mesh
+
+from elastic_jax import base, compressors, devices, metrics, oracles, stacked
+from elastic_jax._core import collectives, layouts
+from elastic_jax._core.jax_internals import QUICK, jit_fast_compile, known_options, spare_cpu_devices
+from elastic_jax.laws.cases import Case
+from elastic_jax.laws.quick_keys import quick_key
+from elastic_jax.laws.runs import DoesNotApply
+from elastic_jax.run._footprint import compile_loop
+
+PARAMS = {"bias": jax.ShapeDtypeStruct((256,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 256), np.float32)}
+"""The tree of the other laws, with so many entries that compressors work in a loop and leaves are split."""
+FEW, MANY = 4, 16
+"""The numbers of workers, each on its own device, whose traffic is compared."""
+SMALL = 0.05
+"""Traffic that does not count: losses, indices, norms."""
+NUM_STEPS = 64
+"""Number of steps in which the messages of a method are counted."""
+
+
+class Sent(NamedTuple):
+    """What a method sends, according to `Info`."""
+
+    messages: float
+    """Largest number of messages of one worker in one step, at least 1; a compressed one counts like a dense one."""
+    pauses: bool
+    """True if it has steps in which no worker sends, and after which the same workers go on."""
+    num_active: int
+    """k."""
+    are_all_active: bool
+    """True if every worker takes every step, unless it has left."""
+
+
+class Measured(NamedTuple):
+    """The traffic of a case on one mesh."""
+
+    where: str
+    """The workers and devices, in words."""
+    num_groups: int
+    algorithm: base.Algorithm
+    sent: Sent
+    always: float
+    dearest: float
+
+
+def faults(case: Case) -> Iterator[tuple[str, str | None]]:
+    """Yield each way in which a case exchanges too much, with the reason that its algorithm declares, if any.
+
+    Raises:
+        DoesNotApply: the case cannot be split over devices, or this JAX cannot make further devices.
+    """
+    few, many = measure(case, FEW, FEW), measure(case, MANY, MANY)
+    if few is None:
+        raise DoesNotApply(f"with these arguments, the state of {FEW} workers cannot be split over devices")
+    for each in filter(None, (few, many, measure(case, 2 * FEW, FEW, 2) or measure(case, FEW, FEW, 2))):
+        receives, reason = f"{each.where}, a device receives", each.algorithm.extra_traffic
+        # Workers that are active now and then must travel to where their gradients are computed.
+        if each.sent.pauses and each.sent.num_active % each.num_groups == 0 and each.always > SMALL:
+            yield f"{receives} {each.always:.3g} P even if the method sends nothing; exchange in a `lax.cond`", reason
+        if each.dearest > (allowed := 2 * _num_averages(case, each)) + SMALL:
+            yield f"{receives} {each.dearest:.3g} P in a step; the method's messages explain {allowed:.3g} P", reason
+    if many is not None:
+        of_average = (1 - 1 / many.num_groups) / (1 - 1 / few.num_groups)
+        of_method = max(_num_averages(case, many) / _num_averages(case, few), 1)
+        if many.dearest > of_average * of_method * few.dearest + SMALL:
+            what = f"grows from {few.dearest:.3g} P with {FEW} workers to {many.dearest:.3g} P with {MANY}"
+            yield f"what a device receives {what}, faster than the method's messages", many.algorithm.extra_traffic
+
+
+def _num_averages(case: Case, measured: Measured) -> float:
+    """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
+    sent, given = measured.sent, base.hyper_parameters(measured.algorithm)
+    if sent.are_all_active:
+        # A program does not show that averages at several levels, or for workers that join, are due in different steps.
+        return sent.messages + (measured.algorithm.communication.levels is not None) + ("members" in case.arguments)
+    # All devices get the messages of the few active workers, and may need their parameters and optimiser states.
+    moments = jax.eval_shape(given["optimizer"].init, PARAMS) if given.get("optimizer") else ()
+    return max(2, sent.num_active * sent.messages) * stacked.num_bytes((PARAMS, moments)) / stacked.num_bytes(PARAMS)
+
+
+def measure(case: Case, num_workers: int, num_groups: int, devices_per_worker: int = 1) -> Measured | None:
+    """Return the traffic on `num_groups` groups of devices, or on fewer if the state has fewer rows.
+
+    Returns:
+        None if the case is for another number of workers, or its state cannot be split.
+    """
+    mesh = _mesh(num_groups, devices_per_worker)
+    try:
+        algorithm = case.build(oracles.from_loss(_loss, mesh=mesh), num_workers=num_workers)
+        devices.shardings(jax.eval_shape(algorithm.init, jax.random.key(0), PARAMS), mesh)
+    except ValueError:
+        return measure(case, num_workers, num_groups // 2, devices_per_worker) if num_groups > 2 else None
+    data = jax.ShapeDtypeStruct((num_workers, 2), np.float32)
+    measured = {"losses": metrics.metric(_of_each_worker, 1)}
+    loop = compile_loop(algorithm, PARAMS, data, mesh=mesh, metrics=measured, options=known_options(QUICK))
+    received = collectives.traffic(loop.as_text() or "", mesh.size, devices_per_worker).between_workers
+    always, dearest = np.array(received) * devices_per_worker / stacked.num_bytes(PARAMS)
+    where = f"with {num_workers} workers on {' x '.join(map(str, mesh.devices.shape))} devices"
+    return Measured(where, num_groups, algorithm, _sent(case, num_workers), always, dearest)
+
+
+def _mesh(num_groups: int, devices_per_worker: int) -> Mesh:
+    try:
+        spare = np.array(spare_cpu_devices(MANY)[: num_groups * devices_per_worker])
+    except NotImplementedError as error:
+        raise DoesNotApply(str(error)) from error
+    grid = spare.reshape(num_groups, -1) if devices_per_worker > 1 else spare
+    return Mesh(grid, (layouts.AXIS, layouts.MODEL_AXIS)[: grid.ndim], axis_types=(AxisType.Auto,) * grid.ndim)
+
+
+def _loss(params: base.Params, batch: Array) -> Array:
+    """Return a loss whose gradient needs no traffic, however parameters and examples are split."""
+    return jnp.mean(batch) * sum(jnp.sum(jnp.cos(leaf)) for leaf in jax.tree.leaves(params))
+
+
+def _of_each_worker(moment: metrics.Moment) -> Array:
+    return moment.info.losses
+
+
+@functools.lru_cache(maxsize=4)
+def _sent(case: Case, num_workers: int) -> Sent:
+    algorithm = case.build(oracles.from_loss(_loss), num_workers=num_workers)
+
+    def steps(key: Array, data: Array) -> tuple[Array, Array]:
+        def step(state: Any, t: Array) -> tuple[Any, tuple[Array, Array]]:
+            state, info = algorithm.step(base.step_key(key, t), state, data)
+            return state, (info.bits_sent, info.workers)
+
+        params = jax.tree.map(lambda leaf: jnp.ones(leaf.shape, leaf.dtype), PARAMS)
+        return lax.scan(step, algorithm.init(key, params), jnp.arange(NUM_STEPS))[1]
+
+    data = np.linspace(1, 2, 2 * num_workers, dtype=np.float32).reshape(-1, 2)
+    bits, workers = map(np.asarray, jit_fast_compile(steps)(quick_key(0), data))
+    given, dense = base.hyper_parameters(algorithm), 8 * stacked.num_bytes(PARAMS)
+    part = given.get("compressor") or given.get("quantizer")
+    of_message = (
+        algorithm.message_bits or (part if isinstance(part, compressors.Compressor) else compressors.identity()).bits
+    )
+    messages = bits / np.where(bits % dense == 0, dense, of_message(PARAMS))  # a warm-up is not compressed
+    k = workers.shape[1]
+    are_all_active = k == num_workers and bool(np.all((workers == np.arange(k)) | (workers < 0)))
+    is_silent = ~bits.any(axis=1)[:-1]
+    pauses = is_silent.any() and (are_all_active or np.array_equal(workers[:-1][is_silent], workers[1:][is_silent]))
+    return Sent(max(float(messages.max()), 1.0), bool(pauses), k, are_all_active)
