@@ -18,6 +18,7 @@ from elastic_jax._core import registry, usual_names
 
 MARKS = ("<!-- variants: begin (made by `make docs`) -->", "<!-- variants: end -->")
 PRESET_MARKS = ("<!-- presets: begin (made by `make docs`) -->", "<!-- presets: end -->")
+TRAFFIC_MARKS = ("<!-- traffic: begin (made by `make docs`) -->", "<!-- traffic: end -->")
 INSTALLED = "installed"
 """Family shown for variants that other packages register."""
 COMMON = ("oracle", "num_workers", "step_size", "optimizer")
@@ -32,7 +33,7 @@ class List:
     """Write {"variants": [{name, family, module, usual_name, paper, mark}], "presets": [{name, usual_name, variant,
     paper, equals, mark}]} to this file. The mark says how the paper is known: read, second hand or recalled."""
     write_tables: bool = False
-    """Update the tables in docs/variants.md and docs/presets.md of this directory."""
+    """Update the tables in docs/variants.md, docs/presets.md and docs/devices.md of this directory."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return {"variants": [...], "presets": [...]} and status 0."""
@@ -54,7 +55,8 @@ class List:
             of_presets.add_row(*preset[:3], _cited(preset))
         page().print(table, of_presets)
         if self.write_tables:
-            for file, updated in ((Path("docs/variants.md"), with_table), (Path("docs/presets.md"), with_presets)):
+            for name, updated in {"variants": with_table, "presets": with_presets, "devices": with_traffic}.items():
+                file = Path(f"docs/{name}.md")
                 if updated is with_table or file.exists():
                     file.write_text(updated(file.read_text(encoding="utf-8")), encoding="utf-8")
         keys = ("name", "family", "module", "usual_name", "paper", "mark")
@@ -162,6 +164,21 @@ def presets_table() -> str:
     return "\n".join(["| preset | usual name, paper | equals |", "|---|---|---|", *rows])
 
 
+def traffic_table() -> str:
+    """Return the variants that declare extra traffic, with their defaults or the arguments of the laws, in Markdown."""
+    from elastic_jax.laws import cases
+
+    rows: dict[str, dict[str, None]] = {}
+    for name, module in algorithms.variants().items():
+        by_default = cases.Case(name, module).build().extra_traffic
+        for case in cases.of_module(name, module):
+            reason = None if case.refusal() else case.build().extra_traffic
+            if reason and (case.is_default or reason != by_default):
+                rows.setdefault(reason, {})[case.name] = None
+    lines = [f"| {_quoted(list(names))} | {reason} |" for reason, names in rows.items()]
+    return "\n".join(["| variant | why |", "|---|---|", *lines]) if lines else "No variant of the library declares any."
+
+
 def _cited(method: Variant | usual_names.Preset) -> str:
     return f"{method.paper} ({method.mark})"
 
@@ -178,6 +195,11 @@ def with_table(text: str) -> str:
 def with_presets(text: str) -> str:
     """Do the same for the table of presets."""
     return _between(text, *PRESET_MARKS, presets_table())
+
+
+def with_traffic(text: str) -> str:
+    """Do the same for the table of variants with extra traffic."""
+    return _between(text, *TRAFFIC_MARKS, traffic_table())
 
 
 def _between(text: str, begin: str, end: str, table: str) -> str:

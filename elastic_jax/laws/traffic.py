@@ -26,6 +26,8 @@ from elastic_jax.run._footprint import compile_loop
 
 PARAMS = {"bias": jax.ShapeDtypeStruct((256,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 256), np.float32)}
 """The tree of the other laws, with so many entries that compressors work in a loop and leaves are split."""
+METRICS = {"losses": metrics.metric(lambda moment: moment.info.losses, 1)}
+"""One value for each worker, whose buffer must not travel."""
 FEW, MANY = 4, 16
 """The numbers of workers, each on its own device, whose traffic is compared."""
 SMALL = 0.05
@@ -68,7 +70,7 @@ def faults(case: Case) -> Iterator[tuple[str, str | None]]:
     few, many = measure(case, FEW, FEW), measure(case, MANY, MANY)
     if few is None:
         raise DoesNotApply(f"with these arguments, the state of {FEW} workers cannot be split over devices")
-    for each in filter(None, (few, many, measure(case, 2 * FEW, FEW, 2) or measure(case, FEW, FEW, 2))):
+    for each in filter(None, (few, many, measure(case, FEW, FEW, 2))):
         receives, reason = f"{each.where}, a device receives", each.algorithm.extra_traffic
         # Workers that are active now and then must travel to where their gradients are computed.
         if each.sent.pauses and each.sent.num_active % each.num_groups == 0 and each.always > SMALL:
@@ -87,8 +89,11 @@ def _num_averages(case: Case, measured: Measured) -> float:
     """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
     sent, given = measured.sent, base.hyper_parameters(measured.algorithm)
     if sent.are_all_active:
-        # A program does not show that averages at several levels, or for workers that join, are due in different steps.
-        return sent.messages + (measured.algorithm.communication.levels is not None) + ("members" in case.arguments)
+        # Controls have an average of their own. So do further levels and workers that join: a program does not show
+        # whether these are due in the same step as the others.
+        has_levels = measured.algorithm.communication.levels is not None
+        more = case.has_mark(base.Learnt) + has_levels + ("members" in case.arguments)
+        return (sent.messages + more) * sent.num_active / measured.num_groups
     # All devices get the messages of the few active workers, and may need their parameters and optimiser states.
     moments = jax.eval_shape(given["optimizer"].init, PARAMS) if given.get("optimizer") else ()
     return max(2, sent.num_active * sent.messages) * stacked.num_bytes((PARAMS, moments)) / stacked.num_bytes(PARAMS)
@@ -107,8 +112,7 @@ def measure(case: Case, num_workers: int, num_groups: int, devices_per_worker: i
     except ValueError:
         return measure(case, num_workers, num_groups // 2, devices_per_worker) if num_groups > 2 else None
     data = jax.ShapeDtypeStruct((num_workers, 2), np.float32)
-    measured = {"losses": metrics.metric(_of_each_worker, 1)}
-    loop = compile_loop(algorithm, PARAMS, data, mesh=mesh, metrics=measured, options=known_options(QUICK))
+    loop = compile_loop(algorithm, PARAMS, data, mesh=mesh, metrics=METRICS, options=known_options(QUICK))
     received = collectives.traffic(loop.as_text() or "", mesh.size, devices_per_worker).between_workers
     always, dearest = np.array(received) * devices_per_worker / stacked.num_bytes(PARAMS)
     where = f"with {num_workers} workers on {' x '.join(map(str, mesh.devices.shape))} devices"
@@ -127,10 +131,6 @@ def _mesh(num_groups: int, devices_per_worker: int) -> Mesh:
 def _loss(params: base.Params, batch: Array) -> Array:
     """Return a loss whose gradient needs no traffic, however parameters and examples are split."""
     return jnp.mean(batch) * sum(jnp.sum(jnp.cos(leaf)) for leaf in jax.tree.leaves(params))
-
-
-def _of_each_worker(moment: metrics.Moment) -> Array:
-    return moment.info.losses
 
 
 @functools.lru_cache(maxsize=4)

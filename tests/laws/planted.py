@@ -398,3 +398,46 @@ BUGS = [
     _bug("weights in half precision", laws.law_half_precision, "local_sgd", partial(_after, _thirds_in_half)),
     _bug("diagnostics in the state", laws.law_bytes, "local_sgd", _diagnostics),
 ]
+
+
+def _with_rows(change: Callable[[Any, Any], Any], build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
+    """Replace the workers' parameters by `change(rows, is_sent)` after every step."""
+
+    def changed(_: Any, state: Any, info: base.Info) -> Any:
+        return state._replace(local_params=change(state.local_params, jnp.any(info.bits_sent > 0))), info
+
+    return _after(changed, build, oracle, **arguments)
+
+
+def _centred(rows: Any) -> Any:
+    return jax.tree.map(lambda leaf, mean: leaf - mean[None], rows, stacked.worker_mean(rows))
+
+
+def _if_sent(change: Callable[[Any], Any]) -> Plant:
+    return partial(_with_rows, lambda rows, is_sent: jax.lax.cond(is_sent, change, lambda rows: rows, rows))
+
+
+def _in_a_loop(rows: Any) -> Any:
+    return jax.lax.map(partial(jax.tree.map, jnp.sin), rows)
+
+
+def _a_little_in_a_loop(rows: Any) -> Any:
+    """With 16 workers, this is still less than a second average."""
+    return {**rows, "bias": rows["bias"] + _in_a_loop(jnp.tile(rows["bias"], (1, 2)))[:, ::2]}
+
+
+def _declared(build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
+    return build(oracle, **arguments)._replace(extra_traffic="to be safe")
+
+
+OF_TRAFFIC = [
+    (_bug(name, laws.law_traffic, "local_sgd", plant), message)
+    for name, plant, message in (
+        ("a second all-reduce", _if_sent(_centred), "receives 3 P in a step"),
+        ("a loop over the workers", _if_sent(_in_a_loop), "P in a step; the method's messages explain 2 P"),
+        ("a small gather", _if_sent(_a_little_in_a_loop), "grows from"),
+        ("an average in local steps", partial(_with_rows, lambda rows, _: _centred(rows)), "1.5 P even if"),
+        ("a declaration without need", _declared, "'to be safe' is declared, but"),
+    )
+]
+"""Bugs for the law of traffic, and what it says of them; test_traffic.py tries them."""

@@ -1,0 +1,122 @@
+"""The law of traffic for every variant and preset, and for each argument with some of the variants that take it."""
+
+import inspect
+from pathlib import Path
+from types import SimpleNamespace
+
+import jax
+import pytest
+
+from elastic_jax import algorithms, base, compressors, laws, metrics, mixings, presets, stacked, topologies
+from elastic_jax._core import usual_names
+from elastic_jax.cli import list as list_command
+from elastic_jax.laws import traffic
+from elastic_jax.laws.cases import Case
+from elastic_jax.run import _program
+from laws.cases import DEFAULTS, SINGLE
+from laws.planted import OF_TRAFFIC
+
+VARIANTS = algorithms.variants()
+USUAL = {
+    "compressor=top 1 %, error_feedback=True": {"compressor": compressors.top_k(0.01), "error_feedback": True},
+    "compressor=qsgd": {"compressor": compressors.qsgd(4)},
+    "compressor=4 bits": {"compressor": compressors.powers_of_two(4)},
+    "num_fragments=2, overlap=1, merge=0.5": {"num_fragments": 2, "overlap": 1, "merge": 0.5},
+    "mixing=exponential": {"mixing": mixings.exponential},
+    "mixing=matchings": {"mixing": lambda n: mixings.matchings(topologies.ring(n))},
+    "mixing=pairs of all": {"mixing": lambda n: mixings.pairs(topologies.complete(n))},
+    "topology=torus": {"topology": topologies.torus},
+}
+"""Arguments that people use, besides those of the other laws; they fit any number of workers."""
+
+
+def _of_presets():
+    """Yield each preset with its defaults."""
+    for name, preset in usual_names.presets().items():
+        module = SimpleNamespace(build=getattr(presets, name), State=VARIANTS[preset.variant].State)
+        yield Case(f"presets.{name}", module)
+
+
+def _with_options():
+    """Yield each value of an argument with every fourth variant that takes it, beginning with different ones."""
+    usual = [
+        Case(f"{name}({label})", module, given)
+        for label, given in USUAL.items()
+        for name, module in VARIANTS.items()
+        if given.keys() <= inspect.signature(module.build).parameters.keys()
+    ]
+    alike = {}
+    for case in [*SINGLE, *usual]:
+        if not case.is_default and "step_size" not in case.arguments:
+            alike.setdefault(case.name.partition("(")[2], []).append(case)
+    for place, same in enumerate(alike.values()):
+        every = 16 if "optimizer" in same[0].arguments else 4  # all variants take one
+        yield from same[place % min(every, len(same)) :: every]
+
+
+ALL = [*DEFAULTS, *_of_presets(), *_with_options()]
+IN_CI = ("presets.diloco", "presets.demo", "presets.ef_sgd")
+"""An average that is seldom due, a transform, and a compressor."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * (case.name in IN_CI)) for case in ALL]
+)
+def test_devices_exchange_what_the_method_sends_or_one_dense_average(case):
+    if refusal := case.refusal():
+        pytest.skip(refusal)
+    try:
+        laws.law_traffic(case)
+    except laws.DoesNotApply as reason:
+        pytest.skip(str(reason))
+    finally:
+        jax.clear_caches()  # programs for many devices are large
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bug", "message"), OF_TRAFFIC, ids=[bug.case.name for bug, _ in OF_TRAFFIC])
+def test_a_planted_bug_is_described(bug, message):
+    with pytest.raises(AssertionError, match=message):
+        laws.law_traffic(bug.case)
+
+
+@pytest.mark.slow
+def test_a_buffer_of_measurements_that_is_gathered_is_caught(monkeypatch):
+    """Unless a value for each worker is replicated before it is written, XLA splits the whole buffer."""
+    monkeypatch.setattr(_program, "_written", lambda _, *given: stacked.put_row(*given))
+    with pytest.raises(AssertionError, match="even if the method sends nothing"):
+        laws.law_traffic(Case("", VARIANTS["local_sgd"]))
+
+
+@pytest.mark.slow
+def test_a_declaration_that_is_needed_is_the_reason_why_the_law_does_not_apply():
+    case = OF_TRAFFIC[0][0].case
+    module = SimpleNamespace(build=lambda oracle, **given: case.build(oracle, **given)._replace(extra_traffic="why"))
+    with pytest.raises(laws.DoesNotApply, match="declared: why"):
+        laws.law_traffic(Case("", module))
+
+
+def test_a_part_declares_extra_traffic_for_every_variant_that_takes_it():
+    def step(key, state, data, *, part):
+        pass
+
+    def bound(part, **more):
+        return base.bind((step,) * 4, oracle=print, num_workers=2, part=part, **more).extra_traffic
+
+    assert bound(1.0) is None
+    assert bound(SimpleNamespace(extra_traffic="its")) == "its"
+    assert bound(SimpleNamespace(extra_traffic="its"), extra_traffic="own") == "own"
+
+
+@pytest.mark.slow
+def test_a_distance_of_each_worker_costs_nothing_between_measurements(monkeypatch):
+    monkeypatch.setattr(traffic, "METRICS", {"distances": metrics.consistency_distance_sq(10)})
+    for case in (Case("", VARIANTS["local_sgd"]), Case("", VARIANTS["outer_optimizer_sgd"])):
+        assert traffic.measure(case, 8, 4, 2).always < traffic.SMALL
+
+
+@pytest.mark.slow
+def test_the_page_lists_the_declared_variants():
+    page = (Path(__file__).parents[2] / "docs/devices.md").read_text(encoding="utf-8")
+    assert list_command.with_traffic(page) == page, "run `make docs`"
