@@ -22,7 +22,7 @@ from elastic_jax.problems import cnn, language_model
 
 draw = np.random.default_rng(0).standard_normal
 PARAMS = {"bias": 0.1 * draw(2), "weight": 0.02 * draw((2, 2048))}
-"""The names and first axes of the laws' parameters, to which some cases refer; the weight is large enough to be split."""
+"""Names and first axes as in the laws, since some cases refer to them; the weight is large enough to be split."""
 DATA = base.Shards(draw((4, 6, 2048)), np.array([4, 5, 6, 6], np.int32))
 
 
@@ -59,15 +59,15 @@ def on(mesh, case):
     return trained(case.build(oracle), PARAMS, DATA, mesh)
 
 
-def named(cases, is_in_ci=lambda case: False):
-    return [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * is_in_ci(case)) for case in cases]
+def named(cases, in_ci=()):
+    return [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * (case.name in in_ci)) for case in cases]
 
 
 OWN = Case("a user's variant", majority_vote_sgd)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", named([*DEFAULTS, *COMBINED, OWN], lambda case: case.name in FIRST_OF_FAMILIES))
+@pytest.mark.parametrize("case", named([*DEFAULTS, *COMBINED, OWN], FIRST_OF_FAMILIES))
 def test_two_axes_give_the_trajectory_of_one_device(case):
     """Law 8 on a 2 x 2 mesh, for every variant with its defaults and with its parts; no large array is whole."""
     if case.refusal():
@@ -84,7 +84,7 @@ def test_two_axes_give_the_trajectory_of_one_device(case):
 @pytest.mark.parametrize("shape", [(1, 4), (4, 1), (1, 3)], ids=str)
 @pytest.mark.parametrize("case", named(case for case in DEFAULTS if case.name in FIRST_OF_FAMILIES))
 def test_other_meshes_give_it_too(case, shape):
-    """One group for all workers; one axis, on which few active workers share all devices; devices that divide nothing."""
+    """One group; one axis, on which few active workers share all devices; devices that divide nothing."""
     assert_same(on(mesh_of(*shape), case), on(None, case), PARAMS, 1e-9)
 
 

@@ -70,7 +70,7 @@ def without_constraints(tree: PyTree) -> PyTree:
 
 @cache
 def _quiet(box: Any) -> Any:
-    return type(box.__name__, (box,), {"unbox": lambda self, apply_constraint=True: self.value})
+    return type(box.__name__, (box,), {"unbox": lambda self, *_, **__: self.value})
 
 
 def _spec(leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple[Any, ...] | None) -> PartitionSpec:

@@ -470,17 +470,16 @@ def _measure_and_step(
     """Measure the separate metrics if any is due, then step until one is due again; without any, step once."""
     core, rows = carry
     apart = [(name, metric) for name, metric in program.metrics if name in program.apart]
-    one_step = partial(_step, program, keys, data, begin, last)
+    one_step: Callable[..., Any] = partial(_step, program, keys, data, begin, last)
+    measure: Callable[..., Any] = partial(_measure_apart, program, keys, data, begin, last)
     if program.mesh is not None:  # an unused field of `Info` could cost an all-reduce
-        one_step = pruned(one_step)
+        one_step, measure = pruned(one_step), pruned(measure)
     if not apart:
         return one_step(carry)
     t = core.num_steps
     is_any_due = jnp.any(jnp.stack([is_due(metric, t, last) for _, metric in apart]))
     # a loop of at most one pass, because XLA would copy the state for a condition
-    _, core, rows = lax.while_loop(
-        _is_pending, partial(_measure_apart, program, keys, data, begin, last), (is_any_due, core, rows)
-    )
+    _, core, rows = lax.while_loop(_is_pending, measure, (is_any_due, core, rows))
     next_due = jnp.minimum(end, jnp.where(t < last, last, end))
     for _, metric in apart:
         # the step at which this metric is next due, written so that it cannot overflow
