@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import jax
 from jax import Array, lax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import stacked
 from elastic_jax._core import layouts
@@ -65,6 +65,30 @@ def _with_quiet_boxes(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Arr
     return losses, jax.tree.unflatten(jax.tree.structure(views), jax.tree.leaves(grads))
 
 
+def measured(measure: Callable[[Any, PyTree], Any], mesh: AbstractMesh | None, params: Any, batch: PyTree) -> Any:
+    """Return `measure(params, batch)`; if devices share a worker, they split the examples [b, ...], as in training."""
+    if mesh is None or layouts.devices_per_worker(mesh) == 1:
+        return measure(params, batch)
+    with jax.sharding.use_abstract_mesh(mesh):
+        return measure(layouts.without_constraints(params), jax.tree.map(by_example, batch))
+
+
+def by_example(rows: Array) -> Array:
+    """Keep an array [b, ...] inside a loss split by example, as its batch is; without a second mesh axis, do nothing.
+
+    Devices then exchange parameters, layer by layer. Left alone, XLA may exchange activations instead.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    if layouts.MODEL_AXIS not in mesh.auto_axes or not (over := _dividing(len(rows), mesh, mesh.auto_axes)):
+        return rows
+    return lax.with_sharding_constraint(rows, PartitionSpec(over))
+
+
+def _dividing(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return all of these axes if their devices divide `size`, else the last if its devices do, else none."""
+    return next((over for over in (axes, axes[-1:]) if size % math.prod(mesh.shape[axis] for axis in over) == 0), ())
+
+
 def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
     """Return `evaluate(rows)`, with the examples of each batch split over as many of these mesh axes as divide them."""
     views, batch, *rest = rows
@@ -76,11 +100,9 @@ def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple
     def as_state(tree: PyTree) -> PyTree:
         return jax.tree.map(put, tree, layouts.specs(tree, mesh, (None,)))
 
-    def by_example(leaf: Array) -> Array:
-        for over in (axes, axes[-1:]) * (leaf.ndim > 1):
-            if leaf.shape[1] % math.prod(mesh.shape[axis] for axis in over) == 0:
-                return put(leaf, PartitionSpec(None, over))
-        return leaf
+    def as_batch(leaf: Array) -> Array:
+        over = _dividing(leaf.shape[1], mesh, axes) if leaf.ndim > 1 else ()
+        return put(leaf, PartitionSpec(None, over)) if over else leaf
 
-    losses, grads = evaluate((as_state(views), jax.tree.map(by_example, batch), *rest))
+    losses, grads = evaluate((as_state(views), jax.tree.map(as_batch, batch), *rest))
     return losses, as_state(grads)

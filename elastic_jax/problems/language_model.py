@@ -26,10 +26,12 @@ import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
 from jax import Array
+from jax.sharding import Mesh
 
-from elastic_jax import base, data
-from elastic_jax._core import arguments, descriptions
+from elastic_jax import base, data, devices
+from elastic_jax._core import arguments, descriptions, layouts
 from elastic_jax.base import Params, PyTree
+from elastic_jax.oracles.on_mesh import by_example
 from elastic_jax.problems import flax_modules, sequences, supervised, transformer
 
 POSITIONS = ("rotary", "learnt")
@@ -72,7 +74,7 @@ class LanguageModel(nn.Module):
         embedding = nn.Embed(
             self.num_tokens, self.width, embedding_init=nn.initializers.normal(self.width**-0.5), name="embedding"
         )
-        hidden = embedding(tokens)
+        hidden = by_example(embedding(tokens))
         if self.positions == "learnt":
             places = self.param("positions", nn.initializers.normal(0.02), (self.max_length, self.width), jnp.float32)
             hidden = hidden + places[None, : tokens.shape[1]]
@@ -88,7 +90,7 @@ class LanguageModel(nn.Module):
                 layer = kind(*sizes, suffix=f"_{number}")
                 nn.share_scope(self, layer)
                 hidden, _ = layer(hidden)
-        return embedding.attend(nn.RMSNorm(name="last_norm")(hidden))
+        return by_example(embedding.attend(by_example(nn.RMSNorm(name="last_norm")(hidden))))
 
 
 class Layer(nn.Module):
@@ -105,12 +107,13 @@ class Layer(nn.Module):
     def __call__(self, hidden: Array) -> tuple[Array, None]:
         """[b, t, width] -> ([b, t, width], None), as the body of a scan."""
         attention = Attention(self.num_heads, self.is_rotary, self.dtype, name=f"attention{self.suffix}")
-        hidden = hidden + attention(nn.RMSNorm(name=f"attention_norm{self.suffix}")(hidden)).astype(hidden.dtype)
+        normed = by_example(nn.RMSNorm(name=f"attention_norm{self.suffix}")(hidden))
+        hidden = by_example(hidden + attention(normed).astype(hidden.dtype))
         dense = partial(nn.Dense, use_bias=False, dtype=self.dtype)
-        normed = nn.RMSNorm(name=f"dense_norm{self.suffix}")(hidden)
-        inner = dense(self.hidden_width, name=f"dense_in{self.suffix}")(normed)
+        normed = by_example(nn.RMSNorm(name=f"dense_norm{self.suffix}")(hidden))
+        inner = by_example(dense(self.hidden_width, name=f"dense_in{self.suffix}")(normed))
         outer = dense(hidden.shape[-1], name=f"dense_out{self.suffix}")(nn.gelu(inner))
-        return hidden + outer.astype(hidden.dtype), None
+        return by_example(hidden + outer.astype(hidden.dtype)), None
 
 
 class Attention(nn.Module):
@@ -125,7 +128,7 @@ class Attention(nn.Module):
         """[b, t, width] -> [b, t, width]."""
         width = hidden.shape[-1]
         shape = (3, self.num_heads, width // self.num_heads)
-        parts = nn.DenseGeneral(shape, use_bias=False, dtype=self.dtype, name="in")(hidden)
+        parts = by_example(nn.DenseGeneral(shape, use_bias=False, dtype=self.dtype, name="in")(hidden))
         queries, keys, values = (parts[:, :, part] for part in range(3))
         if self.is_rotary:
             queries, keys = rotated(queries), rotated(keys)
@@ -162,6 +165,20 @@ def load(name: str, root: str | os.PathLike[str] | None = None) -> data.Dataset:
     return data.load_text(name, root).dataset
 
 
+def _block_size(batch_size: int | None, num_microbatches: int, mesh: Mesh | None, *, is_large: bool) -> int:
+    """Return the rows that are evaluated at once: no more for each device than in training, if memory is short.
+
+    The logits of 256 rows of 1,024 tokens take 34 GB with a vocabulary of 32,000.
+    """
+    num_microbatches = arguments.integer("num_microbatches", num_microbatches, low=1)
+    num_shared = layouts.devices_per_worker(None if mesh is None else devices.check_mesh("mesh", mesh))
+    if not is_large and num_microbatches == num_shared == 1:
+        return supervised.BLOCK_SIZE
+    size = 1 if batch_size is None else arguments.integer("batch_size", batch_size, low=1)
+    num_devices = 1 if mesh is None or num_shared == 1 else mesh.size
+    return num_devices * max(1, size // (num_microbatches * num_shared))
+
+
 @descriptions.problem
 def build(
     *,
@@ -174,7 +191,7 @@ def build(
     strategy: str = "auto",
     chunk: int | None = None,
     num_microbatches: int = 1,
-    mesh: jax.sharding.Mesh | None = None,
+    mesh: Mesh | None = None,
     width: int = 32,
     num_heads: int = 2,
     num_layers: int = 1,
@@ -185,6 +202,10 @@ def build(
     is_scanned: bool = False,
 ) -> base.Problem:
     """Build a language model; `evaluate` gives values per token of the test set, and exp(loss) is its perplexity.
+
+    With micro-batches, rematerialised or scanned layers, or devices that share a worker, `evaluate` takes no more rows
+    at a time on a device than a step does. The model is not allocated until `init` is called, and
+    `jax.eval_shape(problem.init, key)` gives its shapes at any size.
 
     Args:
         num_workers: n >= 1.
@@ -264,6 +285,7 @@ def build(
         dataset=dataset,
         labels=np.arange(num_rows) * min(NUM_SECTIONS, num_rows) // num_rows,
         batch_size=batch_size,
+        block_size=_block_size(batch_size, num_microbatches, mesh, is_large=is_rematerialized or is_scanned),
         split=split,
         alpha=alpha,
         seed=seed,

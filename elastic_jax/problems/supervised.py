@@ -13,6 +13,7 @@ Use it to train your own model: write `init` and `loss`, and pass them to `build
 from __future__ import annotations
 
 import inspect
+import math
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -23,12 +24,16 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import base, data, oracles
-from elastic_jax._core import arguments, arrays, convolutions, descriptions
+from elastic_jax import base, data, devices, oracles, stacked
+from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
+from elastic_jax._core.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
-from elastic_jax.oracles import Weighted, forward_pass
+from elastic_jax.oracles import Weighted, forward_pass, on_mesh
 from elastic_jax.problems import _means
+
+BLOCK_SIZE = 256
+"""Default number of examples that are measured at once."""
 
 Measure = Callable[[Any, PyTree], Mapping[str, Array | Weighted]]
 """`measure(params, batch) -> {name: float[b]}`: values of each example of a batch, including "loss".
@@ -44,7 +49,7 @@ def objective(
     measure: Measure,
     prepare: Callable[[Params, PyTree], Any] | None = None,
     calibration: PyTree = (),
-    block_size: int = 256,
+    block_size: int = BLOCK_SIZE,
 ) -> Array:
     """Return f(params), float[]: the mean over workers of the mean loss over each worker's examples.
 
@@ -60,7 +65,7 @@ def evaluate(
     measure: Measure,
     prepare: Callable[[Params, PyTree], Any] | None = None,
     calibration: PyTree = (),
-    block_size: int = 256,
+    block_size: int = BLOCK_SIZE,
 ) -> dict[str, Array]:
     """Return the mean of each measured value over held-out `examples` [m, ...]: {"test_" + name: float[]}."""
     return _evaluate(params, examples, calibration, measure=measure, prepare=prepare, block_size=block_size)
@@ -97,7 +102,7 @@ def build(
     calibration: PyTree = (),
     constants: base.Constants | None = None,
     batch_size: int | None = 32,
-    block_size: int = 256,
+    block_size: int = BLOCK_SIZE,
     split: str = "iid",
     alpha: float | None = None,
     seed: int = 0,
@@ -137,7 +142,9 @@ def build(
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
         chunk: see `oracles.from_loss`.
         num_microbatches: see `oracles.from_loss`.
-        mesh: devices to spread the workers over, see `oracles.from_loss`.
+        mesh: devices to spread the workers over, see `oracles.from_loss`. If devices share a worker, `Problem.init`
+            creates the parameters already split over them, unless `init` holds or reads large arrays or cannot be
+            traced; and `objective` and `evaluate` split each block over the devices.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range; flax's dropout has a fixed key; or the
@@ -236,13 +243,46 @@ def build(
         _check(init, loss, batch, examples, takes_key=takes_key, measure=own_measure, is_prepared=prepare is not None)
     return base.Problem(
         oracle=oracle,
-        init=init,
+        init=init if mesh is None or layouts.devices_per_worker(mesh) == 1 else _InitOnMesh.of(init, mesh),
         data=shards,
         objective=partial(objective, measure=measure, **bound),
         evaluate=held_out,
         constants=constants,
         num_workers=num_workers,
     )
+
+
+class _InitOnMesh(partial[Params]):
+    """`init`, with each device drawing only its share of the parameters; the keywords of `init` stay visible."""
+
+    mesh: jax.sharding.Mesh
+
+    @classmethod
+    def of(cls, init: Callable[[Array], Params], mesh: jax.sharding.Mesh) -> _InitOnMesh:
+        made = cls(init)
+        made.mesh = mesh
+        return made
+
+    def __call__(self, key: Array) -> Params:  # type: ignore[override]  # an `init` takes nothing else
+        init = partial(self.func, *self.args, **self.keywords)
+        if isinstance(key, Tracer):
+            return init(key)
+        try:
+            program, shapes = jax.make_jaxpr(init, return_shape=True)(key)
+        except jax.errors.JAXTypeError:  # it computes with NumPy
+            return init(key)
+        if stacked.num_bytes(program.consts) > arrays.SMALL_BYTES:  # every device would get them whole
+            return init(key)
+        placed = devices.shardings(shapes, self.mesh)
+        shares = jax.tree.map(
+            lambda leaf, on: leaf.dtype.itemsize * math.prod(on.shard_shape(leaf.shape)), shapes, placed
+        )
+        sizes = {
+            "number of parameters": stacked.num_elements(shapes),
+            "devices_per_worker": layouts.devices_per_worker(self.mesh),
+        }
+        limits.check_memory(sum(jax.tree.leaves(shares)), "a device's share of the parameters", sizes, limits.of_device)
+        return jax.jit(init, out_shardings=placed)(devices.replicate(key, self.mesh))
 
 
 def _check(
@@ -323,7 +363,7 @@ def _objective(
     block_size: int,
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
-    measure = partial(_differentiable, measure=measure)
+    measure = partial(on_mesh.measured, partial(_differentiable, measure=measure), layouts.mesh_of(params))
     losses = _values(prepared, shards.examples, measure=measure, block_size=block_size)["loss"]
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
@@ -339,6 +379,7 @@ def _evaluate(
 ) -> dict[str, Array]:
     prepared = params if prepare is None else prepare(params, calibration)
     rows = jax.tree.map(lambda leaf: leaf[None], examples)
+    measure = partial(on_mesh.measured, measure, layouts.mesh_of(params))
     values = _values(prepared, rows, measure=measure, block_size=block_size)
     return {f"test_{name}": _mean(value) for name, value in values.items()}
 
