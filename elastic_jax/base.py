@@ -101,6 +101,8 @@ Stacked = Annotated[Leaf, "workers"]
 """All leaves have a leading worker axis, along which `devices.place` splits them."""
 StackedSlots = Annotated[Leaf, "slots, workers"]
 """All leaves are ring buffers of stacked arrays: the second axis is that of the workers, and is split."""
+Pooled = Annotated[Leaf, "pooled"]
+"""Rows that are read together, or by any device: large leaves are split along an axis of the parameters instead."""
 
 Late = Annotated[Leaf, "late"]
 """A view is the complete global parameters of `Info.staleness` steps ago."""

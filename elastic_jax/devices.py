@@ -34,9 +34,9 @@ from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import base
-from elastic_jax._core import arguments, layouts, limits
+from elastic_jax._core import arguments, layouts, limits, pooling
 from elastic_jax._core.jax_internals import compile_collectives_again, process_allgather
-from elastic_jax.base import PyTree, Stacked, StackedSlots
+from elastic_jax.base import Pooled, PyTree, Stacked, StackedSlots
 
 AXIS = layouts.AXIS
 """Name of the mesh axis over which workers are split."""
@@ -251,6 +251,9 @@ def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
         axis = next((axis for mark, axis in _WORKER_AXES.items() if mark in marks), None)
         where = f"{name}.{field}"
         placed[field] = _shardings(value, mesh, where) if axis is None else _split(value, mesh, where, axis=axis)
+        if base.mark(Pooled) in marks:
+            specs = pooling.specs(value, mesh, () if axis is None else (*[None] * axis, AXIS))
+            placed[field] = jax.tree.map(partial(NamedSharding, mesh), specs)
     return type(tree)(**placed)
 
 

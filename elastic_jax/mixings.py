@@ -556,7 +556,7 @@ def _draw_partners(key: Array, num_mixings: Array, partners: np.ndarray) -> Arra
 
 def _mix_pairs(key: Array, num_mixings: Array, rows: PyTree, *, partners: np.ndarray) -> PyTree:
     matrix = _pairs_matrix(key, num_mixings, partners=partners)
-    return jax.tree.map(lambda leaf: products.by_product(leaf, matrix), rows)
+    return products.product(matrix, rows)
 
 
 def _pairs_matrix(key: Array, num_mixings: Array, *, partners: np.ndarray) -> Array:
@@ -751,7 +751,7 @@ def _mix(
     key: Array, num_mixings: Array, rows: PyTree, *, step: float, laplacians: np.ndarray, rates: np.ndarray
 ) -> PyTree:
     matrix = _matrix(key, num_mixings, step=step, laplacians=laplacians, rates=rates)
-    return jax.tree.map(lambda leaf: products.by_product(leaf, matrix), rows)
+    return products.product(matrix, rows)
 
 
 def _num_messages(key: Array, num_mixings: Array, *, laplacians: np.ndarray, rates: np.ndarray) -> Array:

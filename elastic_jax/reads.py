@@ -163,7 +163,7 @@ def check_fits(reads: ReadModel, params: PyTree) -> None:
 def newest_first(writes: PyTree, num_steps: Array, *, max_delay: int) -> PyTree:
     """Sort the writes of a ring buffer [τ, ...] by age: write s is in slot s mod τ, row a - 1 gets num_steps - a."""
     write_ages = jnp.arange(1, max_delay + 1, dtype=jnp.int32)
-    return stacked.take_rows(writes, (num_steps - write_ages) % max(max_delay, 1))
+    return stacked.take_slots(writes, (num_steps - write_ages) % max(max_delay, 1))
 
 
 def view(params: PyTree, writes: PyTree, unseen: PyTree, *, max_delay: int) -> PyTree:

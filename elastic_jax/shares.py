@@ -409,7 +409,7 @@ def _kept_share(num_workers: int) -> float:
 def _push(key: Array, num_rounds: Array, rows: PyTree, *, num_workers: int) -> tuple[PyTree, PyTree]:
     del num_rounds
     others = _to_others(key, num_workers)
-    sent = jax.tree.map(lambda leaf: products.by_product(leaf, others), rows)
+    sent = products.product(others, rows)
     return stacked.scale(_kept_share(num_workers), rows), sent
 
 

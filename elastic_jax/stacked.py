@@ -4,7 +4,8 @@ One set of parameters has shape [...]; stacked ones have shape [n, ...], with a 
 them only by `broadcast` (one to many), `weighted_sum` and `worker_mean` (many to one), `take_rows` and `put_rows` (some
 of many). Each is written in a form that XLA executes in place and at memory speed: a sum over workers is a
 matrix-vector product instead of a reduction over the leading axis. Rows are read by one gather, for which each device
-sends only its own rows, and written in a loop.
+sends only its own rows, and written in a loop. On a mesh, several sums or rows at once do not make a device receive all
+rows: devices then exchange parts of their rows, so that each combines some entries of all workers.
 
 Half precision is used to store parameters, not to add: everything is computed in float32 or wider, and rounded once, to
 the dtype of the first tree. Values that accumulate over steps, such as a dual or a memory, start as `zeros` and stay in
@@ -24,7 +25,7 @@ import optax
 from jax import Array, lax
 from jax.sharding import PartitionSpec
 
-from elastic_jax._core import arguments, arrays, layouts, limits, products
+from elastic_jax._core import arguments, arrays, layouts, limits, pooling, products
 from elastic_jax._core.opt_states import at_step as at_step
 from elastic_jax._core.opt_states import init_optimizer as init_optimizer
 from elastic_jax._core.opt_states import init_optimizers as init_optimizers
@@ -110,16 +111,24 @@ def weighted_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
     Further leading axes of `weights` give several sums at once, and become the leading axes of the leaves. With
     `num_axes` = 2, rows are [s, k, ...] and the sum is over both.
     """
-    return _weighted_sum(weights, rows, num_axes)
+    return _weighted_sum(weights, rows, num_axes, False)
 
 
-@partial(jax.jit, static_argnums=2, inline=True)  # one program, not one for each leaf
-def _weighted_sum(weights: Array, rows: PyTree, num_axes: int) -> PyTree:
-    def of_leaf(leaf: Array) -> Array:
+@partial(jax.jit, static_argnums=(2, 3), inline=True)  # one program, not one for each leaf
+def _weighted_sum(weights: Array, rows: PyTree, num_axes: int, is_pooled: bool) -> PyTree:
+    def of_leaf(leaf: Array, weights: Array) -> Array:
         numbers = products.wide(leaf)
         return products.tensordot(weights.astype(numbers.dtype), numbers, num_axes).astype(leaf.dtype)
 
-    return jax.tree.map(of_leaf, rows)
+    is_matrix = weights.ndim == num_axes + 1
+    if is_matrix and not is_pooled and pooling.pays(rows, len(weights), 2 * len(weights), num_axes=num_axes):
+        return pooling.combine(of_leaf, rows, weights, num_axes=num_axes)
+    return jax.tree.map(lambda leaf: of_leaf(leaf, weights), rows)
+
+
+def pooled_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
+    """Return `weighted_sum` of pooled rows, which are summed where they are; see `pool`."""
+    return _weighted_sum(weights, rows, num_axes, True)
 
 
 def weighted_sums(weights: Array, rows: PyTree) -> PyTree:
@@ -150,16 +159,45 @@ def _worker_mean(rows: PyTree) -> PyTree:
     return weighted_sum(jnp.full(n, 1.0 / n), rows)
 
 
+def centered(rows: PyTree) -> PyTree:
+    """Subtract the mean over workers, and then its rounding error, so that rows sum to 0: [n, ...] -> [n, ...]."""
+
+    def twice(rows: PyTree) -> PyTree:
+        for _ in range(2):
+            rows = jax.tree.map(lambda leaf, one: leaf - one[None], rows, worker_mean(rows))
+        return rows
+
+    return pooling.combine(twice, rows) if pooling.pays(rows, num_rows(rows), instead_of=4) else twice(rows)
+
+
 def take_rows(rows: PyTree, indices: Array | None) -> PyTree:
     """Return rows[indices]: [r, ...] and int32[k] -> [k, ...]; all rows for None. Rows out of range are NaN."""
     if indices is None:
         return rows
+    # a pair costs little either way, and may be read from a pooled field
+    if jnp.ndim(indices) == 1 and len(indices) > 2 and pooling.pays(rows, len(indices), instead_of=2 * len(indices)):
+        return pooling.combine(_take, rows, indices)
     return jax.tree.map(lambda leaf: _take(leaf, indices), rows)
+
+
+def take_slots(ring: PyTree, slots: Array) -> PyTree:
+    """Return ring[slots] like `take_rows`, for rows that do not belong to workers, so that every device has them."""
+    return jax.tree.map(lambda leaf: _take(leaf, slots), ring)
 
 
 def take_row(rows: PyTree, index: Array) -> PyTree:
     """Return rows[index]: [r, ...] and int32[] -> [...]. A row out of range is NaN (0 for integers)."""
     return jax.tree.map(lambda leaf: _take(leaf, index), rows)
+
+
+def pool(rows: PyTree) -> PyTree:
+    """Return `rows` [n, ...] as they are, for use with fields marked `base.Pooled`; a mesh lays them out like those."""
+    return pooling.convert(rows, to_pooled=True)
+
+
+def unpool(rows: PyTree) -> PyTree:
+    """Return `rows` [n, ...] as they are, computed from pooled ones; a mesh brings each row to its worker."""
+    return pooling.convert(rows, to_pooled=False)
 
 
 def take_column(rows: PyTree, index: int) -> PyTree:
@@ -177,6 +215,10 @@ def put_rows(rows: PyTree, indices: Array | None, new_rows: PyTree) -> PyTree:
 
     if indices.shape[0] == 1:
         return put_row(rows, indices[0], first(new_rows))
+    if jax.tree.leaves(rows) and pooling.pays(new_rows, num_rows(rows), instead_of=len(indices)):
+        is_put = jnp.arange(num_rows(rows), dtype=indices.dtype)[:, None] == indices[None]
+        moved = pooling.combine(_take, like(new_rows, rows), jnp.argmax(is_put, axis=1))
+        return where_rows(jnp.any(is_put, axis=1), moved, rows)
     return lax.fori_loop(0, indices.shape[0], put, rows)
 
 
@@ -233,7 +275,8 @@ def worker_keys(key: Array, workers: Array) -> Array:
 def vdot(first: PyTree, second: PyTree) -> Array:
     """Return ⟨first, second⟩ over all leaves, in float32 or wider."""
     arguments.like("second", second, first, "first", has_dtypes=False)
-    return _total(jax.tree.leaves(jax.tree.map(products.vdot, wide(first), wide(second))))
+    of_leaves = products.vdot if layouts.mesh_of((first, second)) is None else _unflattened_vdot
+    return _total(jax.tree.leaves(jax.tree.map(of_leaves, wide(first), wide(second))))
 
 
 def norm_sq(tree: PyTree) -> Array:
@@ -245,6 +288,8 @@ def norms_sq(rows: PyTree) -> Array:
     """Return ‖row‖² of every row: [k, ...] -> [k]."""
 
     def of_leaf(leaf: Array) -> Array:
+        if layouts.mesh_of(leaf) is not None:
+            return jax.vmap(_unflattened_vdot)(products.wide(leaf), products.wide(leaf))
         flat = products.wide(leaf).reshape(leaf.shape[0], -1)
         return products.einsum("kd,kd->k", flat, flat)
 
@@ -255,10 +300,13 @@ def gram(rows: PyTree) -> Array:
     """Return ⟨row, row'⟩ of every two rows: [k, ...] -> [k, k]."""
 
     def of_leaf(leaf: Array) -> Array:
+        if layouts.mesh_of(leaf) is not None:  # flattening would gather a split leaf
+            return products.tensordot(products.wide(leaf), products.wide(leaf), [tuple(range(1, leaf.ndim))] * 2)
         flat = products.wide(leaf).reshape(leaf.shape[0], -1)
         return products.matmul(flat, flat.T)
 
-    return _total([of_leaf(leaf) for leaf in jax.tree.leaves(rows)])
+    leaves = pooling.flattened(rows) if pooling.pays(rows, 0, instead_of=num_rows(rows)) else jax.tree.leaves(rows)
+    return _total([of_leaf(leaf) for leaf in leaves])
 
 
 def distances_sq(rows: PyTree, params: PyTree) -> Array:
@@ -346,6 +394,11 @@ def _take(leaf: Array, indices: Array) -> Array:
     outside = jnp.nan if jnp.issubdtype(leaf.dtype, jnp.floating) else 0
     places = jnp.where(indices < 0, leaf.shape[0], indices)  # negative indices would count from the end
     return leaf.at[places].get(mode="fill", fill_value=outside)
+
+
+def _unflattened_vdot(first: Array, second: Array) -> Array:
+    """Return ⟨first, second⟩ on a mesh, where flattening would gather an array that is split."""
+    return products.tensordot(first, second, first.ndim)
 
 
 def _total(parts: list[Array]) -> Array:

@@ -7,6 +7,7 @@ is fine for the layers of networks, which do not use these functions.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import nonzeros
+from elastic_jax._core import nonzeros, pooling
 
 PyTree = Any
 
@@ -65,14 +66,31 @@ def product_or_rolls(
 
     def of_leaf(leaf: Array) -> Array:
         if not is_relative:
-            return by_product(leaf, matrix)
+            return _by_product(leaf, matrix)
         apart = leaf - leaf[:1]
-        return by_product(apart, matrix) - apart
+        return _by_product(apart, matrix) - apart
 
-    return jax.tree.map(of_leaf, rows)
+    return _mixed(of_leaf, rows, len(matrix))
 
 
-def by_product(leaf: Array, matrix: np.ndarray | Array) -> Array:
+def product(matrix: Array, rows: PyTree) -> PyTree:
+    """Return W X for a matrix [n, n] that may be traced, and rows [n, ...]."""
+    return _mixed(_by_product, rows, len(matrix), matrix)
+
+
+def permuted(rows: PyTree, sources: Array) -> PyTree:
+    """Return rows[sources] for a permutation int32[n], and rows [n, ...]."""
+    return _mixed(partial(jnp.take, axis=0, mode="fill"), rows, len(sources), sources)
+
+
+def _mixed(of_leaf: Callable[..., Array], rows: PyTree, num_rows: int, *given: Array) -> PyTree:
+    """Return `of_leaf(leaf, *given)` for every leaf, each row of which may depend on all rows."""
+    if pooling.pays(rows, num_rows, instead_of=2 * num_rows):
+        return pooling.combine(of_leaf, rows, *given)
+    return jax.tree.map(lambda leaf: of_leaf(leaf, *given), rows)
+
+
+def _by_product(leaf: Array, matrix: np.ndarray | Array) -> Array:
     """Mix one leaf [n, ...] by any matrix [n, n], in float32 or wider, with a single rounding."""
     rows = wide(leaf)
     return tensordot(jnp.asarray(matrix, rows.dtype), rows, 1).astype(leaf.dtype)
@@ -106,7 +124,7 @@ def _by_neighbours(rows: PyTree, nonzero: nonzeros.Entries, most: int, *, is_rel
 
         return lax.fori_loop(0, most, add, jnp.zeros_like(numbers)).astype(leaf.dtype)
 
-    return jax.tree.map(of_leaf, rows)
+    return _mixed(of_leaf, rows, n)
 
 
 def _by_rolls(

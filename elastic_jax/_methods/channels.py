@@ -19,13 +19,13 @@ from elastic_jax.drops import DropModel
 def total(state: Any, is_chosen: Array) -> PyTree:
     """Return (1/n) Σ_{(s,j) chosen} m_s^j for every receiver: bool[slot, receiver, sender] -> [n, ...]."""
     weights = jnp.where(is_chosen.transpose(1, 0, 2), 1.0 / is_chosen.shape[1], 0.0)
-    return stacked.weighted_sum(weights, state.messages, num_axes=2)
+    return stacked.unpool(stacked.pooled_sum(weights, state.messages, num_axes=2))
 
 
 def stand_ins(state: Any) -> PyTree:
     """Return (1/n) Σ_{(s,j) missing} m_s^i, the receiver's own messages in place of those in flight: [n, ...]."""
     num_missing = jnp.sum(state.due_steps > state.num_steps, axis=2)
-    return stacked.weighted_sums(num_missing.astype(float) / num_missing.shape[1], state.messages)
+    return stacked.unpool(stacked.weighted_sums(num_missing.astype(float) / num_missing.shape[1], state.messages))
 
 
 def staleness(state: Any) -> Array:

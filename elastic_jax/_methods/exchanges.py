@@ -25,6 +25,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._core import products
 from elastic_jax.base import Params, PyTree
 from elastic_jax.compressors import Compressor
 
@@ -44,7 +45,7 @@ def swap(rows: PyTree, partners: Array) -> PyTree:
     """Send each row to its partner: [k, ...] and int32[k] -> [k, ...]."""
     if partners.shape[0] == 2:
         return jax.tree.map(lambda leaf: leaf[::-1], rows)
-    return jax.tree.map(lambda leaf: jnp.take(leaf, partners, axis=0, mode="fill"), rows)
+    return products.permuted(rows, partners)
 
 
 def exchange(

@@ -17,7 +17,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, pooling
 from elastic_jax._methods.options import Step
 from elastic_jax.base import Communication, Info, Oracle, PyTree
 from elastic_jax.members import MemberModel
@@ -73,8 +73,12 @@ def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree
         return rows
     groups = np.arange(len(worker_weights), dtype=np.int32) // size
     weights = np.where(groups == np.unique(groups)[:, None], worker_weights, 0.0)
-    means = stacked.weighted_sum(jnp.asarray(weights / weights.sum(axis=1, keepdims=True)), rows)
-    return stacked.take_rows(means, jnp.asarray(groups))
+
+    def means(rows: PyTree) -> PyTree:
+        of_groups = stacked.weighted_sum(jnp.asarray(weights / weights.sum(axis=1, keepdims=True)), rows)
+        return stacked.take_slots(of_groups, jnp.asarray(groups))
+
+    return pooling.combine(means, rows) if pooling.pays(rows, len(groups), instead_of=2 * len(weights)) else means(rows)
 
 
 def communication(warmup_steps: int, group_size: int, *, num_workers: int) -> Communication:

@@ -53,6 +53,7 @@ from elastic_jax.base import (
     Late,
     Oracle,
     Params,
+    Pooled,
     PyTree,
     Shards,
     Stacked,
@@ -70,15 +71,15 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken: arrivals."""
-    params: Params
+    params: Pooled[Params]
     """[...], parameter units. x_t, stored at the server."""
-    opt_state: PyTree
+    opt_state: Pooled[PyTree]
     """The state of the server's optimiser."""
-    mean_grad: Params
+    mean_grad: Pooled[Params]
     """[...], gradient units. ū_t: the mean of all tables."""
-    tables: Corrected[Stacked[Params]]
+    tables: Corrected[Pooled[Stacked[Params]]]
     """[n, q, ...], gradient units. a_t^{i,j}: the last gradient of each function, initially 0."""
-    snapshots: Late[Stacked[Params]]
+    snapshots: Late[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. s_t^i: the parameters that each machine read at its last arrival."""
     read_steps: Stacked[Array]
     """int32[n], steps. The step at which each machine last read x."""
@@ -252,7 +253,7 @@ def build(
 
 def _replace_entry(tables: PyTree, place: Array, grad: PyTree, is_there: Array) -> tuple[PyTree, PyTree, PyTree]:
     """Return g, g - a^ij and the tables with a^ij = g, for `place` = i q + j; g is NaN unless `is_there`."""
-    entries = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), tables)
+    entries = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), tables)
     both = grad, stacked.subtract(grad, stacked.take_row(entries, place))
     # a branch makes XLA read the entry before the new one is written; otherwise it copies the tables in every step
     grad, change = jax.lax.cond(is_there, lambda both: both, partial(stacked.scale, jnp.nan), both)

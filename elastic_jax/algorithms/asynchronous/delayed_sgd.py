@@ -76,7 +76,7 @@ def step(
     drawn_delays = delays.draw(key_schedule, state.num_steps, workers)
     staleness = jnp.minimum(drawn_delays, state.num_steps)
     slots = jnp.where(drawn_delays <= max_delay, (state.num_steps - staleness) % (max_delay + 1), -1)
-    views = stacked.take_rows(state.history, slots)
+    views = stacked.take_slots(state.history, slots)
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)

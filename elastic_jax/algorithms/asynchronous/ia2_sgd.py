@@ -41,6 +41,7 @@ from elastic_jax.base import (
     Late,
     Oracle,
     Params,
+    Pooled,
     PyTree,
     Stacked,
     StepSize,
@@ -59,15 +60,15 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, one per arrival."""
-    params: Params
+    params: Pooled[Params]
     """[...], parameter units. x_t, stored at the server."""
-    opt_state: PyTree
+    opt_state: Pooled[PyTree]
     """The state of the server's optimiser."""
-    mean_grad: Params
+    mean_grad: Pooled[Params]
     """[...], gradient units. ḡ: the mean of `old_grads`."""
-    old_grads: Corrected[Stacked[Params]]
+    old_grads: Corrected[Pooled[Stacked[Params]]]
     """[n, ...], gradient units. g^i: the last gradient of each worker, initially 0."""
-    snapshots: Late[Stacked[Params]]
+    snapshots: Late[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. s_t^i: the parameters that each worker read at its last arrival."""
     read_steps: Stacked[Array]
     """int32[n], steps. The step at which each worker last read x."""

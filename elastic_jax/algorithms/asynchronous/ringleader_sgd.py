@@ -46,6 +46,7 @@ from elastic_jax.base import (
     Late,
     Oracle,
     Params,
+    Pooled,
     PyTree,
     Stacked,
     StepSize,
@@ -64,21 +65,21 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, one per arrival."""
-    params: Params
+    params: Pooled[Params]
     """[...], parameter units. x_t, stored at the server."""
-    opt_state: PyTree
+    opt_state: Pooled[PyTree]
     """The state of the server's optimiser."""
-    mean_grad: Params
+    mean_grad: Pooled[Params]
     """[...], gradient units. m̄: the mean of this round."""
-    next_mean_grad: Params
+    next_mean_grad: Pooled[Params]
     """[...], gradient units. The part of the next round's m̄ that has already arrived."""
-    grad_means: Corrected[Stacked[Params]]
+    grad_means: Corrected[Pooled[Stacked[Params]]]
     """[n, ...], gradient units. m^i: the mean gradient of each worker at the parameters that it holds."""
     num_grads: Stacked[Array]
     """int32[n]. b^i, the number of gradients in this mean; if it is 0, the mean does not count."""
     has_read: Stacked[Array]
     """bool[n]. Whether each worker has read x in this round."""
-    snapshots: Late[Stacked[Params]]
+    snapshots: Late[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. s_t^i: the parameters that each worker holds."""
     read_steps: Stacked[Array]
     """int32[n], steps. The step at which each worker last read x."""

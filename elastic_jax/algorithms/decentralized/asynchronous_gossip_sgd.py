@@ -36,7 +36,19 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen
-from elastic_jax.base import Algorithm, Begun, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import (
+    Algorithm,
+    Begun,
+    Constants,
+    Info,
+    Oracle,
+    Params,
+    Pooled,
+    PyTree,
+    Stacked,
+    StepSize,
+    Unmixed,
+)
 
 SGD_LIMIT = None
 """A step is one gradient, which enters x with weight 1/n. With one worker, there is no partner to average with."""
@@ -47,15 +59,15 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, one for each gradient of any worker."""
-    local_params: Unmixed[Stacked[Params]]
+    local_params: Unmixed[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. x_t^i."""
-    read_params: Begun[Stacked[Params]]
+    read_params: Begun[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. Parameters at which each worker computes its current gradient."""
     read_steps: Stacked[Array]
     """int32[n], steps. The value of `num_steps` when each worker started its gradient; 0 at the start."""
     jobs: Stacked[schedules.Jobs]
     """The current job of each worker; `remaining_times` holds r_t^i."""
-    opt_states: Stacked[PyTree]
+    opt_states: Pooled[Stacked[PyTree]]
     """[n, ...]. The state of each worker's optimiser."""
 
 

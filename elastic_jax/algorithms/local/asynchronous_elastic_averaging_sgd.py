@@ -34,7 +34,19 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen, timetables
-from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import (
+    Algorithm,
+    Anchored,
+    Constants,
+    Info,
+    Oracle,
+    Params,
+    Pooled,
+    PyTree,
+    Stacked,
+    StepSize,
+    Unmixed,
+)
 
 SGD_LIMIT = None
 """Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form is
@@ -46,9 +58,9 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, one for each gradient of any worker."""
-    anchor_params: Anchored[Params]
+    anchor_params: Anchored[Pooled[Params]]
     """[...], parameter units. z_t."""
-    local_params: Unmixed[Stacked[Params]]
+    local_params: Unmixed[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. x_t^i."""
     num_local_steps: Stacked[Array]
     """int32[n]. Steps taken by each worker."""
@@ -56,7 +68,7 @@ class State(NamedTuple):
     """int32[n], steps. The value of `num_steps` at each worker's last meeting with the anchor; 0 at the start."""
     jobs: Stacked[schedules.Jobs]
     """The current job of each worker; `remaining_times` holds r_t^i."""
-    opt_states: Stacked[PyTree]
+    opt_states: Pooled[Stacked[PyTree]]
     """[n, ...]. The state of each worker's optimiser."""
 
 

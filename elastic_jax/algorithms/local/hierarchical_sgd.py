@@ -40,7 +40,7 @@ from jax import Array, lax
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import averagings, bounds, frozen, timetables
-from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
 
@@ -61,15 +61,15 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, by each worker."""
-    outer_params: Params
+    outer_params: Pooled[Params]
     """[...], parameter units. w."""
-    outer_opt_state: PyTree
+    outer_opt_state: Pooled[PyTree]
     """The state of the outer optimiser."""
-    group_params: PyTree
+    group_params: Pooled[PyTree]
     """[G, ...], parameter units. z_q."""
-    base_params: PyTree
+    base_params: Pooled[PyTree]
     """[G, ...], parameter units. s_q."""
-    group_opt_states: PyTree
+    group_opt_states: Pooled[PyTree]
     """[G, ...]. The state of each group's optimiser."""
     local_params: Unmixed[Stacked[Params]]
     """[n, ...], parameter units. x_t^i."""
@@ -136,12 +136,12 @@ def step(
 
     # communicate, every H₁ steps: z_q = z_q + group(z_q - the mean of y^i in q), and at the end x^i = z_q
     def in_groups(now: State) -> State:
-        starts = stacked.take_rows(stacked.wide(now.group_params), workers // size)
-        deltas = _group_means(stacked.subtract(starts, now.local_params), num_groups)  # exactly 0 where nothing moved
+        starts, y = stacked.take_slots(stacked.wide(now.group_params), workers // size), stacked.pool(now.local_params)
+        deltas = _group_means(stacked.subtract(starts, y), num_groups)  # exactly 0 where nothing moved
         moves, new_states = stacked.update_optimizers(group_optimizer, deltas, now.group_opt_states, now.group_params)
         now = now._replace(group_params=stacked.add(now.group_params, moves), group_opt_states=new_states)
         now = lax.cond(is_global, between_groups, lambda same: same, now)
-        return now._replace(local_params=stacked.take_rows(now.group_params, workers // size))
+        return now._replace(local_params=stacked.unpool(stacked.take_slots(now.group_params, workers // size)))
 
     # every H₁ H₂ steps: w = w + outer(the mean of s_q - z_q), s_q = z_q = b z_q + (1 - b) w
     def between_groups(now: State) -> State:
@@ -326,6 +326,4 @@ def _levels(moment: Any, *, size: int, every: int, first: int | None) -> list[tu
 def _group_means(rows: PyTree, num_groups: int) -> PyTree:
     """Return the mean of each group of consecutive rows: [n, ...] -> [G, ...]."""
     n = stacked.num_rows(rows)
-    return stacked.weighted_sum(
-        jnp.asarray(np.kron(np.eye(num_groups), np.full(n // num_groups, num_groups / n))), rows
-    )
+    return stacked.pooled_sum(jnp.asarray(np.kron(np.eye(num_groups), np.full(n // num_groups, num_groups / n))), rows)

@@ -171,10 +171,7 @@ def build(
 
 def _average(rows: PyTree, old_duals: PyTree, *, step_size: Any) -> tuple[PyTree, PyTree]:
     """Replace the rows by their mean, and update the duals by what this removes."""
-    numbers = stacked.wide(rows)
-    removed = numbers
-    for _ in range(2):  # the second time removes the rounding error of the mean, which would accumulate in the duals
-        removed = jax.tree.map(lambda leaf, one: leaf - one[None], removed, stacked.worker_mean(removed))
+    removed = stacked.centered(stacked.wide(rows))  # the rounding error of the mean would accumulate in the duals
     return duals.exchanged(rows, removed, old_duals, step_size)
 
 

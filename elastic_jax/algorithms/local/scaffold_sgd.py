@@ -104,15 +104,17 @@ def step(
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
     keys, workers = base.split_key(key), state.participants
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
+    rows = None if num_sampled == num_workers else workers
 
     # read: v^i = x^i
-    views, own_states = state.local_params, stacked.take_rows(state.opt_states, workers)
+    views, own_states = state.local_params, stacked.take_rows(state.opt_states, rows)
     own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i + α (q^i - q)
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
-    differences = _less(stacked.take_rows(state.controls, workers), state.mean_control)
+    own_controls = stacked.take_rows(state.controls, rows)
+    differences = _less(own_controls, state.mean_control)
     corrections = stacked.scale(duals.step_size_now(step_size, state.num_steps), differences)
     stepped_params = stacked.add(stacked.add(views, updates), corrections)
 
@@ -122,16 +124,16 @@ def step(
         z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
         size = duals.step_size_of_round(step_size, state.num_steps, period, first_exchange)
         new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
-        moved = stacked.worker_mean(stacked.subtract(new, stacked.take_rows(state.controls, workers)))
+        moved = stacked.worker_mean(stacked.subtract(new, own_controls))
         mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, moved))
-        return stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, workers, new), mean
+        return stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
 
     unserved = stepped_params, state.round_start, state.controls, state.mean_control
     x, z, controls, mean_control = lax.cond(is_due, serve, lambda: unserved)
 
     # apply, and draw the participants of the next round
     drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
-    opt_states = stacked.put_rows(state.opt_states, workers, own_states)
+    opt_states = stacked.put_rows(state.opt_states, rows, own_states)
     new_state = State(state.num_steps + 1, jnp.where(is_due, drawn, workers), x, z, controls, mean_control, opt_states)
     change = stacked.subtract(stacked.worker_mean(x), stacked.worker_mean(views))
     return new_state, base.info(

@@ -52,6 +52,7 @@ from elastic_jax.base import (
     Info,
     Oracle,
     Params,
+    Pooled,
     PyTree,
     Stacked,
     StepSize,
@@ -74,9 +75,9 @@ class State(NamedTuple):
     """[...], parameter units. x_t, a virtual iterate; () with piggyback."""
     received_params: Undelivered[Stacked[Params]]
     """[n, ...], parameter units. y_t^i: the parameters with everything that worker i has received."""
-    pendings: Stacked[PyTree]
+    pendings: Pooled[Stacked[PyTree]]
     """[n receiver, n sender, ...], parameter units. P_t^ij: what j still has to send to i; () without piggyback."""
-    stand_ins: Substituted[Stacked[PyTree]]
+    stand_ins: Substituted[Pooled[Stacked[PyTree]]]
     """[n receiver, n sender, ...], parameter units. S_t^ij: what i uses instead; () unless piggyback and substitute."""
     num_missing: Stacked[Array]
     """int32[n receiver, n sender]. Number of messages from j that are missing from the parameters of i."""
@@ -127,7 +128,7 @@ def step(
     # read: v^i = y^i + (1/n) Σ_j S^ij
     views = state.received_params
     if piggyback and substitute:
-        views = stacked.add(views, jax.vmap(stacked.worker_mean)(state.stand_ins))
+        views = stacked.add(views, stacked.unpool(jax.vmap(stacked.worker_mean)(state.stand_ins)))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
@@ -155,13 +156,13 @@ def step(
 
 def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
     """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
-    shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
+    shares, updates = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0), stacked.pool(updates)
     # two sums, so that P^ij + u^j is computed only once, to be stored
-    resent, sent = jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.weighted_sum(shares, updates)
+    resent, sent = jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.pooled_sum(shares, updates)
     pendings = jax.tree.map(lambda old, new: old + new[None], state.pendings, updates)
     stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates) if substitute else ()
     return state._replace(
-        received_params=stacked.add(state.received_params, stacked.add(resent, sent)),
+        received_params=stacked.add(state.received_params, stacked.unpool(stacked.add(resent, sent))),
         pendings=_keep(~is_delivered, pendings),
         stand_ins=_keep(~is_delivered, stand_ins),
         num_missing=jnp.where(is_delivered, 0, state.num_missing + 1),

@@ -1,0 +1,146 @@
+"""Combine the rows of workers on a mesh, without sending all rows to all devices.
+
+Rows are split by worker, so XLA gathers them for a permutation or a product with an n x n matrix: n P for each device.
+But such operations treat each entry of the parameters separately. If the rows are *pooled*, each of g devices holds
+1/g of the entries of all rows, and combines them alone. An all-to-all converts between the two layouts, and a device
+receives less than its own rows in each direction, whatever n.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+from jax.sharding import AbstractMesh, Mesh, PartitionSpec
+
+from elastic_jax._core import layouts
+from elastic_jax._core.layouts import AXIS
+
+PyTree = Any
+
+
+def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ...] = ()) -> PyTree:
+    """Return `layouts.specs`, but with the last axis that the groups divide split over "workers", if there is one.
+
+    Trees with few entries after their `leading` axes stay as they are.
+    """
+    usual, size = layouts.specs(tree, mesh, leading), layouts.num_groups(mesh)
+    if size == 1 or not _is_large(tree, len(leading)):
+        return usual
+    return jax.tree.map(lambda leaf, spec: _pooled(spec, _axis(leaf, spec, mesh, len(leading))), tree, usual)
+
+
+def pays(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1) -> bool:
+    """Return whether rows are large, on a mesh, and `combine` makes a device receive fewer than `instead_of` rows."""
+    size = layouts.num_groups(layouts.mesh_of(rows))
+    if size == 1 or not _is_large(rows, num_axes):
+        return False
+    shape = jax.tree.leaves(rows)[0].shape[:num_axes]
+    received = math.prod(shape) / size + (num_results if num_results % size else num_results / size)
+    return shape[-1] % size == 0 and received < instead_of
+
+
+def combine(function: Callable[..., Array], rows: PyTree, *given: Array, num_axes: int = 1) -> PyTree:
+    """Return `function(leaf, *given)` for each leaf, computed on pooled rows; call it only if that `pays`.
+
+    Args:
+        function: [r, ...] -> [k, ...]; it treats all entries alike and separately, whatever their shape.
+        rows: [r, ...], split by worker along the last of their first `num_axes` axes.
+        *given: small arrays, which all devices get.
+        num_axes: number of axes that `function` replaces by one.
+
+    Returns:
+        leaves [k, ...], split by worker if the groups divide k, and otherwise replicated.
+    """
+    mesh = layouts.mesh_of(rows)
+    size = layouts.num_groups(mesh)
+
+    def on_device(block: Array, *given: Array) -> Array:
+        shape, result = block.shape[num_axes:], function(_exchanged(block, num_axes, size), *given)
+        if len(result) % size:
+            result = lax.all_gather(result, AXIS, axis=1, tiled=True)
+        else:
+            result = lax.all_to_all(result, AXIS, 0, 1, tiled=True)
+        return result[:, : math.prod(shape)].reshape(-1, *shape)
+
+    def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
+        if math.prod(leaf.shape[num_axes:]) < size or not jnp.issubdtype(leaf.dtype, jnp.floating):
+            return function(leaf, *given)
+        after = PartitionSpec(None if len(jax.eval_shape(function, leaf, *given)) % size else AXIS, *spec[num_axes:])
+        return _on_devices(on_device, mesh, (spec, *[PartitionSpec()] * len(given)), after)(leaf, *given)
+
+    return _with_specs(of_leaf, rows, mesh, num_axes)
+
+
+def convert(rows: PyTree, *, to_pooled: bool) -> PyTree:
+    """Move rows [n, ...] from their workers to the layout of `specs`, or back; without a mesh, return them."""
+    mesh = layouts.mesh_of(rows)
+    if mesh is None or not pays(rows, 0, instead_of=math.inf):
+        return rows
+
+    def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
+        if (axis := _axis(leaf, spec, mesh, 1)) is None:
+            return leaf
+        order = 1 if to_pooled else -1
+        (split, joined), (before, after) = (axis, 0)[::order], (spec, _pooled(spec, axis))[::order]
+        return _on_devices(lambda block: lax.all_to_all(block, AXIS, split, joined, tiled=True), mesh, before, after)(
+            leaf
+        )
+
+    return _with_specs(of_leaf, rows, mesh, 1)
+
+
+def flattened(rows: PyTree) -> list[Array]:
+    """Return the leaves [k, ...] pooled as matrices [k, d], with entries in any order and padded with 0."""
+    mesh = layouts.mesh_of(rows)
+    on_device = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
+
+    def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
+        return _on_devices(on_device, mesh, spec, PartitionSpec(None, (*filter(None, spec[1:]), AXIS)))(leaf)
+
+    return jax.tree.leaves(_with_specs(of_leaf, rows, mesh, 1))
+
+
+def _with_specs(of_leaf: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:
+    return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (*[None] * (num_axes - 1), AXIS)))
+
+
+def _on_devices(function: Callable[..., Array], mesh: Any, before: Any, after: Any) -> Callable[..., Array]:
+    return jax.jit(jax.shard_map(function, mesh=mesh, in_specs=before, out_specs=after, check_vma=False), inline=True)
+
+
+def _is_large(tree: PyTree, num_axes: int) -> bool:
+    """Return whether a row is so large that its bytes matter more than the number of exchanges."""
+    return sum(math.prod(leaf.shape[num_axes:]) for leaf in jax.tree.leaves(tree)) >= layouts.SMALLEST_SPLIT
+
+
+def _axis(leaf: Array, spec: PartitionSpec, mesh: Mesh | AbstractMesh, num_axes: int) -> int | None:
+    """Return the last axis of a leaf of floats, after the first `num_axes`, of which each device can take a part."""
+    if not jnp.issubdtype(leaf.dtype, jnp.floating):
+        return None
+    for axis in reversed(range(num_axes, leaf.ndim)):
+        is_shared = axis < len(spec) and spec[axis] is not None
+        if leaf.size and leaf.shape[axis] % (mesh.size if is_shared else layouts.num_groups(mesh)) == 0:
+            return axis
+    return None
+
+
+def _pooled(spec: PartitionSpec, axis: int | None) -> PartitionSpec:
+    """Move "workers" to `axis`, if there is one."""
+    if axis is None:
+        return spec
+    names = [None if name == AXIS else name for name in (*spec, *[None] * (axis + 1 - len(spec)))]
+    names[axis] = AXIS if names[axis] is None else (names[axis], AXIS)
+    return PartitionSpec(*names)
+
+
+def _exchanged(block: Array, num_axes: int, size: int) -> Array:
+    """Flatten a device's rows after `num_axes` axes, pad them with 0, and exchange them for a part of all rows."""
+    length = math.prod(block.shape[num_axes:])
+    flat = jnp.pad(block.reshape(*block.shape[:num_axes], length), [(0, 0)] * num_axes + [(0, -length % size)])
+    return lax.all_to_all(flat, AXIS, num_axes, num_axes - 1, tiled=True)
