@@ -82,10 +82,10 @@ def test_a_measurement_counts_only_in_the_steps_in_which_it_is_due():
 
 @pytest.mark.slow
 def test_nothing_is_allocated():
-    """The state would have 17 GB."""
-    params = {"weight": jax.ShapeDtypeStruct((2**15, 2**15), jnp.float32)}
-    found = run.footprint(local(None), params, batches(side=2**15))
-    assert found.memory > found.state == 4 + 2**34
+    """The state would have 1.1 TB, in a leaf whose entries cannot be counted in 32 bits."""
+    params = {"weight": jax.ShapeDtypeStruct((2**18, 2**18), jnp.float32)}
+    found = run.footprint(local(None), params, batches(side=2**18))
+    assert found.memory > found.state == 4 + 2**40
     assert found[2:] == (0, 0, 0)
 
 

@@ -64,6 +64,14 @@ def quick_flags() -> str:
     return " ".join(f"--{name}={str(value).lower()}" for name, value in known_options(QUICK).items())
 
 
+def for_large_arrays(num_entries: int) -> dict[str, Any]:
+    """Return the options that XLA needs for a program in which a device has an array with so many entries.
+
+    One of its passes counts the entries of a matrix-vector product in 32 bits, and aborts the process (JAX 0.10.2).
+    """
+    return {"xla_disable_hlo_passes": "gemv-rewriter"} if num_entries >= 2**31 else {}
+
+
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of XLA's compiler options that the installed version supports; this starts the backend."""
     return {name: value for name, value in options.items() if _is_known(name, value)}

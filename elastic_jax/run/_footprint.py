@@ -13,6 +13,7 @@ from jax.stages import Compiled
 
 from elastic_jax import base, devices, keys, oracles, stacked
 from elastic_jax._core import arguments, collectives, layouts, units
+from elastic_jax._core.jax_internals import for_large_arrays
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
@@ -80,13 +81,14 @@ def footprint(
         devices.check_divisible("num_workers", algorithm.num_workers, devices.check_mesh("mesh", mesh))
     data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
-    loop = compile_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
-    text, buffers = loop.as_text(), loop.memory_analysis()
-    if text is None or buffers is None:
-        raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
     state = jax.eval_shape(algorithm.init, keys.unrolled(jax.random.key(0)), params)
     if mesh is not None:
         state = jax.tree.map(_share, state, devices.shardings(state, mesh))
+    options = for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state)))
+    loop = compile_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics), options=options)
+    text, buffers = loop.as_text(), loop.memory_analysis()
+    if text is None or buffers is None:
+        raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
     results = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
     return Footprint(
@@ -118,11 +120,8 @@ def compile_loop(
         core = jax.tree.map(_on, core, devices.shardings(core, mesh))
         rows, key = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
         data = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
-    return (
-        _program.compiled(program)
-        .lower(core, rows, key, data, *[np.int32(0)] * 3, np.True_)
-        .compile(dict(options or {}))
-    )
+    lowered = _program.compiled(program).lower(core, rows, key, data, *[np.int32(0)] * 3, np.True_)
+    return lowered.compile(dict(options) if options else None)
 
 
 def _on(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
