@@ -9,6 +9,7 @@ writes. Other reads can be worse for the loss, as for `delays`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial, reduce
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax.compressors import split
 from elastic_jax.compressors.entrywise import largest as largest_entries
 from elastic_jax.compressors.entrywise import num_kept
 
@@ -239,10 +241,11 @@ def _alternating(key: Array, step: Array, writes: PyTree) -> PyTree:
 
 def _largest(key: Array, step: Array, writes: PyTree, *, fraction: float) -> PyTree:
     del key, step
-    magnitudes = jnp.abs(_flatten(writes))
-    num_elements = magnitudes.shape[1]
-    chosen = partial(largest_entries, k=num_kept(fraction, num_elements))
-    return _unflatten(stacked.map_rows(chosen, magnitudes, in_turn=True), writes)
+    k = num_kept(fraction, sum(math.prod(leaf.shape[1:]) for leaf in jax.tree.leaves(writes)))
+    if split.shared_mesh(writes):
+        widest = jax.eval_shape(_flatten, writes).dtype
+        return jax.vmap(partial(split.largest, k=k))(jax.tree.map(lambda leaf: jnp.abs(leaf).astype(widest), writes))
+    return _unflatten(lax.map(partial(largest_entries, k=k), jnp.abs(_flatten(writes))), writes)
 
 
 def _trace(key: Array, step: Array, writes: PyTree, *, recorded: np.ndarray) -> PyTree:

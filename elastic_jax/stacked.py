@@ -350,20 +350,23 @@ def update_one_optimizer(
     return update, new_state, updates, subtract(update, weighted_sum(weights, updates))
 
 
-def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool) -> PyTree:
+def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool, is_split: bool = False) -> PyTree:
     """Apply `function` to every row: one after the other, or all at once by `vmap`.
 
     On a mesh each device does so for its own rows. XLA would send all rows to all devices for a loop or a top-k.
-    Devices that share a worker each get its whole row: a cumulative sum along a split axis takes quadratic time.
+    Devices that share a worker each get its whole row, unless `is_split` says that `function` can work on split leaves.
     """
 
     def mapped(*rows: PyTree) -> PyTree:
         return lax.map(lambda row: function(*row), rows) if in_turn else jax.vmap(function)(*rows)
 
     mesh = layouts.mesh_of(rows)
-    if mesh is None or num_rows(rows) % layouts.num_groups(mesh):
+    if mesh is None:
         return mapped(*rows)
-    own = PartitionSpec(layouts.AXIS)
+    axis = None if num_rows(rows) % layouts.num_groups(mesh) else layouts.AXIS
+    if is_split and layouts.devices_per_worker(mesh) > 1:
+        return jax.jit(jax.vmap(function, spmd_axis_name=axis), inline=True)(*rows)
+    own = PartitionSpec(axis)
     spread = jax.shard_map(mapped, mesh=mesh, in_specs=own, out_specs=own, check_vma=False)
     return jax.jit(spread, inline=True)(*rows)
 

@@ -104,7 +104,8 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
         given = {str(number): item for number, item in enumerate(value.args)} | value.keywords
         return record(value.func) | {name: record(item) for name, item in given.items()}
     if hasattr(value, "_asdict"):
-        return {name: record(item) for name, item in value._asdict().items()}
+        left_out = getattr(value, "UNRECORDED", ())
+        return {name: record(item) for name, item in value._asdict().items() if name not in left_out}
     if isinstance(value, Mapping):
         return {str(name): record(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):

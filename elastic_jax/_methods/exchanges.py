@@ -17,6 +17,7 @@ steps.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -72,8 +73,8 @@ def exchange(
     received, num_failures = sent, jnp.zeros(partners.shape, jnp.int32)
     if quantizer is not None:
         apart = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
-        received, num_failures = jax.vmap(partial(_decode, quantizer=quantizer))(
-            keys[partners], sent, references, apart
+        received, num_failures = _of_each(
+            quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, apart
         )
     if partners.shape[0] > 2:  # two workers always have a partner
         received = stacked.where_rows(is_met, received, references)
@@ -114,4 +115,8 @@ def _norms(quantizer: Compressor | None, rows: PyTree) -> Array:
     """Return float32[k], the norms of the rows in the norm of the quantiser."""
     assert quantizer is not None
     assert quantizer.nearness is not None
-    return jax.vmap(quantizer.nearness.norm)(rows).astype(jnp.float32)
+    return jnp.asarray(_of_each(quantizer, quantizer.nearness.norm, rows), jnp.float32)
+
+
+def _of_each(quantizer: Compressor, function: Callable[..., PyTree], *rows: PyTree) -> PyTree:
+    return stacked.map_rows(function, *rows, in_turn=False, is_split=quantizer.gathers != "message")

@@ -9,21 +9,41 @@ An entry that one of n workers sends is n times as large in the second mean, whi
 
 from __future__ import annotations
 
+from functools import partial
+
 import jax
 import jax.numpy as jnp
-from jax import Array
+from jax import Array, lax
 
 from elastic_jax import stacked
+from elastic_jax._core.layouts import AXIS
 from elastic_jax.base import PyTree
-from elastic_jax.compressors import Compressor
+from elastic_jax.compressors import Compressor, split
 
 MEANS = ("workers", "senders")
 
 
 def mean(shares: Array, messages: PyTree, *, compressor: Compressor, mean_over: str) -> PyTree:
     """Return the mean of `messages` [n, ...] with the weights `shares` float[n], which add up to 1: [...]."""
-    total = stacked.weighted_sum(shares, messages)
     if mean_over == "workers" or not compressor.is_sparse:  # a quantiser sends its zeros, too
-        return total
-    sent = stacked.weighted_sum(shares, jax.tree.map(lambda rows: (rows != 0).astype(rows.dtype), messages))
-    return jax.tree.map(lambda leaf, share: leaf / jnp.where(share > 0, share, 1), total, sent)
+        return stacked.weighted_sum(shares, messages)
+    if split.has_groups(messages):
+        return split.over_workers(partial(_of_part, shares), messages)
+    return jax.tree.map(lambda rows: _divided(*_sums(shares, rows)), messages)
+
+
+def _sums(shares: Array, rows: Array) -> tuple[Array, Array]:
+    return stacked.weighted_sum(shares, rows), stacked.weighted_sum(shares, (rows != 0).astype(rows.dtype))
+
+
+def _divided(total: Array, share: Array) -> Array:
+    return total / jnp.where(share > 0, share, 1)
+
+
+def _of_part(shares: Array, own: Array) -> Array:
+    """Return a device's part of the mean. Two all-reduces would cost twice as much as the mean of dense messages."""
+    if len(own) == 1:
+        return _divided(*_sums(shares, split.parts(own)))
+    sums = jnp.stack(_sums(shares.reshape(-1, len(own))[lax.axis_index(AXIS)], stacked.wide(own)))
+    parts = split.parts(sums).reshape(lax.axis_size(AXIS), 2, -1)
+    return _divided(*stacked.weighted_sum(jnp.ones(len(parts)), parts).astype(own.dtype))

@@ -25,11 +25,12 @@ from elastic_jax import stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.compressors.casts import bfloat16 as bfloat16
 from elastic_jax.compressors.casts import float16 as float16
+from elastic_jax.compressors.compressor import GATHERED, check_decodes_alone, constant, decode_whole, sizes
 from elastic_jax.compressors.compressor import AllReduce as AllReduce
 from elastic_jax.compressors.compressor import Compressor as Compressor
 from elastic_jax.compressors.compressor import Nearness as Nearness
-from elastic_jax.compressors.compressor import check_decodes_alone, constant, decode_whole, sizes
 from elastic_jax.compressors.compressor import contracted as contracted
+from elastic_jax.compressors.compressor import scoped as scoped
 from elastic_jax.compressors.entrywise import LARGE
 from elastic_jax.compressors.entrywise import chunk_top_k as chunk_top_k
 from elastic_jax.compressors.entrywise import four_means as four_means
@@ -57,12 +58,17 @@ def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTr
     """Return C(message) for every worker: key[k] and [k, ...] -> [k, ...].
 
     Large messages are compressed one after the other, because a batched selection scatters and does not fit into the
-    cache.
+    cache. On a mesh, each device compresses only its own workers' messages; `vmap` of `compress` would gather them.
     """
     if is_identity(compressor):
         return messages
+    if is_identity(compressor):
+        return messages
     num_elements = stacked.num_elements(messages) // stacked.num_rows(messages)
-    return stacked.map_rows(partial(compress, compressor), keys, messages, in_turn=num_elements > LARGE)
+    is_split = compressor.gathers != "message"
+    return stacked.map_rows(
+        partial(compress, compressor), keys, messages, in_turn=num_elements > LARGE, is_split=is_split
+    )
 
 
 def residual_fraction(compressor: Compressor, message: PyTree) -> float | None:
@@ -95,6 +101,7 @@ def identity() -> Compressor:
         variance_factor=partial(constant, value=0.0),
         is_pathwise=True,
         is_shrinking=True,
+        gathers="nothing",
     )
 
 
@@ -115,6 +122,7 @@ def check(compressor: Compressor | None, *, name: str = "compressor", has_refere
     if compressor is None:
         return identity()
     checked = arguments.instance(name, compressor, Compressor, "e.g. compressors.top_k(0.01)")
+    arguments.one_of(f"{name}.gathers", checked.gathers, GATHERED)
     return checked if has_reference else check_decodes_alone(name, checked)
 
 

@@ -12,6 +12,7 @@ from jax import Array, lax
 
 from elastic_jax._core import descriptions
 from elastic_jax.base import PyTree
+from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, constant, decode_whole, sizes
 
 
@@ -55,6 +56,7 @@ def _cast(dtype: str, contraction_factor: Any) -> Compressor:
         is_pathwise=True,
         is_shrinking=False,
         all_reduce=AllReduce(_no_factors, partial(_mean, dtype=dtype)),
+        gathers="nothing",
     )
 
 
@@ -84,7 +86,11 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: 
     n = len(leaves[0])
     shares = [_rounded(_rounded(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
     # after its first step, DDP arranges the bucket in the order in which the gradients were ready
-    sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
+    if split.has_groups(rows):
+        ends = lax.cond(num_steps == 0, lambda: _ring_ends(shares), lambda: _ring_ends(shares[::-1])[::-1])
+        sums = jax.tree.leaves(split.over_workers(_sum_in_order, treedef.unflatten(shares), treedef.unflatten(ends)))
+    else:
+        sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
     mean = [total.astype(leaf.dtype) for total, leaf in zip(sums, leaves, strict=True)]
     return jax.tree.unflatten(treedef, mean), _encode_cast(None, rows, dtype=dtype), factors
 
@@ -99,7 +105,7 @@ def _in_bucket(leaves: list[Array]) -> list[Array]:
 def _ring_sum(rows: Array) -> Array:
     """Return Σ_i rows[i], [n, d] -> [d]: chunk c goes down the ring from worker c - 1 to c; each adds its own."""
     n, size = rows.shape
-    length = 2 * -(-size // (2 * n))  # gloo cuts a chunk into two equal segments
+    length = _chunk_length(size, n)
     chunks = jnp.pad(rows, ((0, 0), (0, n * length - size))).reshape(n, n, length)
 
     def own(hop: Array | int) -> Array:
@@ -109,3 +115,33 @@ def _ring_sum(rows: Array) -> Array:
         jnp.int32(2), jnp.int32(n + 1), lambda hop, sums: jnp.roll(sums, -1, axis=0) + own(hop), own(1)
     )
     return sums.reshape(-1)[:size]
+
+
+def _chunk_length(size: int, n: int) -> int:
+    return 2 * -(-size // (2 * n))  # gloo cuts a chunk into two equal segments
+
+
+# The same sums on a mesh, where leaves cannot be joined into one vector without gathering them.
+
+
+def _ring_ends(leaves: list[Array]) -> list[Array]:
+    """Return c for every entry of leaves [n, ...] that are sent as one vector: int32[...]."""
+    starts = np.cumsum([0, *(leaf[0].size for leaf in leaves)]).tolist()
+    length, ends = _chunk_length(starts[-1], len(leaves[0])), []
+    for leaf, start in zip(leaves, starts, strict=False):
+        chunk = jnp.full(leaf.shape[1:], start // length, jnp.int32)
+        for border in range(length - start % length, leaf[0].size, length):
+            chunk += (split.numbers(chunk.shape) >= np.uint32(border)).astype(jnp.int32)
+        ends.append(chunk)
+    return ends
+
+
+def _sum_in_order(own: Array, ends: Array) -> Array:
+    """Add up this device's part of the entries, each from worker c - 1 down to c."""
+    rows, ends = split.parts(own), split.own_part(ends)
+
+    def value(hop: Array | int) -> Array:
+        return jnp.take_along_axis(rows, (ends[None] - hop) % len(rows), axis=0)[0]
+
+    total: Array = lax.fori_loop(jnp.int32(2), jnp.int32(len(rows) + 1), lambda hop, part: part + value(hop), value(1))
+    return total

@@ -14,9 +14,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
-from jax import Array
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax._core.layouts import MODEL_AXIS
+from elastic_jax.compressors import split
 
 SIDE = 64
 """Maximum side of the chunks of a matrix; a vector's have its square."""
@@ -35,9 +42,13 @@ class Parts(NamedTuple):
         return slice(self.start, self.start + self.number * self.length)
 
 
+Region = tuple[Parts, Parts]
+"""The rows and the columns of chunks of equal size."""
+
+
 def shape(leaf: Any) -> tuple[int, int]:
     """Return the numbers of rows and columns of a leaf as it is divided; a vector is one row."""
-    return (math.prod(leaf.shape[:-1]), leaf.shape[-1]) if len(leaf.shape) > 1 else (1, leaf.size)
+    return split.as_matrix(leaf.shape)
 
 
 def sizes(leaf: Any, *, divisor: int | None = None) -> Iterator[tuple[int, int]]:
@@ -47,28 +58,74 @@ def sizes(leaf: Any, *, divisor: int | None = None) -> Iterator[tuple[int, int]]
 
 
 def apply(
-    function: Callable[[int, Array], Array], leaf: Array, *, longest: int = SIDE**2, divisor: int | None = None
+    function: Callable[[Any, Array], Array],
+    leaf: Array,
+    *,
+    key: Array | None = None,
+    longest: int = SIDE**2,
+    divisor: int | None = None,
 ) -> Array:
-    """Replace the chunks of a leaf.
+    """Replace the chunks of a leaf. If devices share it, each gets a band of whole chunks.
 
     Args:
-        function: `function(place, chunks [c, h, w]) -> [c, h, w]`, called once for each size of chunks; `place` is its
-            number.
+        function: `function(keys [c], chunks [c, h, w]) -> [c, h, w]`, called for each size of chunks.
         leaf: [...], not empty.
+        key: from which each chunk gets its own; None gives None.
         longest: maximum length of the chunks of a vector.
         divisor: if given, each side is cut by its largest divisor that is at most this.
     """
+    regions = _regions(leaf, longest, divisor)
+    if not split.is_split(leaf):
+        replaced: Array = split.whole(partial(_of_leaf, function, regions), leaf, key)
+        return replaced
+    bands = split.bands(leaf, (regions[0][0].length, regions[0][1].length))
+    return bands.replace(partial(_of_band, function, regions, bands), leaf, key)
+
+
+def _of_leaf(function: Callable[[Any, Array], Array], regions: list[Region], leaf: Array, key: Array | None) -> Array:
     matrix = leaf.reshape(shape(leaf))
     result = matrix
-    for place, (rows, columns) in enumerate(_regions(leaf, longest, divisor)):
-        region = rows.all, columns.all
-        grid = matrix[region].reshape(rows.number, rows.length, columns.number, columns.length).swapaxes(1, 2)
-        changed = function(place, grid.reshape(-1, rows.length, columns.length)).reshape(grid.shape)
-        result = result.at[region].set(changed.swapaxes(1, 2).reshape(matrix[region].shape))
+    for place, (rows, columns) in enumerate(regions):
+        changed = _changed(partial(function, _keys(key, place, rows, columns)), matrix, rows, columns)
+        result = result.at[rows.all, columns.all].set(changed)
     return result.reshape(leaf.shape)
 
 
-def _regions(leaf: Any, longest: int = SIDE**2, divisor: int | None = None) -> list[tuple[Parts, Parts]]:
+def _of_band(
+    function: Callable[[Any, Array], Array], regions: list[Region], bands: split.Bands, band: Array, key: Array | None
+) -> Array:
+    """Replace the chunks of one band, with the keys that they have in the whole leaf."""
+    device, result = lax.axis_index(MODEL_AXIS), band
+    for place, region in enumerate(regions):
+        across, keys = region[bands.axis], _keys(key, place, *region)
+        # Shorter last chunks belong to one device, which has just treated them as whole ones. The others drop theirs.
+        owner, start = divmod(across.start, bands.length)
+        own = across._replace(start=start) if across.start else across._replace(number=bands.length // across.length)
+        rows, columns = (region[0], own) if bands.axis else (own, region[1])
+        if keys is not None:
+            first = 0 if across.start else device * own.number * (1 if bands.axis else columns.number)
+            grid = np.arange(rows.number)[:, None] * region[1].number + np.arange(columns.number)
+            keys = keys[first + grid.reshape(-1).astype(np.int32)]
+        changed = _changed(partial(function, keys), band, rows, columns)
+        if across.start:
+            changed = jnp.where(device == owner, changed, result[rows.all, columns.all])
+        result = result.at[rows.all, columns.all].set(changed)
+    return result
+
+
+def _changed(function: Callable[[Array], Array], matrix: Array, rows: Parts, columns: Parts) -> Array:
+    """Return one region of a matrix, with `function` applied to its chunks."""
+    region = matrix[rows.all, columns.all]
+    grid = region.reshape(rows.number, rows.length, columns.number, columns.length).swapaxes(1, 2)
+    changed = function(grid.reshape(-1, rows.length, columns.length)).reshape(grid.shape)
+    return changed.swapaxes(1, 2).reshape(region.shape)
+
+
+def _keys(key: Array | None, place: int, rows: Parts, columns: Parts) -> Array | None:
+    return None if key is None else jax.random.split(jax.random.fold_in(key, place), rows.number * columns.number)
+
+
+def _regions(leaf: Any, longest: int = SIDE**2, divisor: int | None = None) -> list[Region]:
     """Return the regions of a leaf whose chunks have equal sizes: at most four."""
     num_rows, num_columns = shape(leaf)
     if divisor is not None:

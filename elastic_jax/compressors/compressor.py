@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -16,7 +16,7 @@ from elastic_jax._core import arguments, descriptions
 from elastic_jax._core.descriptions import as_text
 from elastic_jax._core.products import wide as wide
 from elastic_jax.base import PyTree
-from elastic_jax.compressors import chunks
+from elastic_jax.compressors import chunks, split
 
 
 class Nearness(NamedTuple):
@@ -72,6 +72,16 @@ class Compressor(NamedTuple):
     """True if only some entries are sent, and the others are decoded as 0."""
     all_reduce: AllReduce | None = None
     """The mean that `data_parallel_sgd` takes; None if each is compressed alone, and all are gathered."""
+    gathers: str = "message"
+    """What each device must hold whole if several share a worker. "message": `encode` and `decode` get all of it.
+    "nothing": they get split leaves, which is right if they keep their shapes, and use only entrywise operations and
+    reductions. "leaves" is for `scoped`, which gathers them one by one. The result does not depend on it."""
+
+    UNRECORDED = ("gathers",)  # type: ignore[misc]
+    """Fields that run folders leave out."""
+
+
+GATHERED = ("message", "leaves", "nothing")
 
 
 def check_decodes_alone(name: str, compressor: Compressor) -> Compressor:
@@ -92,6 +102,7 @@ def check_decodes_alone(name: str, compressor: Compressor) -> Compressor:
 # Apply a compressor of vectors to a pytree: to each leaf, to chunks of it, or to the whole model as one vector.
 
 SCOPES = ("leaf", "chunk", "model")
+Function = TypeVar("Function", bound=Callable[..., Array])
 
 
 def constant(message: Any, *, value: float | None) -> float | None:
@@ -120,7 +131,8 @@ def scoped(
     By default it is biased and deterministic, and never increases the norm.
 
     Args:
-        scope: "leaf", "chunk" (see `chunks`) or "model".
+        scope: "leaf", "chunk" (see `chunks`) or "model". If devices share a worker, each of them gathers a leaf,
+            nothing or the whole message.
         compress: compresses one vector, (key, [d]) -> [d].
         bits: size of one compressed vector, (d, bits per number) -> bits.
         contraction: d -> δ for one vector; None if it is not a contraction.
@@ -138,6 +150,7 @@ def scoped(
         variance_factor=partial(_worst, factor=variance, whole=whole, worst=max),
         is_pathwise=is_pathwise,
         is_shrinking=is_shrinking,
+        gathers="message" if whole else "nothing" if scope == "chunk" or _takes_any_shape(compress) else "leaves",
     )
     if scope != "chunk":
         return of_vectors
@@ -146,6 +159,16 @@ def scoped(
         contraction_factor=partial(_worst_of_chunks, factor=of_vectors.contraction_factor),
         variance_factor=partial(_worst_of_chunks, factor=of_vectors.variance_factor),
     )
+
+
+def any_shape(compress: Function) -> Function:
+    """Mark a compressor of vectors that can be given a split leaf as it is, because it never flattens it."""
+    vars(compress)["takes_any_shape"] = True
+    return compress
+
+
+def _takes_any_shape(compress: Callable[..., Array]) -> bool:
+    return hasattr(getattr(compress, "func", compress), "takes_any_shape")
 
 
 def total_of(scope: str, bits: Callable[[int, int], int]) -> Callable[[PyTree], int]:
@@ -162,23 +185,26 @@ def decode_whole(key: Array, code: PyTree, reference: PyTree) -> PyTree:
 
 
 def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:
+    def flattened(key: Array, leaf: Array) -> Array:
+        return compress(key, leaf.reshape(-1)).reshape(leaf.shape)
+
+    def of_leaf(key: Array, leaf: Array) -> Any:
+        is_in_place = _takes_any_shape(compress) and split.is_split(leaf)
+        return compress(key, leaf) if is_in_place else split.whole(flattened, key, leaf)
+
     leaves, treedef = jax.tree.flatten(message)
     keys = [key] if len(leaves) == 1 else [jax.random.fold_in(key, index) for index in range(len(leaves))]
-    parts = [
-        compress(k, leaf.reshape(-1)).reshape(leaf.shape) if leaf.size else leaf
-        for k, leaf in zip(keys, leaves, strict=True)
-    ]
+    parts = [of_leaf(k, leaf) if leaf.size else leaf for k, leaf in zip(keys, leaves, strict=True)]
     return jax.tree.unflatten(treedef, parts)
 
 
 def _encode_chunks(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:
-    def of_one_size(place: int, blocks: Array, *, key: Array) -> Array:
-        keys = jax.random.split(jax.random.fold_in(key, place), len(blocks))
+    def of_one_size(keys: Array, blocks: Array) -> Array:
         return jax.vmap(compress)(keys, blocks.reshape(len(blocks), -1)).reshape(blocks.shape)
 
     leaves, treedef = jax.tree.flatten(message)
     parts = [
-        chunks.apply(partial(of_one_size, key=jax.random.fold_in(key, index)), leaf) if leaf.size else leaf
+        chunks.apply(of_one_size, leaf, key=jax.random.fold_in(key, index)) if leaf.size else leaf
         for index, leaf in enumerate(leaves)
     ]
     return jax.tree.unflatten(treedef, parts)
@@ -256,6 +282,7 @@ def contracted(compressor: Compressor) -> Compressor:
         is_pathwise=False,
         is_shrinking=True,
         is_sparse=compressor.is_sparse,
+        gathers=compressor.gathers,
     )
 
 

@@ -9,14 +9,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import PyTree
-from elastic_jax.compressors import chunks
+from elastic_jax.compressors import chunks, split
 from elastic_jax.compressors.compressor import (
     UNKNOWN,
     Compressor,
+    any_shape,
     check_decodes_alone,
     contraction_of_unbiased,
     decode_whole,
@@ -82,6 +84,7 @@ def terngrad(*, scope: str = "leaf") -> Compressor:
     )
 
 
+@any_shape
 def _qsgd(key: Array, vector: Array, *, num_levels: int) -> Array:
     ratios, largest = _relative(vector)
     root = jnp.maximum(jnp.sqrt(jnp.sum(ratios * ratios)), 1)  # ‖w‖₂/‖w‖∞
@@ -93,6 +96,7 @@ def _qsgd(key: Array, vector: Array, *, num_levels: int) -> Array:
     return (jnp.sign(ratios) * levels / num_levels * (largest * root)).astype(vector.dtype)
 
 
+@any_shape
 def _terngrad(key: Array, vector: Array) -> Array:
     ratios, largest = _relative(vector)
     is_sent = jax.random.uniform(key, vector.shape, ratios.dtype) < jnp.abs(ratios)
@@ -156,6 +160,7 @@ def powers_of_two(num_bits: int = 4, *, scope: str = "leaf") -> Compressor:
     )
 
 
+@any_shape
 def _powers_of_two(key: Array, vector: Array, *, num_powers: int) -> Array:
     del key
     exact = wide(vector)
@@ -252,23 +257,26 @@ def sign_l2(*, scope: str = "leaf") -> Compressor:
     )
 
 
+@any_shape
 def _scaled_sign(key: Array, vector: Array) -> Array:
     del key
     return jnp.mean(jnp.abs(vector)) * _signs(vector)
 
 
+@any_shape
 def _two_means(key: Array, vector: Array) -> Array:
     del key
     is_minus = vector < 0
-    num_minus = jnp.sum(is_minus, dtype=jnp.int32)
+    num_minus = jnp.sum(is_minus, dtype=jnp.uint32)
     exact = wide(vector)
 
     def mean(chosen: Array, count: Array) -> Array:
         return (jnp.sum(exact, where=chosen) / jnp.maximum(count, 1).astype(exact.dtype)).astype(vector.dtype)
 
-    return jnp.where(is_minus, mean(is_minus, num_minus), mean(~is_minus, vector.size - num_minus))
+    return jnp.where(is_minus, mean(is_minus, num_minus), mean(~is_minus, np.uint32(vector.size) - num_minus))
 
 
+@any_shape
 def _sign_l2(key: Array, vector: Array) -> Array:
     del key
     exact = wide(vector)
@@ -317,6 +325,7 @@ def four_means(*, scope: str = "leaf") -> Compressor:
     return scoped(scope, compress=_four_means, bits=_bits_of_bins, contraction=_kept_by_bins)
 
 
+@any_shape
 def _four_means(key: Array, vector: Array) -> Array:
     del key
     ratios, largest = _relative(vector)
@@ -326,7 +335,7 @@ def _four_means(key: Array, vector: Array) -> Array:
     sent = ratios * 0  # so that a NaN is sent and not hidden
     for place in range(-2, 2):
         is_in = bins == place
-        number = jnp.maximum(jnp.sum(is_in, dtype=jnp.int32), 1).astype(ratios.dtype)
+        number = jnp.maximum(jnp.sum(is_in, dtype=jnp.uint32), 1).astype(ratios.dtype)
         sent = jnp.where(is_in, sent + jnp.sum(ratios, where=is_in) / number, sent)
     return (sent * largest).astype(vector.dtype)
 
@@ -399,6 +408,7 @@ def chunk_top_k(k: int, *, chunk_size: int = 64, values: Compressor | None = Non
         is_pathwise=True,
         is_shrinking=True,
         is_sparse=True,
+        gathers="nothing",
     )
     return _with(values, selection, partial(_num_of_counts, **cut), whole=False)
 
@@ -411,8 +421,8 @@ def _with(values: Any, selection: Compressor, number: Callable[[PyTree], int], *
 
 
 def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree:
-    def of_chunks(place: int, blocks: Array) -> Array:
-        del place
+    def of_chunks(keys: None, blocks: Array) -> Array:
+        del keys
         vectors = blocks.reshape(len(blocks), -1)
         is_kept = jax.vmap(partial(largest, k=min(k, vectors.shape[1])))(jnp.abs(vectors))
         return jnp.where(is_kept, vectors, 0).reshape(blocks.shape)
@@ -475,14 +485,18 @@ def num_kept(fraction: float, size: int) -> int:
     return max(1, min(size, math.ceil(fraction * size - 1e-9)))
 
 
+@any_shape
 def _top_k(key: Array, vector: Array, *, fraction: float) -> Array:
     del key
-    return jnp.where(largest(jnp.abs(vector), num_kept(fraction, vector.size)), vector, 0)
+    select = split.largest if split.is_split(vector) else largest
+    return jnp.where(select(jnp.abs(vector), num_kept(fraction, vector.size)), vector, 0)
 
 
+@any_shape
 def _random_k(key: Array, vector: Array, *, fraction: float, is_scaled: bool) -> Array:
     kept = num_kept(fraction, vector.size)
-    chosen = largest(jax.random.uniform(key, vector.shape, jnp.float32), kept)
+    select = split.largest if split.is_split(vector) else largest
+    chosen = select(jax.random.uniform(key, vector.shape, jnp.float32), kept)
     factor = vector.size / kept if is_scaled else 1.0
     return jnp.where(chosen, vector * jnp.asarray(factor, vector.dtype), 0)
 

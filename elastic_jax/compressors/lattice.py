@@ -34,6 +34,7 @@ from jax import Array, lax
 
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import PyTree
+from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, Nearness, wide
 
 Signs: TypeAlias = "tuple[Words, Words] | None"
@@ -126,6 +127,7 @@ def _bound(
             margin=margin,
             is_running=is_running,
         ),
+        gathers="message" if is_rotated else "nothing",
     )
 
 
@@ -134,13 +136,14 @@ def _encode_lattice(
 ) -> PyTree:
     signs = _signs(key) if is_rotated else None
     shifts, coins = seed(key, SHIFTS), seed(key, COINS)
-    codes = []
+    codes, width = [], _width(num_levels)
     for leaf, start in _leaves("message", message):
-        x = _coordinates(signs, leaf, start)
+        is_packed = is_rotated or not split.is_split(leaf)  # a word would hold codes of several devices
+        x = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, x.dtype, num_levels, rounding)
         phases = _phases(x, period) - _shifts(shifts, start, x, num_levels)
         colours = _colours(phases, _roundings(coins, start, x, rounding), num_levels)
-        codes.append(pack(colours, _width(num_levels)))
+        codes.append(pack(colours, width) if is_packed else colours.astype(word(width)[0]))
     return jax.tree.unflatten(jax.tree.structure(message), codes)
 
 
@@ -156,22 +159,25 @@ def _decode_lattice(
 ) -> PyTree:
     leaves, width = _leaves("reference", reference), _width(num_levels)
     treedef = jax.tree.structure(reference)
-    arguments.like(
-        "code", code, jax.tree.unflatten(treedef, [packed(leaf.size, width) for leaf, _ in leaves]), "its form"
-    )
+    forms = [
+        packed(leaf.size, width) if is_rotated or not split.is_split(leaf) else _unpacked(leaf, width)
+        for leaf, _ in leaves
+    ]
+    arguments.like("code", code, jax.tree.unflatten(treedef, forms), "its form")
     signs = _signs(key) if is_rotated else None
     shifts = seed(key, SHIFTS)
     decoded = []
     for (leaf, start), words in zip(leaves, jax.tree.leaves(code), strict=True):
-        y = _coordinates(signs, leaf, start)
+        is_packed = is_rotated or not split.is_split(leaf)
+        y = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, y.dtype, num_levels, rounding)
         phases = _phases(y, period) - _shifts(shifts, start, y, num_levels)
-        points = _points(unpack(words, width, y.size).astype(phases.dtype), num_levels)
+        points = _points((unpack(words, width, y.size) if is_packed else words).astype(phases.dtype), num_levels)
         # z - y in (-q s/2, q s/2]: unsigned integers wrap around like the colours
         moves = _as_signed(points - phases).astype(y.dtype) * (period * 2.0 ** -(8 * y.dtype.itemsize))
         if signs is not None:
             moves = rotate_back(moves, signs, start)
-        decoded.append((wide(leaf.reshape(-1)) + moves).astype(leaf.dtype).reshape(leaf.shape))
+        decoded.append((wide(leaf.reshape(y.shape)) + moves).astype(leaf.dtype).reshape(leaf.shape))
     return jax.tree.unflatten(treedef, decoded)
 
 
@@ -190,7 +196,8 @@ def _num_failures(
     signs = _signs(key) if is_rotated else None
     total = jnp.zeros((), jnp.int32)
     for (leaf, start), other in zip(_leaves("message", message), jax.tree.leaves(decoded), strict=True):
-        difference = _coordinates(signs, wide(other) - wide(leaf), start)
+        difference = wide(other) - wide(leaf)
+        difference = _coordinates(signs, difference, start) if is_rotated else difference
         period = _period(distance, difference.dtype, num_levels, rounding)
         total = total + jnp.sum(~(jnp.abs(difference) <= period / 2), dtype=jnp.int32)  # counts NaN, too
     return total
@@ -202,9 +209,9 @@ def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
     dtype = _widest(difference)
     largest = jnp.zeros((), dtype)
     for leaf, _ in leaves:
-        exact = wide(leaf.reshape(-1))
+        exact = wide(leaf)
         if is_rotated:
-            leaf_norm = largest_rotated(exact, num_coordinates=size, failure=FAILURE)
+            leaf_norm = largest_rotated(exact.reshape(-1), num_coordinates=size, failure=FAILURE)
         else:
             leaf_norm = jnp.max(jnp.abs(exact), initial=0)
         largest = jnp.maximum(largest, leaf_norm.astype(dtype))
@@ -281,14 +288,14 @@ def _phases(vector: Array, period: Array) -> Array:
 
 def _shifts(words: Words, start: int, vector: Array, num_levels: int) -> Array:
     """Return θ in [0, s) as a phase."""
-    uniform = _words(bits(words, start, vector.size), vector.dtype)
+    uniform = _words(_bits_like(words, start, vector), vector.dtype)
     return uniform // uniform.dtype.type(num_levels)
 
 
 def _roundings(words: Words, start: int, vector: Array, rounding: str) -> Array:
     """Return the offset to add before truncation: one half, or a random number for every coordinate."""
     if rounding == "stochastic":
-        return _words(bits(words, start, vector.size), vector.dtype)
+        return _words(_bits_like(words, start, vector), vector.dtype)
     width = 8 * vector.dtype.itemsize
     return jnp.asarray(2 ** (width - 1), np.dtype(f"uint{width}"))
 
@@ -459,6 +466,10 @@ def packed(size: int, width: int) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct((-(-size // number),), dtype)
 
 
+def _unpacked(leaf: Array, width: int) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(leaf.shape, word(width)[0])
+
+
 def pack(codes: Array, width: int) -> Array:
     """Pack codes in [0, 2^width) into words: uint[d] -> uint[W].
 
@@ -552,6 +563,17 @@ def bits(words: tuple[Array, Array], start: int, size: int) -> Array:
     firsts = lax.iota(jnp.uint32, size // length) * np.uint32(length) + np.uint32(start % 2**32)
     columns = np.arange(length, dtype=np.uint32) * FIRST
     mixed = ((FIRST * firsts + words[0])[:, None] + columns[None]).reshape(-1)
+    return _hashed(mixed, words)
+
+
+def _bits_like(words: tuple[Array, Array], start: int, leaf: Array) -> Array:
+    """Return `bits` for the coordinates of a vector, or of a split leaf: uint32[...]."""
+    if leaf.ndim == 1 and not split.is_split(leaf):
+        return bits(words, start, leaf.size)
+    return _hashed(FIRST * (split.numbers(leaf.shape) + np.uint32(start % 2**32)) + words[0], words)
+
+
+def _hashed(mixed: Array, words: tuple[Array, Array]) -> Array:
     mixed = mixed ^ (mixed >> np.uint32(15))
     return SECOND * (mixed + words[1])
 

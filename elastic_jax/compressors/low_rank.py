@@ -13,6 +13,7 @@ from jax import Array
 from elastic_jax import stacked
 from elastic_jax._core import arguments, descriptions, limits, products
 from elastic_jax.base import PyTree
+from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide
 
 
@@ -52,6 +53,7 @@ def power(rank: int, *, num_iterations: int = 2) -> Compressor:
         variance_factor=UNKNOWN,
         is_pathwise=False,
         is_shrinking=True,
+        gathers="nothing",
     )
 
 
@@ -123,13 +125,13 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, **which: A
 
 def _in_factors(rows: Array, factor: Array) -> tuple[Array, Array, Array]:
     """Return P Qᵀ, each worker's P Pᵀ M and the new Q, for one leaf [n, ..., b]."""
-    matrices = rows.reshape(rows.shape[0], -1, rows.shape[-1])
+    matrices = split.reshaped(rows, (rows.shape[0], -1, rows.shape[-1]))
     mean = stacked.worker_mean(matrices)
     left = orthonormal(products.matmul(mean, factor.astype(mean.dtype)))
-    new_factor = products.matmul(mean.T, left)
-    sent = products.einsum("ar,nrb->nab", left, products.einsum("ar,nab->nrb", left, matrices))
+    new_factor = _right(mean, left)
+    sent = products.einsum("ar,nrb->nab", left, split.by_columns(products.einsum("ar,nab->nrb", left, matrices)))
     product = products.matmul(left, new_factor.T)
-    return product.reshape(rows.shape[1:]), sent.reshape(rows.shape), new_factor.astype(factor.dtype)
+    return split.reshaped(product, rows.shape[1:]), split.reshaped(sent, rows.shape), new_factor.astype(factor.dtype)
 
 
 def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
@@ -142,7 +144,13 @@ def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
 
 def orthonormal(matrix: Array) -> Array:
     """Return an orthonormal basis of the columns [a, r], even if some of them are 0."""
-    return jnp.linalg.qr(wide(matrix))[0].astype(matrix.dtype)
+    return jnp.asarray(split.whole(lambda thin: jnp.linalg.qr(thin)[0], wide(matrix)), matrix.dtype)
+
+
+def _right(matrix: Array, left: Array) -> Array:
+    """Return Mᵀ P [b, r]. Where M is split, so is the product: else XLA may gather M instead of this thin matrix."""
+    right = products.matmul(matrix.T, left)
+    return split.by_columns(right.T).T if split.shared_mesh(matrix) else right
 
 
 def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate: float = 1.0) -> PyTree:
@@ -157,12 +165,12 @@ def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate
 
 
 def _of_rank(key: Array, leaf: Array, rank: int, num_iterations: int) -> Array:
-    matrix = wide(leaf).reshape(-1, leaf.shape[-1])
+    matrix = split.reshaped(wide(leaf), (-1, leaf.shape[-1]))
     right = jax.random.normal(key, (matrix.shape[1], rank), matrix.dtype)
     for _ in range(num_iterations):
         left = orthonormal(products.matmul(matrix, right))
-        right = products.matmul(matrix.T, left)
-    return products.matmul(left, right.T).reshape(leaf.shape).astype(leaf.dtype)
+        right = _right(matrix, left)
+    return split.reshaped(products.matmul(left, right.T), leaf.shape).astype(leaf.dtype)
 
 
 def num_bits(message: PyTree, *, rank: int, rate: float = 1.0) -> int:

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax.base import PyTree
+from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, decode_whole
 
 
@@ -39,6 +39,7 @@ def with_values(
         is_pathwise=selection.is_pathwise and values.is_pathwise,
         is_shrinking=selection.is_shrinking and values.is_shrinking,
         is_sparse=True,
+        gathers=selection.gathers,
     )
 
 
@@ -62,19 +63,12 @@ def _encode_values(
 
 def _encode_leaves(key: Array, leaves: list[Array], numbers_kept: list[int], values: Compressor) -> list[Array]:
     """Compress the non-zero entries of sparse leaves, each of which has at most the given number of them."""
-    vectors = [leaf.reshape(-1) for leaf in leaves]
-    places = [_places(vector != 0, number) for vector, number in zip(vectors, numbers_kept, strict=True)]
-    kept = [vector.at[place].get(mode="fill", fill_value=0) for vector, place in zip(vectors, places, strict=True)]
-    sent = values.decode(key, values.encode(key, kept), kept)
-    return [
-        jnp.zeros_like(vector).at[place].set(numbers, mode="drop").reshape(leaf.shape)
-        for vector, place, numbers, leaf in zip(vectors, places, sent, leaves, strict=True)
-    ]
 
+    def compress(key: Array, kept: list[Array]) -> Any:
+        return values.decode(key, values.encode(key, kept), kept)
 
-def _places(mask: Array, number: int) -> Array:
-    """Return the indices of the first `number` True entries, and d where there are fewer: bool[d] -> int32[number]."""
-    return jnp.searchsorted(jnp.cumsum(mask, dtype=jnp.int32), jnp.arange(1, number + 1, dtype=jnp.int32))
+    kept, put_back = zip(*map(split.nonzeros, leaves, numbers_kept), strict=True) if leaves else ((), ())
+    return [put(numbers) for put, numbers in zip(put_back, split.whole(compress, key, list(kept)), strict=True)]
 
 
 def _bits(

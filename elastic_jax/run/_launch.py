@@ -21,7 +21,7 @@ from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacke
 from elastic_jax._core import arguments, convolutions, descriptions, limits
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, check_measure
-from elastic_jax.run import _dry_runs, _folder, _old_rules, _program
+from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._history import History, stored_labels
@@ -110,6 +110,7 @@ def launch(
     layout = _lay_out(ruled, params, data, points, options, check_memory)
     if described is None:
         _old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
+    _gathering.announce(described or ruled, params, layout.program.mesh)
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}

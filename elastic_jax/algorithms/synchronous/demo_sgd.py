@@ -197,9 +197,11 @@ def build(
 def _in_chunks(transform: Callable[..., Array], rows: PyTree, divisor: int | None) -> PyTree:
     """Apply `jax.scipy.fft.dctn` or its inverse to each chunk: [n, ...] -> [n, ...]."""
 
-    def of_chunks(place: int, blocks: Array) -> Array:
-        del place
+    def of_chunks(keys: None, blocks: Array) -> Array:
+        del keys
         return transform(blocks, axes=(1, 2), norm="ortho").astype(blocks.dtype)
 
-    of_rows = jax.vmap(partial(chunks.apply, of_chunks, longest=chunks.SIDE, divisor=divisor))
-    return jax.tree.map(lambda leaf: of_rows(leaf) if leaf.size else leaf, rows)
+    def of_leaf(leaf: Array) -> Array:
+        return chunks.apply(of_chunks, leaf, longest=chunks.SIDE, divisor=divisor) if leaf.size else leaf
+
+    return stacked.map_rows(partial(jax.tree.map, of_leaf), rows, in_turn=False, is_split=True)

@@ -1,0 +1,266 @@
+"""Leaves that are split over the devices of a mesh, and ways to work on them without gathering them.
+
+XLA splits sums and entrywise operations by itself, in any layout. But it gathers a leaf that is flattened, sorted or
+cut into chunks, and a cumulative sum along a split axis takes quadratic time. Such work is done in a `shard_map`: on
+`Bands` of a large leaf, and on the `whole` of a small one. The mesh is read from the type of a leaf. Its layout is not
+known while it is traced, so everything here is written for any layout.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
+
+from elastic_jax._core import layouts
+from elastic_jax._core.layouts import AXIS, MODEL_AXIS
+
+PyTree = Any
+
+MOST_ENTRIES = 2**32 - 1
+"""Entries that can be counted and numbered."""
+
+
+def shared_mesh(tree: PyTree) -> AbstractMesh | None:
+    """Return the mesh of the leaves if several devices share a worker, else None."""
+    mesh = layouts.mesh_of(tree)
+    return mesh if layouts.devices_per_worker(mesh) > 1 else None
+
+
+def is_split(leaf: Array) -> bool:
+    """Return whether a leaf [...] is of a kind that is split over the devices of a worker."""
+    mesh = shared_mesh(leaf)
+    return mesh is not None and MODEL_AXIS in layouts.specs(leaf, mesh)
+
+
+def whole(function: Callable[..., PyTree], *trees: PyTree) -> Any:
+    """Return `function(*trees)`; devices that share a worker gather the arguments, and each computes all of it."""
+    mesh = shared_mesh(trees)
+    return function(*trees) if mesh is None else _on_each(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
+
+
+def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
+    """Return `start` plus the place of every entry in the flattened leaf, uint32[...], without flattening it."""
+    if start + math.prod(shape) > MOST_ENTRIES:
+        raise ValueError(
+            f"a leaf of shape {shape} ends at entry {start + math.prod(shape):,}, but this compressor can number "
+            f"at most {MOST_ENTRIES:,}; use one that works by chunks"
+        )
+    places = jnp.zeros(shape, jnp.uint32)
+    for axis, length in enumerate(shape):
+        places = places * np.uint32(length) + lax.broadcasted_iota(jnp.uint32, shape, axis)
+    return places + np.uint32(start)
+
+
+def largest(magnitudes: PyTree, k: int) -> PyTree:
+    """Return masks of exactly the k largest entries of a tree [...] >= 0 of one dtype; ties go to the lowest place.
+
+    Two bisections, of which each step is one count: for the k-th largest bit pattern, and for its last place.
+    """
+    leaves, treedef = jax.tree.flatten(magnitudes)
+    word, starts = np.dtype(f"uint{8 * leaves[0].dtype.itemsize}"), np.cumsum([0, *(leaf.size for leaf in leaves)])
+    patterns = [lax.bitcast_convert_type(leaf, word) for leaf in leaves]
+
+    def count(masks: list[Array]) -> Any:
+        return sum(jnp.sum(mask, dtype=jnp.uint32) for mask in masks)
+
+    def kept(end: Array) -> list[Array]:
+        places = (numbers(bits.shape, int(start)) for bits, start in zip(patterns, starts, strict=False))
+        return [(bits > least) | ((bits == least) & (at < end)) for bits, at in zip(patterns, places, strict=True)]
+
+    least = _highest(lambda value: count([bits >= value for bits in patterns]) >= np.uint32(k), word, 8 * word.itemsize)
+    end = _highest(lambda end: count(kept(end)) <= np.uint32(k), np.dtype("uint32"), int(starts[-1]).bit_length())
+    return jax.tree.unflatten(treedef, kept(end))
+
+
+def _highest(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) -> Array:
+    """Return the highest unsigned integer of `num_bits` bits for which a condition holds that holds for all below."""
+
+    def try_bit(found: Array, bit: Array) -> tuple[Array, None]:
+        return jnp.where(holds(found | bit), found | bit, found), None
+
+    bits = np.array([1 << place for place in reversed(range(min(num_bits, 8 * dtype.itemsize)))], dtype)
+    return lax.scan(try_bit, jnp.zeros((), dtype), bits)[0]
+
+
+def as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
+    """Return the numbers of rows and columns of a leaf whose columns are the last axis; a vector is one row."""
+    return (math.prod(shape[:-1]), shape[-1]) if len(shape) > 1 else (1, math.prod(shape))
+
+
+def by_columns(array: Array) -> Array:
+    """Return the array, split along its last axis if devices share a worker."""
+    if (mesh := shared_mesh(array)) is None:
+        return array
+    spec = PartitionSpec(*[PartitionSpec.UNCONSTRAINED] * (array.ndim - 1), MODEL_AXIS)
+    placed: Array = lax.with_sharding_constraint(array, NamedSharding(mesh, spec))
+    return placed
+
+
+def reshaped(array: Array, shape: tuple[int, ...]) -> Array:
+    """Merge or divide axes before the last. That one is split meanwhile, since XLA would gather any other."""
+    return by_columns(by_columns(array).reshape(shape))
+
+
+def nonzeros(leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
+    """Return the non-zero entries of a leaf in order, then zeros: [number]; and a function that puts others there."""
+    if is_split(leaf):
+        return bands(leaf).nonzeros(leaf, number)
+    places, kept = whole(partial(_taken, number=number), leaf)
+    return kept, partial(whole, partial(_put, leaf.shape), places)
+
+
+def _taken(leaf: Array, number: int) -> tuple[Array, Array]:
+    """Return the places of the first `number` non-zero entries, d where there are fewer, and their values."""
+    vector = leaf.reshape(-1)
+    places = jnp.searchsorted(jnp.cumsum(vector != 0, dtype=jnp.int32), jnp.arange(1, number + 1, dtype=jnp.int32))
+    return places, vector.at[places].get(mode="fill", fill_value=0)
+
+
+def _put(shape: tuple[int, ...], places: Array, values: Array) -> Array:
+    return jnp.zeros(math.prod(shape), values.dtype).at[places].set(values, mode="drop").reshape(shape)
+
+
+class Bands(NamedTuple):
+    """A leaf as a matrix, of which each device of a worker holds consecutive rows, or columns; zeros fill the last.
+
+    Entries get there and back by all-to-alls, and stay where they are if the leaf is split like this already.
+    """
+
+    mesh: AbstractMesh
+    shape: tuple[int, ...]
+    """Of the leaf."""
+    axis: int
+    """0 for bands of rows, 1 for bands of columns."""
+    length: int
+    """Rows or columns of a band."""
+
+    def replace(self, function: Callable[..., Array], leaf: Array, *shared: PyTree) -> Array:
+        """Return the leaf with every band replaced by `function(band, *shared)`."""
+        specs = (self._spec(self.axis), *[PartitionSpec()] * len(shared))
+        return self._joined(_on_each(function, self.mesh, specs, specs[0])(self._cut(leaf), *shared))
+
+    def nonzeros(self, leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
+        """Return what `nonzeros` does; the devices share only these numbers."""
+        size = self.mesh.shape[MODEL_AXIS]
+        band_shape = tuple(
+            self.length if axis == self.axis else side for axis, side in enumerate(as_matrix(self.shape))
+        )
+
+        def take(band: Array) -> tuple[Array, tuple[Array, Array]]:
+            places, own = _taken(band, min(number, band.size))
+            runs = band if self.axis else band.reshape(1, -1)  # entries that are consecutive in the leaf
+            counts = lax.all_gather(jnp.sum(runs != 0, axis=1, dtype=jnp.int32), MODEL_AXIS, axis=1)
+            ends = jnp.cumsum(counts.reshape(-1), dtype=jnp.int32).reshape(-1, size)
+            device = lax.axis_index(MODEL_AXIS)
+            of_others = ends[:, device] - jnp.cumsum(counts[:, device], dtype=jnp.int32)  # before each run
+            ranks = jnp.arange(len(own), dtype=jnp.int32) + of_others[places // runs.shape[1]]
+            ranks = jnp.where(places < band.size, ranks, number)
+            return lax.psum(_put((number,), ranks, own), MODEL_AXIS), (places, ranks)
+
+        def put(where: tuple[Array, Array], values: Array) -> Array:
+            return _put(band_shape, where[0], values[where[1]])
+
+        spec, own, shared = self._spec(self.axis), self._spec(0), PartitionSpec()
+        kept, where = _on_each(take, self.mesh, spec, (shared, own))(self._cut(leaf))
+        return kept, lambda values: self._joined(_on_each(put, self.mesh, (own, shared), spec)(where, values))
+
+    def _cut(self, leaf: Array) -> Array:
+        sides = as_matrix(self.shape)
+        return self._resized(reshaped(leaf, sides) if leaf.ndim > 2 else leaf.reshape(sides), None)
+
+    def _joined(self, matrix: Array) -> Array:
+        matrix = self._resized(matrix, as_matrix(self.shape)[self.axis])
+        return reshaped(matrix, self.shape) if len(self.shape) > 2 else matrix.reshape(self.shape)
+
+    def _resized(self, matrix: Array, side: int | None) -> Array:
+        """Add or remove zeros at the end; None: up to the end of the last band."""
+        size = self.mesh.shape[MODEL_AXIS]
+        more = (side or size * self.length) - matrix.shape[self.axis]
+        if not more:
+            return matrix
+        # while the other axis is split, no entry has to move for this
+        other = 1 - self.axis if matrix.shape[1 - self.axis] >= size else self.axis
+        edges = [(0, more * (axis == self.axis), 0) for axis in range(2)]
+        return self._along(lax.pad(self._along(matrix, other), jnp.zeros((), matrix.dtype), edges), other)
+
+    def _along(self, array: Array, axis: int) -> Array:
+        placed: Array = lax.with_sharding_constraint(array, NamedSharding(self.mesh, self._spec(axis)))
+        return placed
+
+    def _spec(self, axis: int) -> PartitionSpec:
+        return PartitionSpec(*[None] * axis, MODEL_AXIS)
+
+
+def bands(leaf: Array, chunk: tuple[int, int] = (1, 1)) -> Bands:
+    """Return the smallest bands of a split leaf that consist of whole chunks of this height and width."""
+    mesh, sides = jax.typeof(leaf).sharding.mesh, as_matrix(leaf.shape)
+    lengths = [part * -(-side // (part * mesh.shape[MODEL_AXIS])) for side, part in zip(sides, chunk, strict=True)]
+    axes = (0, 1) if leaf.ndim == 2 and sides[0] >= sides[1] else (1, 0)  # first the one that is likely to be split
+    axis = min(axes, key=lambda axis: lengths[axis] * sides[1 - axis])
+    return Bands(mesh, leaf.shape, axis, lengths[axis])
+
+
+# Means over workers that are not sums. Like a ring all-reduce, each device gets all workers' values of a part of the
+# entries, and passes on their means.
+
+
+def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) -> PyTree:
+    """Reduce `rows` [n, ...] on a mesh to [...], leaf by leaf.
+
+    Args:
+        function: `function(own [r, s], *others [s]) -> [⌈s/g⌉]`. It gets the r rows of a device, with its s entries of
+            each, and returns the result for those entries that `parts` gives the device, one of g.
+        rows: n is a multiple of g.
+        *others: trees [...] like one row.
+    """
+    mesh = layouts.mesh_of(rows)
+    assert mesh is not None
+
+    def of_own(own: Array, *more: Array) -> Array:
+        part = function(own.reshape(len(own), -1), *(each.reshape(-1) for each in more))
+        joined: Array = lax.all_gather(part, AXIS, tiled=True)
+        return joined[: own[0].size].reshape(own.shape[1:])
+
+    def of_leaf(leaf: Array, spec: PartitionSpec, *more: Array) -> Any:
+        if not leaf.size:
+            return leaf[0]
+        of_one = PartitionSpec(*spec[1:])
+        return _on_each(of_own, mesh, (spec, *[of_one] * len(more)), of_one)(leaf, *more)
+
+    return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (AXIS,)), *others)
+
+
+def parts(own: Array) -> Array:
+    """In `over_workers`, exchange rows for this device's part of all devices' rows: [r, s] -> [g r, ⌈s/g⌉]."""
+    exchanged: Array = lax.all_to_all(_padded(own), AXIS, 1, 0, tiled=True)
+    return exchanged
+
+
+def own_part(vector: Array) -> Array:
+    """In `over_workers`, return this device's part of a vector that all have: [s] -> [⌈s/g⌉]."""
+    return _padded(vector[None]).reshape(lax.axis_size(AXIS), -1)[lax.axis_index(AXIS)]
+
+
+def has_groups(rows: PyTree) -> bool:
+    """Return whether `rows` [n, ...] are on a mesh over which they can be split evenly."""
+    mesh = layouts.mesh_of(rows)
+    return mesh is not None and len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh) == 0
+
+
+def _padded(rows: Array) -> Array:
+    return jnp.pad(rows, ((0, 0), (0, -rows.shape[1] % lax.axis_size(AXIS))))
+
+
+def _on_each(function: Callable[..., PyTree], mesh: AbstractMesh, in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+    # without vma, because a loop in a compressor that starts from a constant would be a type error
+    return jax.jit(
+        jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False), inline=True
+    )

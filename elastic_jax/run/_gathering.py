@@ -1,0 +1,50 @@
+"""The warning that a compressor gathers leaves which are split over the devices of a worker."""
+
+from __future__ import annotations
+
+import warnings
+
+import jax
+from jax.sharding import Mesh
+
+from elastic_jax import base, compressors, stacked
+from elastic_jax._core import descriptions, layouts, units
+from elastic_jax.base import Algorithm, Params
+from elastic_jax.compressors.entrywise import LARGE
+
+REMEDY = (
+    "To avoid it, use a compressor that works by chunks, such as compressors.chunk_top_k(64) or your own function in "
+    'compressors.scoped("chunk", ...), or one of the library that works leaf by leaf. If your own has only entrywise '
+    'operations and reductions, give it gathers="nothing"'
+)
+
+
+def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
+    """Warn of each compressor among the arguments of a variant for which a device gathers many entries."""
+    size = layouts.devices_per_worker(mesh)
+    if mesh is None or size == 1:
+        return
+    specs = zip(jax.tree.leaves(params), jax.tree.leaves(layouts.specs(params, mesh)), strict=True)
+    leaves = sorted((leaf for leaf, spec in specs if layouts.MODEL_AXIS in spec), key=stacked.num_bytes)
+    for name, part in base.hyper_parameters(algorithm).items():
+        if not isinstance(part, compressors.Compressor) or part.gathers == "nothing":
+            continue
+        gathered, what = (leaves[-1:], "every leaf of") if part.gathers == "leaves" else (leaves, "the whole of")
+        if stacked.num_elements(gathered) > LARGE:
+            need = 2 * stacked.num_bytes(gathered) * (algorithm.num_workers // layouts.num_groups(mesh))
+            warnings.warn(
+                f"{name} = {_call(part)} cannot work on leaves that are split over the {size} devices of a worker, so "
+                f"each device gathers {what} a message. With the result, that takes at least {units.as_bytes(need)} of "
+                f"its memory, however many devices share a worker. {REMEDY}",
+                UserWarning,
+                stacklevel=4,
+            )
+
+
+def _call(compressor: compressors.Compressor) -> str:
+    """Return the call that made a compressor; or its `encode`, if it was put together by hand."""
+    name, given = getattr(compressor, "made_by", None) or ("", {})
+    if not name:
+        return descriptions.as_text(compressor)
+    shown = {argument: value for argument, value in given.items() if argument == "compress" or not callable(value)}
+    return f"{name}({', '.join(f'{argument}={descriptions.as_text(value)}' for argument, value in shown.items())})"

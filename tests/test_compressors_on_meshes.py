@@ -1,0 +1,208 @@
+"""On any mesh a compressor gives one device's result, and a device holds no more than the compressor declares."""
+
+import math
+import operator
+import re
+from functools import partial
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import NamedSharding
+
+from elastic_jax import compressors, devices, oracles, reads, run
+from elastic_jax._core import descriptions, layouts
+from elastic_jax._methods import exchanges, hooks, senders
+from elastic_jax.algorithms import demo_sgd, swarm_sgd, synchronous_sgd
+
+pytestmark = pytest.mark.slow
+
+SHAPES = {
+    "embedding": (1003, 40),  # shards end within chunks, and the last chunks are shorter
+    "layers": (3, 200, 67),  # split along an axis in the middle
+    "vector": (40200,),
+    "declared": (4, 70, 144),  # split along its first axis, by flax
+    "bias": (7,),
+    "empty": (0, 3),
+}
+WHOLE = min(math.prod(shape) for shape in SHAPES.values() if math.prod(shape) > layouts.SMALLEST_SPLIT)
+
+
+def _running_mean(key, vector):
+    """A user's compressor of vectors, which depends on their order and on its key."""
+    return jnp.cumsum(vector) / vector.size * jax.random.uniform(key, (), vector.dtype)
+
+
+def own(scope):
+    return compressors.scoped(scope, compress=_running_mean, bits=operator.mul, contraction=lambda _: None)
+
+
+COMPRESSORS = {
+    "chunk_top_k": compressors.chunk_top_k(8),
+    "chunk_top_k, four means": compressors.chunk_top_k(2, chunk_size=20, values=compressors.four_means()),
+    "top_k, random values": compressors.top_k(0.02, values=compressors.qsgd(2)),
+    "top_k of chunks": compressors.top_k(0.02, scope="chunk"),
+    "top_k of the model": compressors.top_k(0.02, scope="model"),
+    "random_k": compressors.random_k(0.1),
+    "qsgd of chunks": compressors.qsgd(4, scope="chunk"),
+    "contracted": compressors.contracted(compressors.qsgd(4)),
+    "power": compressors.power(2),
+    "lattice": compressors.lattice(5, distance=1.0, rounding="stochastic"),
+    "lattice, rotated": compressors.lattice(distance=1.0, is_rotated=True),
+    "own, of leaves": own("leaf"),
+    "own, of chunks": own("chunk"),
+    **{name: getattr(compressors, name)() for name in ("bfloat16", "float16", "identity", "power_sgd", "terngrad")},
+    **{name: getattr(compressors, name)() for name in ("four_means", "powers_of_two", "scaled_sign", "sign_l2")},
+    "two_means": compressors.two_means(),
+}
+GATHERING = {"top_k of the model": "message", "lattice, rotated": "message", "own, of leaves": "leaves"}
+
+
+def messages(n, *, has_ties=True):
+    """Return rows of which many entries are 0 or have equal magnitudes."""
+    generator = np.random.default_rng(0)
+    rows = {name: generator.normal(size=(n, *shape)) for name, shape in SHAPES.items()}
+    rows = {name: leaf.round(1) if has_ties else leaf for name, leaf in rows.items()}
+    return rows | {"declared": nn.Partitioned(rows["declared"], ("model", None, None))}
+
+
+def on_mesh(function, rows, devices_per_worker, *, num_devices=4):
+    """Return `function(rows)` on a mesh, and the entries of the largest array that a device holds for it."""
+    mesh = devices.make_mesh(num_devices, devices_per_worker=devices_per_worker)
+    n = len(jax.tree.leaves(rows)[0])
+    leading = (None if n % layouts.num_groups(mesh) else layouts.AXIS,)
+
+    def placed(tree, leading):
+        return jax.tree.map(partial(NamedSharding, mesh), layouts.specs(tree, mesh, leading))
+
+    rows, shapes = jax.device_put(rows, placed(rows, leading)), jax.eval_shape(function, rows)
+    is_stacked = jax.tree.map(jnp.shape, shapes) == jax.tree.map(jnp.shape, rows)
+    program = jax.jit(function, out_shardings=placed(shapes, leading * is_stacked)).lower(rows).compile()
+    arrays = re.findall(r"\w\[([\d,]+)\]\{", program.as_text())
+    return jax.device_get(program(rows)), max(math.prod(map(int, shape.split(","))) for shape in arrays)
+
+
+def assert_same(actual, expected):
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=0, atol=1e-11), actual, jax.device_get(expected))
+
+
+def test_the_law_covers_every_compressor():
+    made = {name for name, item in vars(compressors).items() if hasattr(item, "__wrapped__")}
+    used = {name.split(",")[0].split()[0] for name in COMPRESSORS}
+    assert made - used == {"scoped"}  # which makes the user's own
+
+
+@pytest.mark.parametrize("name", COMPRESSORS)
+def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared(name):
+    compressor, rows = COMPRESSORS[name], messages(2, has_ties="top_k" in name)
+    compress = partial(compressors.compress_rows, compressor, jax.random.split(jax.random.key(1), 2))
+    expected = jax.jit(compress)(rows)
+    actual, largest = on_mesh(compress, rows, 2)
+    assert_same(actual, expected)
+    assert compressor.gathers == GATHERING.get(name, "nothing")
+    assert (largest >= WHOLE) == (name in GATHERING)
+
+    actual, largest = on_mesh(compress, rows, 1, num_devices=2)
+    assert_same(actual, expected)
+    assert "model" in name or largest < 2 * WHOLE  # no leaf of two workers
+
+
+@pytest.mark.parametrize(("n", "devices_per_worker"), [(1, 2), (4, 2), (2, 4)])
+@pytest.mark.parametrize("name", ["top_k, random values", "qsgd of chunks"])
+def test_fewer_or_more_workers_than_groups_of_devices(name, n, devices_per_worker):
+    compress = partial(compressors.compress_rows, COMPRESSORS[name], jax.random.split(jax.random.key(1), n))
+    actual, largest = on_mesh(compress, messages(n), devices_per_worker)
+    assert_same(actual, jax.jit(compress)(messages(n)))
+    assert largest < max(1, n // 2) * WHOLE
+
+
+def _hook(compressor, num_steps, rows):
+    factors = hooks.start(jax.random.key(0), jax.tree.map(lambda leaf: leaf[0], rows), compressor)
+    return compressor.all_reduce.mean(rows, factors, jnp.int32(num_steps))[0]
+
+
+def _over_senders(rows):
+    n = len(rows["bias"])
+    shares = jnp.arange(1.0, n + 1) / (n * (n + 1) / 2)
+    return senders.mean(shares, rows, compressor=compressors.top_k(0.1), mean_over="senders")
+
+
+def _exchanged(rows):
+    keys, near = jax.random.split(jax.random.key(0), 1), jax.tree.map(lambda leaf: 1.01 * leaf, rows)
+    distances, partners = jnp.ones(1, jnp.float32), jnp.zeros(1, jnp.int32)
+    return exchanges.exchange(keys, rows, near, distances, partners, quantizer=compressors.lattice(16)).rows
+
+
+AROUND = {
+    "the transform of DeMo": (2, partial(demo_sgd._in_chunks, jax.scipy.fft.dctn, divisor=None)),
+    "the mean over senders": (2, _over_senders),
+    "the ring of float16": (2, partial(_hook, compressors.float16(), 1)),
+    "the factors of PowerSGD": (2, partial(_hook, compressors.power_sgd(2), 0)),
+    "an exchange of parameters": (1, _exchanged),
+    "the largest unseen writes": (1, partial(reads.largest(1, 0.1).draw, None, None)),
+}
+
+
+@pytest.mark.parametrize("name", AROUND)
+def test_what_surrounds_a_compressor_does_not_gather(name):
+    n, function = AROUND[name]
+    actual, largest = on_mesh(function, messages(n), 2)
+    assert_same(actual, jax.jit(function)(messages(n)))
+    assert largest < WHOLE
+
+
+@pytest.mark.parametrize("n", [4, 8])
+@pytest.mark.parametrize(
+    "mean", [_over_senders, partial(_hook, compressors.float16(), 0), partial(_hook, compressors.bfloat16(), 1)]
+)
+def test_means_that_are_not_sums_keep_their_order_on_one_axis(mean, n):
+    assert_same(on_mesh(mean, messages(n), 1)[0], jax.jit(mean)(messages(n)))
+
+
+def _train(compressor, devices_per_worker, side=256, *, variant=synchronous_sgd, name="compressor"):
+    mesh = devices.make_mesh(2, devices_per_worker=devices_per_worker)
+    oracle = oracles.from_loss(lambda params, batch: jnp.sum(batch @ params["in"] @ params["out"]), mesh=mesh)
+    params = {"in": np.ones((side, side), np.float32), "out": np.ones((side, 32), np.float32)}
+    algorithm, data = variant.build(oracle, num_workers=2, **{name: compressor}), np.ones((2, 2, side), np.float32)
+    run.run(algorithm, params, data, num_steps=1, key=jax.random.key(0), mesh=mesh, progress=False)
+
+
+def halved(key, message):
+    del key
+    return jax.tree.map(lambda leaf: leaf / 2, message)
+
+
+HALVED = compressors.Compressor(halved, *compressors.identity()[1:7])
+
+
+@pytest.mark.parametrize(
+    ("compressor", "words"),
+    [
+        (HALVED, r"compressor = halved cannot .* 2 devices .* whole of a message.* 1\.18 MB .*chunk_top_k"),
+        (own("leaf"), r"compress=running_mean.* every leaf .* 1\.05 MB"),
+        (compressors.scaled_sign(scope="model"), r"compressors.scaled_sign\(scope='model'\) cannot"),
+    ],
+)
+def test_a_compressor_that_gathers_says_so_once(compressor, words):
+    with pytest.warns(UserWarning, match=words) as said:
+        _train(compressor, 2)
+    assert len(said) == 1
+
+
+def test_a_quantizer_that_gathers_says_so():
+    with pytest.raises(UserWarning, match=r"quantizer = compressors.lattice\(.* whole of a message"):
+        _train(compressors.lattice(is_rotated=True), 2, variant=swarm_sgd, name="quantizer")
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("case", [(HALVED, 1), (HALVED, 2, 64), (HALVED._replace(gathers="nothing"), 2)])
+def test_nothing_is_said_on_one_axis_or_if_little_is_gathered(case):
+    _train(*case)
+
+
+def test_what_is_gathered_is_checked_and_not_recorded():
+    with pytest.raises(ValueError, match=r"compressor.gathers = 'none'"):
+        compressors.check(HALVED._replace(gathers="none"))
+    assert "gathers" not in descriptions.as_record(HALVED)
