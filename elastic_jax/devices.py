@@ -212,17 +212,49 @@ def place_own(data: PyTree, mesh: Mesh) -> PyTree:
     """Split data over the devices of a mesh, where each process provides the rows of its own workers.
 
     Args:
-        data: leaves [n / p, ...] in each of p processes; those of process 0 belong to the first workers, and so on.
-        mesh: of `make_mesh`, with the same number of devices in each process.
+        data: in each process, leaves [len(own_workers(n, mesh)), ...]. Processes that share a worker must pass the
+            same rows for it.
+        mesh: of `make_mesh`.
 
     Returns:
         leaves [n, ...], of which each process holds its part.
+
+    Raises:
+        TypeError, ValueError: a leaf is not an array of numbers, or its rows cannot be split evenly over the devices.
     """
-    check_mesh("mesh", mesh)
-    by_worker = NamedSharding(mesh, PartitionSpec(AXIS))
-    return jax.tree.map(
-        lambda leaf: jax.make_array_from_process_local_data(by_worker, np.asarray(leaf)), arguments.arrays("data", data)
-    )
+    num_groups = layouts.num_groups(check_mesh("mesh", mesh))
+    groups, by_worker = own_workers(num_groups, mesh), NamedSharding(mesh, PartitionSpec(AXIS))
+
+    def of_leaf(path: Any, leaf: Any) -> Array:
+        rows = np.asarray(leaf)
+        if not rows.ndim or len(rows) % len(groups):
+            raise ValueError(
+                f"data{jax.tree_util.keystr(path)} has the shape {rows.shape}; its first axis must be that of the "
+                f"workers of this process, a multiple of {len(groups)}"
+            )
+        size = len(rows) // len(groups)
+        parts = {size * group: rows[size * number : size * (number + 1)] for number, group in enumerate(groups)}
+        shape = (size * num_groups, *rows.shape[1:])
+        return jax.make_array_from_callback(shape, by_worker, lambda index: parts[index[0].start or 0])
+
+    return jax.tree_util.tree_map_with_path(of_leaf, arguments.arrays("data", data))
+
+
+def own_workers(num_workers: int, mesh: Mesh) -> list[int]:
+    """Return the workers that have a device in this process, in order: those whose rows it passes to `place_own`.
+
+    Args:
+        num_workers: n >= 1.
+        mesh: of `make_mesh`.
+
+    Raises:
+        TypeError, ValueError: naming the argument, its value and its range.
+    """
+    num_workers = arguments.integer("num_workers", num_workers, low=1)
+    check_divisible("num_workers", num_workers, check_mesh("mesh", mesh))
+    groups = mesh.devices.reshape(layouts.num_groups(mesh), -1)
+    is_own = [any(device.process_index == jax.process_index() for device in group) for group in groups]
+    return [int(worker) for worker in np.flatnonzero(np.repeat(is_own, num_workers // len(groups)))]
 
 
 def replicate(tree: PyTree, mesh: Mesh) -> PyTree:

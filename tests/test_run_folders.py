@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 import warnings
+from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -21,7 +22,7 @@ import stored_runs
 from laws.cases import DEFAULTS, SINGLE
 
 from elastic_jax import clocks, compressors, delays, devices, run
-from elastic_jax._core import by_name, descriptions
+from elastic_jax._core import by_name, checksums, descriptions
 from elastic_jax.algorithms import k_async_sgd
 from elastic_jax.problems import logistic
 from elastic_jax.run import _folder
@@ -311,14 +312,14 @@ def test_a_truncated_row_is_ignored(folder):
 @pytest.mark.slow
 def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, monkeypatch):
     """Storage may change data without an error, which is simulated on reading."""
-    checksum = descriptions.checksum
+    of_copies = checksums.of_copies
     seen = []
 
     def changed(leaf):
         seen.append(leaf)
-        return "other" if len(seen) == 1 else checksum(leaf)
+        return ["other"] if len(seen) == 1 else of_copies(leaf)
 
-    monkeypatch.setattr("elastic_jax.run._checkpoints.checksum", changed)
+    monkeypatch.setattr("elastic_jax.run._checkpoints.checksums", SimpleNamespace(of_copies=changed))
     with pytest.warns(RuntimeWarning, match=r"checkpoint 12 cannot be read .* is not what was saved"):
         found = start(folder)
     np.testing.assert_array_equal(found.params["w"], whole().params["w"])

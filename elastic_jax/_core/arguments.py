@@ -22,8 +22,8 @@ import numpy as np
 import optax
 
 from elastic_jax._core import files, limits
+from elastic_jax._core.arrays import borrowed, is_source, native, owned
 from elastic_jax._core.arrays import dtype_of as _dtype
-from elastic_jax._core.arrays import is_source, native, owned
 from elastic_jax._core.jax_internals import Tracer
 
 
@@ -375,11 +375,12 @@ def _is_like(tree: Any, template: Any, *, has_dtypes: bool) -> bool:
     )
 
 
-def float_params(name: str, params: Any) -> Any:
+def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
     """Return `params` as a tree of newly allocated JAX arrays; every leaf must be a floating-point array.
 
     The copy allows a state to be donated without deleting the caller's arrays. The dtype is set explicitly, since
-    weakly typed leaves (as in `jnp.full(2, 5.0)`) would cause a second trace after the first step.
+    weakly typed leaves (as in `jnp.full(2, 5.0)`) would cause a second trace after the first step. Unless
+    `is_copied`, arrays of JAX and NumPy stay where they are, for a caller that only reads them.
     """
     leaves = jax.tree_util.tree_flatten_with_path(params)[0]
     if not leaves:
@@ -394,7 +395,8 @@ def float_params(name: str, params: Any) -> Any:
             )
             raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array{hint * is_random}")
     params = jax.tree.map(native, params)
-    return jax.tree.map(lambda leaf: owned(leaf, jax.dtypes.canonicalize_dtype(_dtype(leaf))), params)
+    convert = owned if is_copied else borrowed
+    return jax.tree.map(lambda leaf: convert(leaf, jax.dtypes.canonicalize_dtype(_dtype(leaf))), params)
 
 
 def keys(name: str, value: Any) -> None:

@@ -30,6 +30,13 @@ def owned(value: Any, dtype: Any) -> Array:
     return jnp.array(value, dtype, copy=True)
 
 
+def borrowed(value: Any, dtype: Any) -> Any:
+    """Return `value` as an array of `dtype` that is not weakly typed, where it is, and if possible without a copy."""
+    if not isinstance(value, Array):
+        return np.asarray(value, dtype) if isinstance(value, np.ndarray) else owned(value, dtype)
+    return value if value.dtype == dtype and not value.weak_type else owned(value, dtype)
+
+
 def zeros(shape: tuple[int, ...], dtype: Any) -> Array:
     """Return zeros on the default device."""
     return jax.device_put(np.zeros(shape, dtype))

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import functools
 import inspect
-import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, ParamSpec, TypeVar, overload
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+
+from elastic_jax._core import checksums
 
 Given = ParamSpec("Given")
 Made = TypeVar("Made")
@@ -134,10 +135,7 @@ def checksum(leaf: Any) -> str:
     """Return dtype, shape and CRC-32 of the bytes; without the CRC-32 if an array is split over processes."""
     if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
         return f"{leaf.dtype} {checksum(jax.random.key_data(leaf))}"
-    if isinstance(leaf, jax.Array) and not (leaf.is_fully_addressable or leaf.is_fully_replicated):
-        return f"{leaf.dtype}{list(leaf.shape)}"
-    array = np.asarray(leaf)
-    return f"{array.dtype}{list(array.shape)} crc32 {zlib.crc32(array.tobytes()):08x}"
+    return f"{leaf.dtype}{list(leaf.shape)}" if checksums.is_split(leaf) else checksums.of_copies(leaf)[0]
 
 
 def _array(array: Any) -> Any:

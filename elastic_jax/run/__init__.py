@@ -70,12 +70,13 @@ def run(
 
     Args:
         algorithm: of a variant's `build`.
-        params: [...], the starting point x_0; neither it nor `data` is donated.
+        params: [...], the starting point x_0; neither it nor `data` is donated. It may be on the host, on a device,
+            or split over the devices of the mesh.
         data: the data that every step gets, on the device; or an iterator of host batches (or an iterable, such as a
             loader), one for each step and all of the same shapes; the next batch is transferred while a step runs. When
             a run is resumed, iterators of `data.batches` and grain are set to the next batch. Other iterators must
             begin at batch 0 again: batches already used are skipped. With several processes, each provides the rows of
-            its own workers.
+            its own workers, see `devices.own_workers`.
         num_steps: T, in [1, 2^31 - 2].
         key: one key; or two, key[2], the first for the schedule and the second for the samples.
         seeds: S in [1, 2^31 - 1] independent runs; seed s has the key `seed_key(key, s, share_schedule)`. None:
@@ -88,8 +89,9 @@ def run(
         chunk: number of steps before the host gets control again, >= 1; None: as many as take about 0.3 s.
         check: when losses are checked. "every_step" stops at the first non-finite one. "chunks" costs nothing, as no
             losses are computed: a diverged run stays diverged, so the end of a chunk shows it, and bisection finds the
-            step. It misses a non-finite loss that is followed by finite ones. "auto" is "chunks" if the state of one
-            run has at most 64 KiB and the data are on the device, otherwise "every_step".
+            step. It keeps a copy of the state, and misses a non-finite loss that is followed by finite ones. "auto"
+            is "chunks" if the state of one run has at most 64 KiB and the data are on the device, otherwise
+            "every_step".
         on_divergence: "raise" `Diverged`, "stop" and return, or "continue" without checking losses. With "loop" and
             "every_step", seeds before the one that diverged may be up to one chunk ahead of it.
         mesh: of `devices.make_mesh`; state and data are split over it by worker. It may span processes, see

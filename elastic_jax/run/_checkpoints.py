@@ -5,8 +5,8 @@ was only partly written. Each leaf is stored under its path in the tree. Reading
 named tuples, empty subtrees, typed keys and placement on devices. The metadata have the format and checksums.
 
 Format 1: no checksums, and a number before each path, as in '003.[0].state.params'.
-Format 2: one process has all leaves, and there is one checksum for each leaf.
-Format 3: several processes write to the same folder. A leaf that is split over them has one checksum for each worker.
+Format 2: one checksum for each leaf, which does not depend on the devices and processes that hold it.
+Format 3: is only read. A leaf that was split over processes has one checksum for each worker.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import contextlib
 import functools
 import importlib
 import logging
+import math
 import re
 import shutil
 import sys
@@ -23,11 +24,10 @@ import threading
 import time
 import warnings
 import weakref
-import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import jax
@@ -36,15 +36,18 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from elastic_jax import processes
-from elastic_jax._core import files
-from elastic_jax._core.descriptions import checksum
+from elastic_jax import processes, stacked
+from elastic_jax._core import arrays, checksums, files
+from elastic_jax._core.checksums import is_split as is_split
 from elastic_jax.base import PyTree
 from elastic_jax.run._folder import NewerFormat
 
 FORMAT = 3
+"""The highest format that is read."""
 WHOLE = 2
-"""The format if one process has all leaves."""
+"""The format that is written."""
+FEW_BYTES = 2**24
+"""Size up to which the copies that a checkpoint needs on the host do not matter."""
 UNFINISHED = ".orbax-checkpoint-tmp"
 """Part of the name that orbax gives a checkpoint while it is being written."""
 _UNREADABLE = ".unreadable"
@@ -55,6 +58,15 @@ _SAVING = threading.Lock()
 _NOT_LITERAL = re.compile(r"[\[*?\\\ud800-\udfff]|\.__lock$")
 """Parts of a path that orbax misreads. It searches with the path as a pattern, so in runs/[ours] it would not find its
 own files, and leave unreadable checkpoints; TensorStore changes backslashes, and needs UTF-8."""
+
+
+class Deferred(NamedTuple):
+    """A template that takes no memory."""
+
+    shapes: PyTree
+    """A tree of `jax.ShapeDtypeStruct`s; those without a sharding are not bound to a device."""
+    create: Callable[[], PyTree]
+    """Returns the arrays. It is called only if a checkpoint lacks some of them, and before the others are read."""
 
 
 class Checkpoints:
@@ -70,7 +82,7 @@ class Checkpoints:
         """
         folder = self.folder = files.expanded(folder, "folder").resolve()
         self._mesh, self._is_apart = mesh, processes.num_in(mesh) == 1 < jax.process_count()
-        self._num_kept = num_kept
+        self._num_kept, self._in_flight = num_kept, FEW_BYTES
         self._unreadable_steps: list[int] = []
         if processes.writes(mesh):
             _check_writable(folder)
@@ -101,7 +113,7 @@ class Checkpoints:
         self._is_new = False
         return ocp.CheckpointManager(
             self._for_orbax,
-            item_handlers=handler() if self._is_apart else ocp.StandardCheckpointHandler(),
+            item_handlers=self._handler(self._in_flight),
             options=ocp.CheckpointManagerOptions(
                 max_to_keep=self._num_kept,
                 # to announce a folder made in the background, orbax numbers its saves, and these numbers differ between
@@ -110,6 +122,13 @@ class Checkpoints:
                 **({"multiprocessing_options": alone(), "create": False} if self._is_apart else {}),
             ),
         )
+
+    def _handler(self, in_flight: int) -> Any:
+        """Return a handler that compresses or unpacks at most so many bytes at a time; no piece may be larger."""
+        import orbax.checkpoint as ocp
+
+        limits = dict.fromkeys(("save_concurrent_gb", "restore_concurrent_gb"), 1.01 * in_flight / 1e9)
+        return handler(**limits) if self._is_apart else ocp.StandardCheckpointHandler(**limits)
 
     def __enter__(self) -> Checkpoints:
         logging.getLogger("absl").addFilter(is_news)
@@ -145,6 +164,8 @@ class Checkpoints:
     def save(self, num_steps: int, tree: PyTree, notes: Mapping[str, Any] | None = None) -> None:
         """Save `tree` as of `num_steps`; return as soon as its leaves may be donated, before all is on disk.
 
+        That needs a copy on the host. If a large tree is on the CPU, the copy would double its memory, so this waits.
+
         `notes` are plain data to save with it. Checkpoints that `restore` could not read are renamed first, since orbax
         does not save a step before the newest one in the folder.
 
@@ -163,19 +184,22 @@ class Checkpoints:
             raise ValueError(f"num_steps = {num_steps}, but {self.folder} has a checkpoint of step {steps[-1]}")
         # orbax does not accept empty leaves
         leaves = {name: leaf for name, leaf in by_path(tree).items() if leaf.size}
-        split = {name: leaf for name, leaf in leaves.items() if is_split(leaf)}
-        metadata: dict[str, Any] = {
-            "format": FORMAT if split else WHOLE,
-            "checksums": {name: checksum(leaf) for name, leaf in leaves.items() if name not in split},
-            "notes": dict(notes or {}),
-        }
-        if split:
-            metadata["checksums_of_workers"] = {name: of_workers(leaf, self._mesh) for name, leaf in split.items()}
+        sums = {name: checksums.of_copies(leaf)[0] for name, leaf in leaves.items()}
+        metadata = {"format": WHOLE, "checksums": sums, "notes": dict(notes or {})}
+        # a process that is apart may have to put a whole leaf on one device
+        sizes = list(map(stacked.num_bytes if self._is_apart else _bytes_of_piece, leaves.values()))
+        if (in_flight := _in_flight(sizes)) > self._in_flight:  # a manager keeps the limit that it was made with
+            self._in_flight = in_flight
+            if "_manager" in vars(self):
+                with self._writing():
+                    vars(self).pop("_manager").close()
         args = save_args(leaves) if self._is_apart else ocp.args.StandardSave(leaves)
         with self._writing(), _SAVING:
             is_saved = self._manager.save(num_steps, args=args, custom_metadata=metadata)
         if not is_saved:
             raise OSError(f"orbax did not save the checkpoint of step {num_steps} to {self.folder}")
+        if jax.default_backend() == "cpu" and stacked.num_bytes(leaves) > FEW_BYTES:
+            self.wait()
 
     def _rename_unreadable(self) -> None:
         """Rename unreadable checkpoints instead of deleting them: they may be intact, and only the storage failed."""
@@ -206,7 +230,8 @@ class Checkpoints:
 
         Args:
             template: a tree of arrays like the saved one; each leaf is placed on devices like that of the template.
-                Fields that were added since the checkpoint was saved are computed, see `completed`.
+                Fields that were added since the checkpoint was saved are computed, see `completed`. It may be
+                `Deferred`.
 
         Raises:
             NewerFormat: the checkpoint was saved by a later version.
@@ -217,18 +242,20 @@ class Checkpoints:
         failure: Exception | None = None
         self._unreadable_steps = []
         for num_steps in reversed(steps):
-            saved_leaves, reason = None, "another process cannot"
+            found, reason = None, "another process cannot"
             try:
                 with told_once():
-                    saved_leaves = self._read(num_steps, template)
+                    found = self._read(num_steps, template)
             except NewerFormat:
                 raise
             except Exception as error:  # orbax passes on the errors of its storage, which have many types
-                failure = error
-                reason = str(error) if isinstance(error, _DamagedError) else type(error).__name__
-            is_read = processes.exchange(self._mesh, (saved_leaves is not None,))
-            if saved_leaves is not None and is_read.all():
-                return num_steps, completed(template, saved_leaves)
+                failure, reason = error, type(error).__name__
+            # processes compute checksums together, so all must have read their pieces
+            if processes.exchange(self._mesh, (found is not None,)).all() and found is not None:
+                damaged = _damaged(found.leaves, found.metadata)
+                if not processes.exchange(self._mesh, (len(damaged),)).any():
+                    return num_steps, found.tree()
+                reason = f"{damaged[0]} is not what was saved" if damaged else reason
             failure = failure or ValueError(reason)
             self._unreadable_steps.append(num_steps)
             warnings.warn(
@@ -240,14 +267,15 @@ class Checkpoints:
             raise ValueError(f"none of the checkpoints {steps} can be read; the last error is above") from failure
         return None
 
-    def _read(self, num_steps: int, template: PyTree) -> dict[str, Any]:
-        """Return {path: leaf} of the saved leaves, placed like those of the template."""
+    def _read(self, num_steps: int, template: PyTree) -> _Found:
+        """Return the saved leaves, on the devices of those of the template."""
         import orbax.checkpoint as ocp
 
         metadata = self._manager.metadata(num_steps).custom_metadata or {}
         if metadata.get("format", 1) > FORMAT:
             raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", metadata["format"], FORMAT)
         saved = self._manager.item_metadata(num_steps).tree
+        template, create = template if isinstance(template, Deferred) else (template, None)
         wanted = by_path(template)
 
         # find the path in the template for each saved leaf
@@ -257,42 +285,102 @@ class Checkpoints:
             paths = {name: name for name in saved if name in wanted}
         paths |= of_rearranged(saved, paths, wanted)
 
+        if create is not None and (missing := wanted.keys() - paths.values()):
+            wanted |= {name: leaf for name, leaf in by_path(create()).items() if name in missing}
+            template = jax.tree.unflatten(jax.tree.structure(template), wanted.values())
+
         # read all leaves in their saved dtypes, those with a path to the devices of the template
-        like = {
-            name: _in_format_of(leaf, wanted.get(paths.get(name, ""), jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)))
-            for name, leaf in saved.items()
-        }
+        like = {name: _in_format_of(leaf, wanted.get(paths.get(name, ""))) for name, leaf in saved.items()}
         args = restore_args(like) if self._is_apart else ocp.args.StandardRestore(like)
-        leaves = self._manager.restore(num_steps, args=args)
+        # A device may have to unpack a whole leaf for its piece. Unlike the manager, a handler waits for no process.
+        reader = self._handler(_in_flight(list(map(stacked.num_bytes, like.values()))))
+        leaves = reader.restore(self._manager.directory / str(num_steps) / "default", args=args)
+        return _Found({name: _as_keys(leaf, like[name]) for name, leaf in leaves.items()}, metadata, paths, template)
 
-        _check_sums(leaves, metadata)
-        return {paths[name]: _as_wide_as(leaf, wanted[paths[name]]) for name, leaf in leaves.items() if name in paths}
+
+class _Found(NamedTuple):
+    """The contents of a checkpoint, and where they belong."""
+
+    leaves: dict[str, Any]
+    metadata: Mapping[str, Any]
+    paths: Mapping[str, str]
+    """{name of a saved leaf: its path in the template}."""
+    template: PyTree
+
+    def tree(self) -> PyTree:
+        """Return the template with the saved values; each leaf is released as soon as it is converted."""
+        wanted, found = by_path(self.template), {}
+        for name, path in self.paths.items():
+            found[path] = _as_wide_as(self.leaves.pop(name), wanted[path])
+            if _is_unbound(wanted[path]):
+                found[path] = _unbound(found[path])
+        return completed(self.template, found)
 
 
-def _check_sums(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> None:
-    """Raise a `_DamagedError` if a leaf does not match the checksum that was saved with it."""
-    sums, sums_of_workers = metadata.get("checksums", {}), metadata.get("checksums_of_workers", {})
-    damaged = [name for name, saved_sum in sums.items() if checksum(leaves[name]) != saved_sum]
-    damaged += [name for name, saved_sums in sums_of_workers.items() if not are_as_saved(leaves[name], saved_sums)]
-    if damaged:
-        raise _DamagedError(f"{damaged[0]} is not what was saved")
+def _bytes_of_piece(leaf: Any) -> int:
+    """Return the bytes of a leaf on one device."""
+    shape = leaf.sharding.shard_shape(leaf.shape) if isinstance(leaf, jax.Array) else leaf.shape
+    return stacked.num_bytes(leaf) // math.prod(leaf.shape) * math.prod(shape)
+
+
+def _in_flight(sizes: list[int]) -> int:
+    """Return how many bytes of pieces with these sizes orbax may work on at a time; by default it would copy all."""
+    return max(FEW_BYTES, sum(sizes) // 8, *sizes)
+
+
+def _damaged(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
+    """Return the names of the leaves that do not match the checksums that were saved with them."""
+    whole = {
+        name: name in leaves and set(checksums.of_copies(leaves[name])) == {saved}
+        for name, saved in metadata.get("checksums", {}).items()
+    }
+    by_worker = {
+        name: name in leaves and are_as_saved(leaves[name], saved)
+        for name, saved in metadata.get("checksums_of_workers", {}).items()
+    }
+    return [name for name, is_intact in (whole | by_worker).items() if not is_intact]
 
 
 def _in_format_of(saved: Any, wanted: Any) -> Any:
-    """Return `wanted`, but with the float dtype in which the leaf was saved, since the checksum is of those bytes."""
-    if saved.dtype == wanted.dtype or not jnp.issubdtype(wanted.dtype, jnp.floating):
+    """Return the form in which to read a leaf: as `wanted`, but in its saved float dtype, which the checksum is of."""
+    if wanted is None:  # it is only checked
+        return np.empty(saved.shape, saved.dtype)
+    dtype = saved.dtype if jnp.issubdtype(wanted.dtype, jnp.floating) else wanted.dtype
+    if _is_unbound(wanted):
+        return jax.ShapeDtypeStruct(wanted.shape, dtype, sharding=arrays.zeros((), bool).sharding)
+    if dtype == wanted.dtype:
         return wanted
-    return jax.ShapeDtypeStruct(wanted.shape, saved.dtype, sharding=getattr(wanted, "sharding", None))
+    return jax.ShapeDtypeStruct(wanted.shape, dtype, sharding=getattr(wanted, "sharding", None))
+
+
+def _is_key(leaf: Any) -> bool:
+    return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _as_keys(leaf: Any, wanted: Any) -> Any:
+    """Return keys if they are wanted, but only their data were read: `handler` does not store their kind."""
+    if _is_key(leaf) or not _is_key(wanted):
+        return leaf
+    return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), wanted.dtype)))
+
+
+def _is_unbound(leaf: Any) -> bool:
+    return isinstance(leaf, jax.ShapeDtypeStruct) and leaf.sharding is None
+
+
+def _unbound(leaf: Any) -> Array:
+    """Replace an array by one that is not bound to a device; those read from disk are, which causes recompilation."""
+    if _is_key(leaf):
+        return _as_keys(_unbound(jax.random.key_data(leaf)), leaf)
+    values = np.array(leaf)
+    leaf.delete()  # orbax still refers to it
+    return jax.block_until_ready(jnp.asarray(values))
 
 
 def _as_wide_as(leaf: Any, wanted: Any) -> Any:
     """Return `leaf` in the float dtype of the state if that is wider, and unchanged otherwise."""
     is_wider = jnp.issubdtype(wanted.dtype, jnp.floating) and wanted.dtype.itemsize > leaf.dtype.itemsize
     return leaf.astype(wanted.dtype) if is_wider else leaf
-
-
-class _DamagedError(Exception):
-    """The data of a leaf do not match its checksum."""
 
 
 def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
@@ -444,7 +532,7 @@ def alone() -> Any:
     )
 
 
-def handler() -> Any:
+def handler(**limits: float) -> Any:
     """Return a handler that writes whole arrays in the process that has the run, whichever that is."""
     import orbax.checkpoint as ocp
 
@@ -454,7 +542,7 @@ def handler() -> Any:
     registry = ocp.type_handlers.create_type_handler_registry(
         (jax.Array, arrays), (np.ndarray, ocp.type_handlers.NumpyHandler())
     )
-    return ocp.PyTreeCheckpointHandler(multiprocessing_options=alone(), type_handler_registry=registry)
+    return ocp.PyTreeCheckpointHandler(multiprocessing_options=alone(), type_handler_registry=registry, **limits)
 
 
 def save_args(leaves: Mapping[str, jax.Array]) -> Any:
@@ -481,49 +569,31 @@ def _with_copies(leaf: jax.Array) -> jax.Array:
 
 
 def restore_args(like: Mapping[str, Any]) -> Any:
-    """Return the arguments that read {name: NumPy array}, each with the dtype in `like`."""
+    """Return the arguments that read {name: array}, each with the dtype and on the devices of that in `like`."""
     import orbax.checkpoint as ocp
 
-    as_numpy = {name: ocp.RestoreArgs(restore_type=np.ndarray, dtype=leaf.dtype) for name, leaf in like.items()}
-    return ocp.args.PyTreeRestore(dict(like), restore_args=as_numpy)
+    def of_leaf(leaf: Any) -> Any:
+        if getattr(leaf, "sharding", None) is None:
+            return ocp.RestoreArgs(restore_type=np.ndarray, dtype=leaf.dtype)
+        shape, dtype = (None, None) if _is_key(leaf) else (leaf.shape, leaf.dtype)
+        return ocp.ArrayRestoreArgs(sharding=leaf.sharding, global_shape=shape, dtype=dtype)
+
+    return ocp.args.PyTreeRestore(dict(like), restore_args={name: of_leaf(leaf) for name, leaf in like.items()})
 
 
-# Checksums of arrays that are split over processes: one for each worker.
-#
-# No process needs the whole array for them, and a run can be checked by any number of processes when it resumes.
-
-
-def is_split(leaf: Any) -> bool:
-    """Return whether this process has only a part of an array."""
-    return isinstance(leaf, jax.Array) and not (leaf.is_fully_addressable or leaf.is_fully_replicated)
+# Checksums of format 3: one for each worker.
 
 
 def of_workers(leaf: Array, mesh: Mesh | None) -> dict[str, Any]:
     """Return {"axis": worker axis, "crc32": [one for each worker]} of a split array; all processes must call it."""
-    part = leaf.addressable_shards[0]
-    axis = next(axis for axis, size in enumerate(part.data.shape) if size < leaf.shape[axis])
-    sums = processes.exchange(mesh, _sums_here(leaf, axis).view(np.int32).tolist())
-    whole = np.bitwise_or.reduce(sums, axis=0).view(np.uint32)  # zero where another process has the worker
-    return {"axis": axis, "crc32": [f"{worker_sum:08x}" for worker_sum in whole.tolist()]}
+    del mesh
+    axis = next(axis for axis, size in enumerate(leaf.sharding.shard_shape(leaf.shape)) if size < leaf.shape[axis])
+    return {"axis": axis, "crc32": checksums.of_rows(leaf, axis)[0]}
 
 
 def are_as_saved(leaf: Array, saved: Mapping[str, Any]) -> bool:
-    """Return whether the workers of this process match the checksums from `of_workers`."""
-    actual = _sums_here(leaf, saved["axis"])
-    expected = np.asarray([int(worker_sum, 16) for worker_sum in saved["crc32"]], np.uint32)
-    return bool(np.all((actual == expected) | (actual == 0)))
-
-
-def _sums_here(leaf: Array, axis: int) -> np.ndarray:
-    """Return uint32[n]: the CRC-32 of each worker's bytes; 0 for workers of other processes."""
-    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-        leaf = jax.random.key_data(leaf)
-    sums = np.zeros(leaf.shape[axis], np.uint32)
-    for part in leaf.addressable_shards:
-        first = part.index[axis].start or 0
-        for place, row in enumerate(np.moveaxis(np.asarray(part.data), axis, 0)):
-            sums[first + place] = zlib.crc32(row.tobytes())
-    return sums
+    """Return whether an array matches the checksums from `of_workers`; if it is split, all processes must call this."""
+    return all(sums == saved["crc32"] for sums in checksums.of_rows(leaf, saved["axis"]))
 
 
 # A read or save by orbax has concurrent parts. After one has failed and the error was raised, the others report theirs,
@@ -556,5 +626,5 @@ def told_once() -> Iterator[None]:
 
 
 def is_news(record: logging.LogRecord) -> bool:
-    """Return False for log records that have the traceback of an error, since orbax also raises it."""
-    return record.exc_info is None
+    """Return False for log records with the traceback of an error, which orbax also raises, or about waiting for it."""
+    return record.exc_info is None and not str(record.msg).startswith("Waiting for previous save")

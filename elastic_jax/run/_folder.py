@@ -38,7 +38,7 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, processes
-from elastic_jax._core import captured, descriptions, moved
+from elastic_jax._core import captured, checksums, descriptions, moved
 from elastic_jax._core.descriptions import as_record, checksum
 from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal, jit_fast_compile
 from elastic_jax._reports import provenance
@@ -56,8 +56,8 @@ _HELD = "lock.held"
 OWNER = "process.json"
 EXTENDABLE = "num_steps"
 """Setting that may grow: a run can be extended."""
-MAY_CHANGE = (EXTENDABLE, "num_devices")
-"""Settings that may differ when a run is resumed; a different number of devices changes only rounding."""
+MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker")
+"""Settings that may differ when a run is resumed; another mesh changes only rounding."""
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
 OLD_RULES = "old_rules"
@@ -185,7 +185,7 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
 
     Args:
         folder: created if it does not exist.
-        config: of the run, or plain data. Only `num_steps` and `num_devices` may differ from the earlier start.
+        config: of the run, or plain data. Only the settings in `MAY_CHANGE` may differ from the earlier start.
 
     Raises:
         ConfigMismatch: naming each value that differs, as 'path: old -> new'.
@@ -254,9 +254,12 @@ def _rounds_alike(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 
 
 def fingerprint(tree: PyTree) -> list[str]:
-    """Return, for each leaf, its path and `descriptions.checksum`, so that a change of values is noticed."""
+    """Return, for each leaf, its path and checksum, so that a change of values is noticed.
+
+    It does not depend on where the leaves are. If they are split over processes, all of them must call this.
+    """
     leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
-    return [f"{jax.tree_util.keystr(path)} {checksum(leaf)}".strip() for path, leaf in leaves]
+    return [f"{jax.tree_util.keystr(path)} {checksums.of_copies(leaf)[0]}".strip() for path, leaf in leaves]
 
 
 def write_atomically(path: Path, text: str) -> None:
@@ -300,9 +303,10 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
     """Warn if a run resumes with other package versions or devices, since rounding may then differ."""
     before, now = old["environment"].get("versions", {}), new["environment"]["versions"]
     changed = [f"{name} {before[name]} -> {now[name]}" for name in NUMERIC if before.get(name, now[name]) != now[name]]
-    devices = [record["run"].get("num_devices") or 1 for record in (old, new)]
-    if devices[0] != devices[1]:
-        changed.append(f"{devices[0]} -> {devices[1]} devices")
+    for name, unit in (("num_devices", "devices"), ("devices_per_worker", "devices per worker")):
+        first, second = (record["run"].get(name) or 1 for record in (old, new))
+        if first != second:
+            changed.append(f"{first} -> {second} {unit}")
     if changed:
         warnings.warn(
             f"{folder} continues with other versions or devices than before, so that rounding may differ: "
@@ -672,6 +676,8 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
         return False
     if path.endswith(".program"):
         return not are_comparable(old, new)
+    if path.startswith("data["):  # several processes of earlier versions recorded keys without their kind
+        return old == re.sub(r"key<\w+> ", "", new)
     return new in RENAMED.get(old, ())
 
 

@@ -18,14 +18,14 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacked
-from elastic_jax._core import arguments, convolutions, descriptions, limits
+from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, check_measure
 from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._history import History, stored_labels
-from elastic_jax.run._loop import Feed, Loop, execute, resume, start_lane, together
+from elastic_jax.run._loop import Feed, Loop, execute, resume, shapes_of, start_lane, together
 from elastic_jax.run._program import Program, Shapes, separately_evaluated, shapes, traced_once
 from elastic_jax.run._results import Result, record_divergence
 
@@ -103,11 +103,11 @@ def launch(
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
     options = _checked(Options(**keywords), algorithm)
-    params = arguments.float_params("params", params)
+    params = arguments.float_params("params", params, is_copied=False)
     rules = _old_rules.of_folder(options.run_dir, described or algorithm)
     ruled = algorithm if described else _old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
     check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
-    layout = _lay_out(ruled, params, data, points, options, check_memory)
+    layout = _lay_out(ruled, shapes_of(params), data, points, options, check_memory)
     if described is None:
         _old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
     _gathering.announce(described or ruled, params, layout.program.mesh)
@@ -116,7 +116,7 @@ def launch(
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
         return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
     with _opened(layout, described or ruled, params, options, rules) as checkpoints:
-        loop = _begin(layout, params, points, options)
+        loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
         every, progress = options.checkpoint_every, options.progress
@@ -187,8 +187,8 @@ def _lay_out(
 
     num_lanes = None if options.seeds is None and not points else (len(points) or 1) * (options.seeds or 1)
     lanes = num_lanes or 1
-    state_bytes = lanes * (stacked.num_bytes(state) + _carried_bytes(algorithm, options.metrics, params) + LANE_BYTES)
-    check_memory(state_bytes, "the state", mesh)  # before the step is traced, which takes long for many workers
+    state_bytes = lanes * (_share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
+    check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
     strategy = None if num_lanes is None else options.seed_strategy
     if strategy == "auto" and mesh is not None:
         strategy = "loop"
@@ -203,30 +203,38 @@ def _lay_out(
     program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
     given = shapes(program, key, state, feed.data)
     gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
-    check_memory(state_bytes + gradient_bytes, "the state and the gradients of a step", mesh)
+    num_devices = 1 if mesh is None else mesh.size
+    check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
     return Layout(program, feed, key, state, given, num_lanes, strategy, folder)
 
 
-def check_state(algorithm: Algorithm, init: Callable[[Array], Params]) -> None:
+def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
     """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
     params = jax.eval_shape(init, key := jax.random.key(0))
     if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
-        need = stacked.num_bytes((params, jax.eval_shape(algorithm.init, key, params)))
-        _check_memory(algorithm, params, None, 0, need, "the parameters and the state", None)
+        need = _share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
+        _check_memory(algorithm, params, None, 0, need, "the parameters and the state")
 
 
-def _carried_bytes(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> int:
-    """Return the bytes that the metrics of one lane carry from step to step."""
+def _carried(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> list[PyTree]:
+    """Return the shapes of what the metrics of one lane carry from step to step."""
     start = partial(_program.start_of, algorithm=algorithm, params=params)
-    carrying = [metric for metric in metrics.values() if _program.is_carried(metric)]
-    return stacked.num_bytes([jax.eval_shape(partial(start, metric)) for metric in carrying])
+    return [jax.eval_shape(partial(start, metric)) for metric in metrics.values() if _program.is_carried(metric)]
+
+
+def _share(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
+    """Return the bytes that one device holds of these trees."""
+    if mesh is None:
+        return stacked.num_bytes(trees)
+    placed = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
+    pairs = zip(jax.tree.leaves(trees), placed, strict=True)
+    return stacked.num_bytes([jax.ShapeDtypeStruct(each.shard_shape(leaf.shape), leaf.dtype) for leaf, each in pairs])
 
 
 def _check_memory(
-    described: Algorithm, params: Params, seeds: int | None, num_points: int, need: int, what: str, mesh: Mesh | None
+    described: Algorithm, params: Params, seeds: int | None, num_points: int, per_device: int, what: str
 ) -> None:
-    """Raise a `ValueError` that names the sizes of a run if its devices cannot have `need` bytes."""
-    per_device = need // (1 if mesh is None else mesh.size)
+    """Raise a `ValueError` that names the sizes of a run if a device cannot have so many bytes."""
     if per_device < limits.ALWAYS_FITS or dry_run.recorder() is not None:  # a dry run plans for another machine
         return
     sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
@@ -260,13 +268,14 @@ def _opened(
         return
     settings = {
         "params": _folder.fingerprint(params),
-        "data": "host-fed" if feed.is_host_fed else _folder.fingerprint(_gathered(feed.data, mesh)),
+        "data": "host-fed" if feed.is_host_fed else _folder.fingerprint(feed.data),
         "key": f"{options.key.dtype} {jax.random.key_data(options.key).tolist()}",
         "seeds": layout.num_lanes,
         "share_schedule": options.share_schedule,
         "seed_strategy": layout.strategy,
         "is_checked": program.is_checked,
         "num_devices": None if mesh is None else mesh.size,
+        "devices_per_worker": None if mesh is None else layouts.devices_per_worker(mesh),
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
@@ -281,8 +290,8 @@ def _opened(
         yield checkpoints
 
 
-def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Options) -> Loop:
-    """Return the loop before its first step, with a key and an initial state for each lane."""
+def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Options, *, is_resumed: bool) -> Loop:
+    """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
     single, key, feed, is_batched = layout.program, layout.key, layout.feed, layout.strategy == "vmap"
     is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
     apart = separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
@@ -298,14 +307,14 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
         init_keys = [_init_key(lane_key) for lane_key in lane_keys]
         if is_batched:
             lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
-    starts = [start for start in [(point, params) for point in points] or [params] for _ in range(num_seeds)]
+    starts = [each for each in [(point, params) for point in points] or [params] for _ in range(num_seeds)]
     if is_batched:
         starts = [(_points_stacked(points, num_seeds), params)] if points else [params]
         lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
-    lanes = [
-        start_lane(program, lane_shapes, *lane, axes=(0, None) if points else None)
-        for lane in zip(lane_keys, init_keys, starts, strict=True)
-    ]
+    held = stacked.num_bytes((layout.state, _carried(single.algorithm, options.metrics, params)))
+    is_quick = held * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
+    start = partial(start_lane, axes=(0, None) if points else None, is_small=is_quick, is_resumed=is_resumed)
+    lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
     path, writes = layout.folder and layout.folder / _folder.METRICS, processes.writes(program.mesh)
     history = History(program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes)
     may_stop = options.on_divergence != "continue"
@@ -340,11 +349,6 @@ def _keys_of_seeds(key: Array, seeds: Array, share_schedule: bool) -> tuple[Arra
     """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
     own = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
     return own, jax.lax.map(_init_key, own)
-
-
-def _gathered(data: PyTree, mesh: Mesh | None) -> PyTree:
-    """Return the whole data in every process, if each has only a part of them."""
-    return data if processes.num_in(mesh) == 1 else devices.gather(data)
 
 
 def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:

@@ -13,12 +13,13 @@ import os
 import re
 import time
 import warnings
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -26,17 +27,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Compiled
 
 from elastic_jax import devices, processes, stacked
-from elastic_jax._core import arguments, arrays
+from elastic_jax._core import arguments, arrays, checksums, layouts
 from elastic_jax._core.opt_states import with_own_keys
 from elastic_jax._reports import console
 from elastic_jax.base import Params, PyTree
 from elastic_jax.metrics import Running
 from elastic_jax.run import _program, _side_by_side
-from elastic_jax.run._checkpoints import Checkpoints
+from elastic_jax.run._checkpoints import Checkpoints, Deferred
 from elastic_jax.run._history import History
 from elastic_jax.run._program import Core, Program, Shapes
 from elastic_jax.run._results import Diverged, Divergence, Interrupted, Result
@@ -95,6 +96,8 @@ class Feed:
         else:
             place = devices.place_data if processes.num_in(self._mesh) == 1 else devices.place_own
             self.data = place(batch, self._mesh)
+            if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
+                _check_shared_rows(name, self.data)
 
     def state_at(self, num_steps: int) -> Any:
         """Return the iterator state before the batch of step `num_steps`, which must be that in `data` or the next one.
@@ -133,6 +136,20 @@ class Feed:
         return True
 
 
+def _check_shared_rows(name: str, batch: PyTree) -> None:
+    """Raise a `ValueError` if processes that share a worker have passed different rows for it."""
+    for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
+        if leaf.is_fully_addressable:
+            continue
+        # if one group has all devices, the leaf is not split, and each process knows only its own checksum
+        sums = [zlib.crc32(text.encode()) >> 1 for text in checksums.of_copies(leaf)]
+        if len(np.unique(processes.exchange(leaf.sharding.mesh, sums))) > 1:
+            raise ValueError(
+                f"{name}{jax.tree_util.keystr(path)} differs between processes that share a worker; each must pass all "
+                "rows of the workers in devices.own_workers(num_workers, mesh)"
+            )
+
+
 def is_host_fed(data: Any) -> bool:
     """Return whether `data` come batch by batch: they are iterable, and neither an array nor a tree."""
     if isinstance(data, Iterator):
@@ -153,6 +170,8 @@ SIDE_BY_SIDE_BYTES = 2**30
 """Memory for intermediate results that all concurrently running lanes may use together."""
 NUM_AHEAD = 2
 """Number of host-fed steps in flight: one is running, and the next one has its batch."""
+GATHERED_BYTES = 2**20
+"""Size up to which every process gets the final parameters whole, although the devices of a worker share them."""
 
 
 @dataclass
@@ -162,6 +181,8 @@ class Lane:
     keys: Array
     core: Core
     buffers: dict[str, PyTree]
+    create: Callable[[], Core] | None = None
+    """Returns the core before the first step, if `core` has only shapes."""
 
 
 @dataclass
@@ -196,7 +217,8 @@ class Loop:
         Reading the parameters compiles small programs, which would otherwise take time from other runs at the end.
         """
         given = self._arguments(self.lanes[0], self.done)
-        self._run = _side_by_side.compiled(self.program, given, meanwhile=partial(_final, self, strategy))
+        meanwhile = partial(_final, self, strategy) if _is_small(self.cores()) else lambda: None
+        self._run = _side_by_side.compiled(self.program, given, meanwhile=meanwhile)
 
     def compile(self, meanwhile: Callable[[], None] | None = None) -> float:
         """Compile by running a chunk of zero steps; return the seconds it took.
@@ -224,7 +246,7 @@ class Loop:
     def go_to(self, done: int, cores: list[Core], feed_state: Any = None) -> None:
         """Continue from what was saved after `done` steps; `feed_state` is from `Feed.state_at`."""
         for lane, core in zip(self.lanes, cores, strict=True):
-            lane.core = core if self.program.mesh else jax.tree.map(_unplaced_copy, core)
+            lane.core = core
         self.done = self.drained = done
         if self.feed.is_host_fed and done < self.num_steps:
             self.feed.go_to(done, feed_state)
@@ -266,7 +288,7 @@ class Loop:
         for name, metric in self.program.metrics:
             if isinstance(metric.measure, Running):
                 read = partial(_program.read, self.program, metric)
-                lanes = [jax.tree.map(np.asarray, read(lane.core.totals[name])) for lane in self.lanes]
+                lanes = [devices.gather(read(lane.core.totals[name])) for lane in self.lanes]
                 values[name] = jax.tree.map(_stack_lanes, *lanes) if self._is_looped() else lanes[0]
         return values
 
@@ -406,28 +428,89 @@ class Loop:
 
 
 def start_lane(
-    program: Program, given: Shapes, keys: Array, init_keys: Array, params: Params, *, axes: Any = None
+    program: Program,
+    given: Shapes,
+    keys: Array,
+    init_keys: Array,
+    params: Params,
+    *,
+    axes: Any = None,
+    is_small: bool = False,
+    is_resumed: bool = False,
 ) -> Lane:
-    """Return a lane before its first step; `axes` are the seed axes of `params`, None if all start the same."""
-    init, mesh = program.algorithm.init, program.mesh
+    """Return a lane before its first step.
 
-    def first_state(keys: Array, init_keys: Array, params: Params) -> PyTree:
-        state = jax.jit(jax.vmap(init, (0, axes)))(init_keys, params) if program.is_batched else init(init_keys, params)
-        if keys.ndim == program.is_batched:
-            return state
-        # one key for the schedule, from which that of `init` comes, and one for samples
-        return jax.vmap(_with_own_keys)(state, keys[:, 1]) if program.is_batched else _with_own_keys(state, keys[1])
+    One program creates it, once and where it belongs, since no device need have room for all of it.
 
-    # A large state is created by one program, once and where it belongs: no device has room for all workers.
-    is_large = stacked.num_bytes(params) * program.algorithm.num_workers > arrays.SMALL_BYTES
+    Args:
+        program: of the lane.
+        given: shapes of the results of one of its steps.
+        keys: of its steps.
+        init_keys: of `init`.
+        params: what `init` gets; it is only read.
+        axes: the seed axes of `params`; None if all seeds start the same.
+        is_small: whether copying the state takes less time than compiling that program; it counts without a mesh.
+        is_resumed: if so, the core has only shapes and shardings, until `resume` reads it.
+    """
+    mesh = program.mesh
+    if mesh is None and is_small and not is_resumed:
+        state = _first_state(program, axes, keys, init_keys, jax.device_put(params))
+        return Lane(keys, *_program.start(program, given, state))
+    leaves, treedef = jax.tree.flatten(given)
+    first_core = _first_core(program, axes, treedef, tuple(leaves))
     if mesh is None:
-        state = (jax.jit(first_state) if is_large else first_state)(keys, init_keys, params)
-        return Lane(keys, *_program.start(program, given, state, is_owned=is_large))
-    placed = devices.shardings(jax.eval_shape(first_state, keys, init_keys, params), mesh)
-    keys, init_keys = devices.replicate((keys, init_keys), mesh)
-    state = jax.jit(first_state, out_shardings=placed)(keys, init_keys, devices.place(params, mesh))
-    core, rows = _program.start(program, given, state, is_owned=True)
-    return Lane(keys, devices.place(core._replace(state=()), mesh)._replace(state=state), devices.replicate(rows, mesh))
+        placed, buffers = None, _program.make(program.metrics, given.values)
+    else:
+        placed = devices.shardings(jax.eval_shape(first_core, *shapes_of((keys, init_keys, params))), mesh)
+        buffers = _zeros_on(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))
+        keys, init_keys = devices.replicate((keys, init_keys), mesh)
+
+    def create() -> Core:
+        core: Core = jax.jit(first_core, out_shardings=placed)(keys, init_keys, _placed(params, mesh))
+        return jax.block_until_ready(core)  # so that the parameters are released before the next lane gets them
+
+    if not is_resumed:
+        return Lane(keys, create(), buffers)
+    core = shapes_of(jax.eval_shape(first_core, *shapes_of((keys, init_keys, params))))
+    if placed is not None:
+        core = jax.tree.map(lambda leaf, sharding: leaf.update(sharding=sharding), core, placed)
+    return Lane(keys, core, buffers, create)
+
+
+def shapes_of(tree: PyTree) -> PyTree:
+    """Return the shapes and dtypes of the leaves, without the devices that they are on."""
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), tree)
+
+
+def _first_state(program: Program, axes: Any, keys: Array, init_keys: Array, params: Params) -> PyTree:
+    init = program.algorithm.init
+    state = jax.jit(jax.vmap(init, (0, axes)))(init_keys, params) if program.is_batched else init(init_keys, params)
+    if keys.ndim == program.is_batched:
+        return state
+    # one key for the schedule, from which that of `init` comes, and one for samples
+    return jax.vmap(_with_own_keys)(state, keys[:, 1]) if program.is_batched else _with_own_keys(state, keys[1])
+
+
+@lru_cache(maxsize=32)
+def _first_core(program: Program, axes: Any, treedef: Any, given: tuple[Any, ...]) -> Callable[..., Core]:
+    """Return `first_core(keys, init_keys, params)`: the same object for all lanes, so that it is compiled once."""
+
+    def first_core(keys: Array, init_keys: Array, params: Params) -> Core:
+        state = _first_state(program, axes, keys, init_keys, params)
+        return _program.start(program, jax.tree.unflatten(treedef, given), state, is_owned=True)[0]
+
+    return first_core
+
+
+def _placed(params: Params, mesh: Mesh | None) -> Params:
+    """Return the parameters on the mesh; without a copy if they are there already, however they are split."""
+    meshes = (getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(params))
+    return params if mesh is None or all(each == mesh for each in meshes) else devices.place(params, mesh)
+
+
+def _zeros_on(mesh: Mesh, shapes: PyTree) -> PyTree:
+    everywhere = NamedSharding(mesh, PartitionSpec())
+    return jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=everywhere), shapes)
 
 
 def _with_own_keys(state: PyTree, key: Array) -> PyTree:
@@ -441,9 +524,8 @@ def _num_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _unplaced_copy(leaf: Array) -> Array:
-    """Return a copy that is not bound to a device; arrays read from disk are, and would cause recompilation."""
-    return leaf if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) else jnp.asarray(np.array(leaf))
+def _is_small(tree: PyTree) -> bool:
+    return stacked.num_bytes(tree) <= arrays.SMALL_BYTES
 
 
 @jax.jit
@@ -574,7 +656,10 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
 
 
 def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
-    checkpoint = checkpoints.restore(loop.cores())
+    def create() -> list[Core]:
+        return [lane.core if lane.create is None else lane.create() for lane in loop.lanes]
+
+    checkpoint = checkpoints.restore(Deferred(loop.cores(), create))
     done = 0 if checkpoint is None else checkpoint[0]
     if done > loop.num_steps:
         raise ValueError(
@@ -587,9 +672,19 @@ def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
 
 
 def _stack_states(*states: PyTree) -> PyTree:
+    """Return the states of the seeds as one, [S, ...]; large ones are deleted leaf by leaf, to make room for it."""
+    if not _is_small(states):
+        return jax.tree.map(_stack_and_delete, *states)
     if (numbers := arrays.in_memory(states)) is None:
         return _stack_on_device(*states)
     return jax.tree.map(lambda *leaves: jax.device_put(np.stack(leaves)), *numbers)
+
+
+def _stack_and_delete(*leaves: Array) -> Array:
+    whole: Array = jax.block_until_ready(_stack_on_device(*leaves))
+    for leaf in leaves:
+        leaf.delete()
+    return whole
 
 
 @jax.jit  # one program for all leaves
@@ -607,8 +702,10 @@ def _final(loop: Loop, strategy: str | None) -> tuple[PyTree, Params]:
 
 def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
     state, params = _final(loop, strategy)
-    if processes.num_in(loop.program.mesh) > 1:  # so that they can be combined with local arrays
-        params = jax.tree.map(jnp.asarray, devices.gather(params))
+    mesh = loop.program.mesh
+    has_room = layouts.devices_per_worker(mesh) == 1 or stacked.num_bytes(params) <= GATHERED_BYTES
+    if processes.num_in(mesh) > 1 and has_room:  # so that they can be combined with local arrays
+        params = jax.tree.map(lambda leaf: jnp.asarray(devices.gather(leaf)), params)
     return Result(
         state=state,
         params=params,

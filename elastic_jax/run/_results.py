@@ -36,7 +36,8 @@ class Result(NamedTuple):
     state: PyTree
     """The algorithm's state after the last step; with several processes, read it with `devices.gather`."""
     params: Params
-    """[...] or [S, ...]. The global parameters x after the last step."""
+    """[...] or [S, ...]. The global parameters x after the last step, on the devices. With several processes, each
+    has them whole, unless they exceed 1 MiB and several devices share a worker; `devices.gather` reads them always."""
     history: dict[str, tuple[np.ndarray, PyTree]]
     """{metric: (steps int64[m], values [m, ...] or [S, m, ...])}."""
     num_steps: int

@@ -22,14 +22,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
+from jax.sharding import Mesh
 
-from elastic_jax import base, processes
+from elastic_jax import base, devices, processes
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _folder, _old_rules
 from elastic_jax.run._launch import launch
-from elastic_jax.run._loop import is_host_fed
+from elastic_jax.run._loop import is_host_fed, shapes_of
 from elastic_jax.run._results import Result, Sweep
 
 Build = Callable[..., Algorithm]
@@ -57,6 +58,7 @@ def sweep(
     seed_strategy: str = "auto",
     metrics: Mapping[str, Metric] | None = None,
     chunk: int | None = None,
+    mesh: Mesh | None = None,
     run_dir: Path | str | None = None,
     checkpoint_every: int | None = None,
     config: Mapping[str, Any] | None = None,
@@ -81,6 +83,7 @@ def sweep(
         seed_strategy: as in `run.run`, for all runs of a program.
         metrics: {name: metric}, of `metrics`.
         chunk: as in `run.run`.
+        mesh: as in `run.run`; it holds the states of all runs of one program.
         run_dir: folder with one run folder for each program; a sweep started again with the same folder resumes. If
             `over` has more values than before, only the added points are run.
         checkpoint_every: as in `run.run`.
@@ -117,6 +120,8 @@ def sweep(
         {'step_size': 0.1} () 1
     """
     arguments.function("build", build, "of one value for each name in `over`")
+    if mesh is not None:
+        devices.check_mesh("mesh", mesh)
     if is_host_fed(data):
         raise TypeError("data is read batch by batch; a sweep needs all of it on the device, since all runs share it")
     grid = labelled_values(over)
@@ -131,11 +136,11 @@ def sweep(
         _old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
         build = partial(_by_old_rules, build, rules)
         points = _points(build, grid)
-    params = arguments.float_params("params", params)
+    params = arguments.float_params("params", params, is_copied=False)
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
     numbers = [name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1]
-    dtype, traced = min(dtypes, key=str), _traceable(build, points[0].values, params, data, numbers)
+    dtype, traced = min(dtypes, key=str), _traceable(build, points[0].values, shapes_of(params), data, numbers)
 
     swept: dict[Kind, Algorithm] = {}
     compiled: set[tuple[Kind, int]] = set()
@@ -148,7 +153,7 @@ def sweep(
         # points that are added later use the same object, and with it the compiled program
         compiled.add((kind, len(places)))
         algorithm = swept.setdefault(kind, _with_points(partial(build, **fixed), first.algorithm))
-        return launch(
+        result = launch(
             algorithm,
             params,
             data,
@@ -161,7 +166,7 @@ def sweep(
             chunk=chunk,
             check="auto",
             on_divergence="continue",
-            mesh=None,
+            mesh=mesh,
             run_dir=None if run_dir is None else run_dir / folder,
             checkpoint_every=checkpoint_every,
             config={
@@ -175,12 +180,13 @@ def sweep(
             points=[{name: jnp.asarray(point.values[name], dtype) for name in traced} for point in places],
             described=first.algorithm,
         )
+        return result._replace(state=None, params=devices.gather(result.params))  # the next program needs the room
 
     groups: list[Sequence[Point]] = []
     results: list[Result] = []
 
     def start_all(added: Sequence[Point], what: str, *, is_first: bool) -> None:
-        place = None if run_dir is None or not processes.writes(processes.get_default_mesh()) else run_dir
+        place = run_dir if processes.writes(processes.get_default_mesh() if mesh is None else mesh) else None
         programs = _programs(run_dir, added, traced, is_first=is_first)
         for number, program in enumerate(programs, 1):
             if announce is not None:
@@ -543,12 +549,12 @@ def _traceable(build: Build, point: Mapping[str, Any], params: Params, data: PyT
         fixed = {other: value for other, value in point.items() if other not in (*traceable, name)}
         traced = {traced_name: jax.ShapeDtypeStruct((), dtype) for traced_name in (*traceable, name)}
 
-        def start(given: dict[str, Array], fixed: dict[str, Any] = fixed) -> Any:
+        def start(given: dict[str, Array], params: Params, fixed: dict[str, Any] = fixed) -> Any:
             algorithm = build(**fixed, **given)
             return algorithm.step(jax.random.key(0), algorithm.init(jax.random.key(0), params), data)
 
         try:
-            jax.eval_shape(start, traced)
+            jax.eval_shape(start, traced, params)
         except (TypeError, ValueError, AttributeError, jax.errors.JAXTypeError):
             continue
         traceable.append(name)

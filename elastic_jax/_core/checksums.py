@@ -1,0 +1,110 @@
+"""The CRC-32 of an array's bytes in row-major order, wherever its pieces are; it is never gathered.
+
+CRC-32 is linear: crc(A B) = shift(crc(A), len(B)) xor crc(B), as in `crc32_combine` of zlib. So every run of bytes that
+is contiguous in the whole array adds a term of its own, and each process computes the terms of the pieces that it has.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from elastic_jax._core.jax_internals import process_allgather
+
+
+def is_split(leaf: Any) -> bool:
+    """Return whether this process has only a part of an array."""
+    return isinstance(leaf, jax.Array) and not (leaf.is_fully_addressable or leaf.is_fully_replicated)
+
+
+def of_copies(leaf: Any) -> list[str]:
+    """Return dtype, shape and CRC-32 of each copy of an array; if it `is_split`, all processes must call this.
+
+    Only an array that is split has several: processes that hold the same piece may have different numbers in it.
+    """
+    if _is_key(leaf):
+        return [f"{leaf.dtype} {text}" for text in of_copies(jax.random.key_data(leaf))]
+    leaf = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
+    sums = _no_sums(leaf)
+    for copies, corner, piece in _pieces(leaf):
+        sums[copies] ^= _term(piece, corner, leaf.shape)
+    return [f"{leaf.dtype}{list(leaf.shape)} crc32 {crc:08x}" for crc in _of_all(leaf, sums).tolist()]
+
+
+def of_rows(leaf: Any, axis: int) -> list[list[str]]:
+    """Return, for each copy as in `of_copies`, the CRC-32 of every slice along `axis`."""
+    leaf = jax.random.key_data(leaf) if _is_key(leaf) else leaf
+    sums, shape = _no_sums(leaf, leaf.shape[axis]), np.delete(leaf.shape, axis).tolist()
+    for copies, corner, piece in _pieces(leaf):
+        for number, row in enumerate(np.moveaxis(piece, axis, 0), corner[axis]):
+            sums[copies, number] ^= _term(row, np.delete(corner, axis).tolist(), shape)
+    return [[f"{crc:08x}" for crc in copy] for copy in _of_all(leaf, sums).tolist()]
+
+
+def _is_key(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _no_sums(leaf: Any, *more: int) -> np.ndarray:
+    """Return zeros uint32[copies, *more]."""
+    number = 1 + max(shard.replica_id for shard in leaf.global_shards) if is_split(leaf) else 1
+    return np.zeros((number, *more), np.uint32)
+
+
+def _of_all(leaf: Any, sums: np.ndarray) -> np.ndarray:
+    """Add up the terms of all processes."""
+    return np.bitwise_xor.reduce(np.asarray(process_allgather(sums)), axis=0) if is_split(leaf) else sums
+
+
+def _pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.ndarray]]:
+    """Yield each different piece in this process: the copies that it belongs to, its first index, and its numbers."""
+    if not isinstance(leaf, jax.Array):
+        yield [0], (0,) * leaf.ndim, leaf
+        return
+    places: dict[tuple[int, ...], list[Any]] = {}
+    for shard in leaf.addressable_shards:
+        places.setdefault(tuple(part.start or 0 for part in shard.index), []).append(shard)
+    for corner, shards in places.items():
+        # An array of an accelerator keeps its copy on the host once it was read, so read another view of its memory.
+        data = shards[0].data
+        view = jax.make_array_from_single_device_arrays(data.shape, data.sharding, [data])
+        yield [shard.replica_id for shard in shards] if is_split(leaf) else [0], corner, np.asarray(view)
+
+
+def _term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.uint32:
+    """Return what a piece whose first index is `corner` adds to the CRC-32 of an array of this shape."""
+    content = np.ascontiguousarray(piece).reshape(-1).view(np.uint8)
+    if piece.size in (0, math.prod(shape)):
+        return np.uint32(zlib.crc32(content.data))
+    last_cut = max(axis for axis, size in enumerate(shape) if piece.shape[axis] < size)
+    runs = content.reshape(math.prod(piece.shape[:last_cut]), -1)
+    terms = np.fromiter(map(zlib.crc32, runs), np.uint32, len(runs))
+    indices = [*np.indices(piece.shape[:last_cut], sparse=True), *[0] * (len(shape) - last_cut)]
+    begins = np.ravel_multi_index([index + first for index, first in zip(indices, corner, strict=True)], shape)
+    num_after = (math.prod(shape) - np.ravel(begins)) * piece.itemsize - runs.shape[1]
+    for power in range(int(num_after.max()).bit_length()):
+        terms = np.where(num_after >> power & 1, _shifted(terms, power), terms)
+    return np.uint32(np.bitwise_xor.reduce(terms))
+
+
+def _shifted(sums: np.ndarray, power: int) -> np.ndarray:
+    """Return shift(sums, 2^power) of uint32[...]."""
+    first, second, third, fourth = _table(power)
+    shifted: np.ndarray = first[sums & 255] ^ second[sums >> 8 & 255] ^ third[sums >> 16 & 255] ^ fourth[sums >> 24]
+    return shifted
+
+
+@functools.cache
+def _table(power: int) -> np.ndarray:
+    """Return uint32[4, 256]: shift(value, 2^power) for every value of each of the four bytes of a sum."""
+    if power:
+        return _shifted(_table(power - 1), power - 1)
+    values = [[zlib.crc32(b"\0", value << 8 * byte) for value in range(256)] for byte in range(4)]
+    return np.array(values, np.uint32) ^ np.uint32(zlib.crc32(b"\0"))
