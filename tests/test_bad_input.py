@@ -131,6 +131,10 @@ FUNCTIONS = [
             ("watch", NOT_A_FUNCTION, {}),
         )
     ),
+    *(
+        (run.footprint, {each: RUN[each] for each in ("algorithm", "params", "data")}, *row)
+        for row in {"algorithm": NOT_A_PART | st.none(), "mesh": NOT_A_PART, "metrics": NOT_A_MAPPING}.items()
+    ),
     (run.seed_key, {"seed": 0}, "key", NOT_A_KEY),
     (augmentation.crop_and_flip, {"images": jnp.zeros((1, 2, 2, 1))}, "key", NOT_A_KEY),
     (

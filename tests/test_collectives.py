@@ -85,7 +85,7 @@ def test_operations_have_their_known_bytes(line, expected):
 
 
 def test_bytes_are_attributed_to_where_they_come_from():
-    """Of 8 devices, 4 share a worker."""
+    """Each worker has 4 of the 8 devices."""
     assert dearest("f32[8] all-gather(%p)", 4) == (16, 12)
     assert dearest("f32[8] all-reduce(%p), replica_groups=[2,4]<=[8]", 4) == (0, 48)
     assert dearest("f32[8] all-reduce(%p), replica_groups=[4,2]<=[2,4]T(1,0)", 4) == (32, 0)

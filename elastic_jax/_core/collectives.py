@@ -44,7 +44,7 @@ class Received(NamedTuple):
 
 
 class Traffic(NamedTuple):
-    """What a device receives, by where it comes from."""
+    """The bytes that a device receives, by their origin."""
 
     between_workers: Received
     within_worker: Received
@@ -156,7 +156,7 @@ def _along_axes(mesh: str, axes: str) -> np.ndarray:
 
 
 def _iota(shape: str, order: str | None) -> np.ndarray:
-    """Return the numbers 0, 1, ... as they lie in an array of this shape after it is transposed."""
+    """Return the numbers 0, 1, ... of an array of this shape, in their order after it is transposed."""
     sizes = _numbers(shape)
     return np.arange(math.prod(sizes)).reshape(sizes).transpose(_numbers(order) if order else range(len(sizes))).ravel()
 

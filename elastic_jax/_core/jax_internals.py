@@ -7,6 +7,7 @@ compiler. No other file uses them, so a JAX release that changes them requires c
 from __future__ import annotations
 
 import functools
+import importlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -130,9 +131,8 @@ def spare_cpu_devices(number: int) -> list[Any]:
         NotImplementedError: the installed JAX cannot make them.
     """
     try:
-        from jax._src.lib import xla_client  # imported here, so that a release without it breaks only this function
-
-        return list(xla_client.make_cpu_client(num_devices=number).devices())
+        # imported here, so that a release without it breaks only this function
+        return list(importlib.import_module("jaxlib.xla_client").make_cpu_client(num_devices=number).devices())
     except (ImportError, AttributeError, TypeError) as error:
         raise NotImplementedError(f"JAX {jax.__version__} cannot make further virtual devices") from error
 

@@ -1,4 +1,4 @@
-"""What devices exchange in the loop of `run.run`, compared with what the method sends.
+"""The traffic in the loop of `run.run`, compared with the messages of the method.
 
 The loop is compiled for virtual CPU devices, however many devices JAX has, and never run. Traffic is what a device
 receives from those of other workers, in units of its share of one set of parameters.
@@ -37,12 +37,12 @@ NUM_STEPS = 64
 
 
 class Sent(NamedTuple):
-    """What a method sends, according to `Info`."""
+    """The messages of a method, according to `Info`."""
 
     messages: float
     """Largest number of messages of one worker in one step, at least 1; a compressed one counts like a dense one."""
     pauses: bool
-    """True if it has steps in which no worker sends, and after which the same workers go on."""
+    """True if it has steps in which no worker sends, and after which the same workers continue."""
     num_active: int
     """k."""
     are_all_active: bool
@@ -155,6 +155,6 @@ def _sent(case: Case, num_workers: int) -> Sent:
     messages = bits / np.where(bits % dense == 0, dense, of_message(PARAMS))  # a warm-up is not compressed
     k = workers.shape[1]
     are_all_active = k == num_workers and bool(np.all((workers == np.arange(k)) | (workers < 0)))
-    is_silent = ~bits.any(axis=1)[:-1]
+    is_silent = bits[:-1].sum(axis=1) == 0
     pauses = is_silent.any() and (are_all_active or np.array_equal(workers[:-1][is_silent], workers[1:][is_silent]))
     return Sent(max(float(messages.max()), 1.0), bool(pauses), k, are_all_active)

@@ -1,4 +1,4 @@
-"""What a run needs of each device: read from its loop, which is compiled from shapes alone."""
+"""The memory and traffic of a run, read from its loop, which is compiled from shapes alone."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def footprint(
 ) -> Footprint:
     """Return the memory and traffic of one device in `run` with these arguments, without allocating or taking a step.
 
-    The figures are those of the loop that `run` compiles for the devices at hand. Virtual CPU devices can stand in for
+    The figures are those of the loop that `run` compiles for the devices of the mesh. Virtual CPU devices can model
     many accelerators, whose compilers may choose other temporaries and collectives. An all-reduce of S bytes among g
     devices counts 2 S (g - 1) / g, an all-gather with a result of S bytes S (g - 1) / g.
 
