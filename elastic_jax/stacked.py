@@ -121,8 +121,8 @@ def _weighted_sum(weights: Array, rows: PyTree, num_axes: int, is_pooled: bool) 
         return products.tensordot(weights.astype(numbers.dtype), numbers, num_axes).astype(leaf.dtype)
 
     is_matrix = weights.ndim == num_axes + 1
-    if is_matrix and not is_pooled and pooling.pays(rows, len(weights), 2 * len(weights), num_axes=num_axes):
-        return pooling.combine(of_leaf, rows, weights, num_axes=num_axes)
+    if is_matrix and pooling.pays(rows, len(weights), 2 * len(weights), num_axes=num_axes):
+        return pooling.combine(of_leaf, rows, weights, num_axes=num_axes, is_pooled=is_pooled)
     return jax.tree.map(lambda leaf: of_leaf(leaf, weights), rows)
 
 
@@ -305,7 +305,7 @@ def gram(rows: PyTree) -> Array:
         flat = products.wide(leaf).reshape(leaf.shape[0], -1)
         return products.matmul(flat, flat.T)
 
-    leaves = pooling.flattened(rows) if pooling.pays(rows, 0, instead_of=num_rows(rows)) else jax.tree.leaves(rows)
+    leaves = jax.tree.leaves(pooling.convert(rows, to_pooled=True, may_flatten=True))
     return _total([of_leaf(leaf) for leaf in leaves])
 
 

@@ -45,7 +45,9 @@ def pays(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1
     return shape[-1] % size == 0 and received < instead_of
 
 
-def combine(function: Callable[..., Array], rows: PyTree, *given: Array, num_axes: int = 1) -> PyTree:
+def combine(
+    function: Callable[..., Array], rows: PyTree, *given: Array, num_axes: int = 1, is_pooled: bool = False
+) -> PyTree:
     """Return `function(leaf, *given)` for each leaf, computed on pooled rows; call it only if that `pays`.
 
     Args:
@@ -53,6 +55,7 @@ def combine(function: Callable[..., Array], rows: PyTree, *given: Array, num_axe
         rows: [r, ...], split by worker along the last of their first `num_axes` axes.
         *given: small arrays, which all devices get.
         num_axes: number of axes that `function` replaces by one.
+        is_pooled: True if the rows have the layout of `specs`, which their results then keep.
 
     Returns:
         leaves [k, ...], split by worker if the groups divide k, and otherwise replicated.
@@ -71,39 +74,49 @@ def combine(function: Callable[..., Array], rows: PyTree, *given: Array, num_axe
     def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
         if math.prod(leaf.shape[num_axes:]) < size or not jnp.issubdtype(leaf.dtype, jnp.floating):
             return function(leaf, *given)
+        if is_pooled and _axis(leaf, spec, mesh, num_axes) is not None:
+            return function(leaf, *given)
         after = PartitionSpec(None if len(jax.eval_shape(function, leaf, *given)) % size else AXIS, *spec[num_axes:])
         return _on_devices(on_device, mesh, (spec, *[PartitionSpec()] * len(given)), after)(leaf, *given)
 
     return _with_specs(of_leaf, rows, mesh, num_axes)
 
 
-def convert(rows: PyTree, *, to_pooled: bool) -> PyTree:
-    """Move rows [n, ...] from their workers to the layout of `specs`, or back; without a mesh, return them."""
+def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTree:
+    """Move rows [n, ...] from their workers to the layout of `specs`, or back; without a mesh, return them.
+
+    With `may_flatten`, leaves without an axis to split are pooled, too: as [n, d], in any order and padded with 0.
+    """
     mesh = layouts.mesh_of(rows)
     if mesh is None or not pays(rows, 0, instead_of=math.inf):
         return rows
 
     def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
-        if (axis := _axis(leaf, spec, mesh, 1)) is None:
+        if (axis := _axis(leaf, spec, mesh, 1)) is not None:
+            order = 1 if to_pooled else -1
+            (split, joined), (before, after) = (axis, 0)[::order], (spec, _pooled(spec, axis))[::order]
+            exchange = partial(lax.all_to_all, axis_name=AXIS, split_axis=split, concat_axis=joined, tiled=True)
+        elif may_flatten:
+            before, after = spec, PartitionSpec(None, (*filter(None, spec[1:]), AXIS))
+            exchange = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
+        else:
             return leaf
-        order = 1 if to_pooled else -1
-        (split, joined), (before, after) = (axis, 0)[::order], (spec, _pooled(spec, axis))[::order]
-        return _on_devices(lambda block: lax.all_to_all(block, AXIS, split, joined, tiled=True), mesh, before, after)(
-            leaf
-        )
+        return _on_devices(exchange, mesh, before, after)(leaf)
 
     return _with_specs(of_leaf, rows, mesh, 1)
 
 
-def flattened(rows: PyTree) -> list[Array]:
-    """Return the leaves [k, ...] pooled as matrices [k, d], with entries in any order and padded with 0."""
+def one_of_equal(rows: PyTree) -> PyTree:
+    """Return one of the rows [n, ...], which must all be equal; each device takes its own, and receives nothing."""
     mesh = layouts.mesh_of(rows)
-    on_device = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
+
+    def first(leaf: Array) -> Array:
+        return leaf[0]
 
     def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
-        return _on_devices(on_device, mesh, spec, PartitionSpec(None, (*filter(None, spec[1:]), AXIS)))(leaf)
+        return _on_devices(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
 
-    return jax.tree.leaves(_with_specs(of_leaf, rows, mesh, 1))
+    return _with_specs(of_leaf, rows, mesh, 1) if pays(rows, 0, instead_of=math.inf) else jax.tree.map(first, rows)
 
 
 def _with_specs(of_leaf: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:

@@ -1,7 +1,7 @@
 """Channels between all pairs of workers: messages in flight, stored once for all receivers, and messages that are lost.
 
 The functions read `messages` [slot, sender, ...] and `due_steps` int32[slot, receiver, sender] of a state. A message of
-step s is at slot s mod (τ + 1), and a lost one is due in step -1.
+step s is at slot s mod (τ + 1), and a lost one is due in step -1. All rows of parameters are pooled.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from elastic_jax.drops import DropModel
 def total(state: Any, is_chosen: Array) -> PyTree:
     """Return (1/n) Σ_{(s,j) chosen} m_s^j for every receiver: bool[slot, receiver, sender] -> [n, ...]."""
     weights = jnp.where(is_chosen.transpose(1, 0, 2), 1.0 / is_chosen.shape[1], 0.0)
-    return stacked.unpool(stacked.pooled_sum(weights, state.messages, num_axes=2))
+    return stacked.pooled_sum(weights, state.messages, num_axes=2)
 
 
 def stand_ins(state: Any) -> PyTree:
     """Return (1/n) Σ_{(s,j) missing} m_s^i, the receiver's own messages in place of those in flight: [n, ...]."""
     num_missing = jnp.sum(state.due_steps > state.num_steps, axis=2)
-    return stacked.unpool(stacked.weighted_sums(num_missing.astype(float) / num_missing.shape[1], state.messages))
+    return stacked.weighted_sums(num_missing.astype(float) / num_missing.shape[1], state.messages)
 
 
 def staleness(state: Any) -> Array:
@@ -54,7 +54,7 @@ def lose(key: Array, state: Any, messages: PyTree, *, drops: DropModel, max_lost
     received, shares = state.received_params, jnp.where(is_lost, 1.0 / n, 0.0)
     if substitute:
         own_shares = jnp.diag(jnp.sum(shares, axis=1))
-        received, shares = stacked.add(received, stacked.weighted_sum(own_shares, messages)), shares - own_shares
+        received, shares = stacked.add(received, stacked.pooled_sum(own_shares, messages)), shares - own_shares
     due = jnp.where(is_lost, -1, stacked.take_row(state.due_steps, t % num_slots))
     return state._replace(
         due_steps=stacked.put_row(state.due_steps, t % num_slots, due),

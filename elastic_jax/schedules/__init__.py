@@ -17,7 +17,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import clocks, keys, stacked
-from elastic_jax._core import arguments, descriptions, limits, traces
+from elastic_jax._core import arguments, descriptions, layouts, limits, traces
 from elastic_jax._core.arrays import native
 from elastic_jax.base import PyTree, Stacked
 from elastic_jax.clocks import Clock
@@ -214,12 +214,15 @@ def gradients(
     """Return losses [K] and gradients [K, ...] of a round; several gradients of one worker use different samples.
 
     An oracle takes n gradients to be those of workers 0, ..., n - 1. If they may not be, it is called twice, with half
-    of them each.
+    of them each; or, if halves do not divide over a mesh, once with each of them twice.
     """
     n, k = schedule.num_workers, schedule.num_awaited
     keys = stacked.worker_keys(key, found.workers + n * found.repeats)
     if k != n or not schedule.may_repeat:
         return oracle(keys, views, data, found.workers)
+    if k // 2 % layouts.num_groups(layouts.mesh_of(views)):  # every device would compute all gradients of a half
+        twice = jax.tree.map(lambda leaf: jnp.repeat(leaf, 2, axis=0), (keys, views, found.workers))
+        return jax.tree.map(lambda leaf: leaf[::2], oracle(*twice[:2], data, twice[2]))
     parts = []
     for part in (slice(0, k // 2), slice(k // 2, k)):
         rows = jax.tree.map(lambda leaf, part=part: leaf[part], views)

@@ -26,6 +26,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+import jax
 import jax.numpy as jnp
 import optax
 from jax import Array, lax
@@ -33,7 +34,19 @@ from jax import Array, lax
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
-from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import (
+    Algorithm,
+    Anchored,
+    Constants,
+    Info,
+    Oracle,
+    Params,
+    Pooled,
+    PyTree,
+    Stacked,
+    StepSize,
+    Unmixed,
+)
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
@@ -43,7 +56,7 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, by each worker."""
-    auxiliary_params: Anchored[PyTree]
+    auxiliary_params: Anchored[Pooled[PyTree]]
     """[v, ...], parameter units. Rows without gradients; () if v = 0."""
     local_params: Unmixed[Stacked[Params]]
     """[n, ...], parameter units. x_t^i."""
@@ -94,17 +107,15 @@ def step(
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
-    rows = stacked.add(state.local_params, updates)
-    if num_auxiliary:
-        rows = stacked.concatenate(rows, state.auxiliary_params)
+    stepped = stacked.add(state.local_params, updates), state.auxiliary_params
 
     # communicate: x^i = Σ_j W_{k,ij} y^j if t + 1 is a multiple of H, else y^i
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     num_mixings = timetables.num_exchanges(state.num_steps, period, first_exchange)
-    rows = lax.cond(is_due, partial(mixing.mix, key_schedule, num_mixings), _keep, rows)
+    mix = partial(_with_auxiliary, partial(mixing.mix, key_schedule, num_mixings))
 
     # apply
-    local_params, auxiliary_params = stacked.split(rows, num_workers) if num_auxiliary else (rows, ())
+    local_params, auxiliary_params = lax.cond(is_due, mix, lambda *same: same, *stepped)
     new_state = State(
         num_steps=state.num_steps + 1,
         auxiliary_params=auxiliary_params,
@@ -220,6 +231,9 @@ def build(
     )
 
 
-def _keep(rows: PyTree) -> PyTree:
-    """Keep the current values: nothing is exchanged."""
-    return rows
+def _with_auxiliary(mix: Callable[[PyTree], PyTree], rows: PyTree, auxiliary: PyTree) -> tuple[PyTree, PyTree]:
+    """Mix the rows of the workers [n, ...] together with the auxiliary ones [v, ...], which may be ()."""
+    if not jax.tree.leaves(auxiliary):
+        return mix(rows), auxiliary
+    mixed, auxiliary = stacked.split(mix(stacked.concatenate(stacked.pool(rows), auxiliary)), stacked.num_rows(rows))
+    return stacked.unpool(mixed), auxiliary

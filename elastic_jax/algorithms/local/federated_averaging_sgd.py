@@ -52,6 +52,8 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
 
 OPT_STATES = ("kept", "reset")
 
+_SAMPLED = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
+
 
 class State(NamedTuple):
     """State of federated averaging. Bytes: 4 + num_sampled * (4 + P) + n * O + has_server * (P + server_O)."""
@@ -248,6 +250,7 @@ def build(
         step_size=size,
         update_rule=None if proximal is None else "steps along the gradients and a proximal term",
         communication=base.Communication("server"),
+        extra_traffic=_SAMPLED if num_sampled < num_workers and size is None else None,
     )
 
 

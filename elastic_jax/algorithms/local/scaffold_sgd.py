@@ -49,6 +49,8 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""
 
+_SAMPLED = "every step reads the controls of the participants, which stay on the devices of their workers"
+
 
 class State(NamedTuple):
     """State of SCAFFOLD. Bytes: 4 + num_sampled * (4 + P) + 2 * P + n * (P + O)."""
@@ -239,6 +241,7 @@ def build(
         server_step_size=arguments.real("server_step_size", server_step_size, above=0.0),
         step_size=size,
         communication=base.Communication("server"),
+        extra_traffic=_SAMPLED if num_sampled < num_workers else None,
     )
 
 

@@ -39,7 +39,7 @@ from elastic_jax import base, stacked
 from elastic_jax import crashes as crash_models
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
-from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Undelivered
+from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
 
@@ -49,11 +49,11 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken."""
-    params: Params
+    params: Pooled[Params]
     """[...], parameter units. x_t, a virtual iterate."""
     is_alive: Stacked[Array]
     """bool[n]. Whether each worker is still running."""
-    received_params: Undelivered[Stacked[Params]]
+    received_params: Undelivered[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. y_t^i: the parameters with everything that worker i has received."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
@@ -89,7 +89,8 @@ def step(
     is_alive = state.is_alive
 
     # read: v^i = y^i; the row of a crashed worker is x
-    views = stacked.where_rows(is_alive, state.received_params, stacked.broadcast(state.params, num_workers))
+    held = stacked.where_rows(is_alive, state.received_params, stacked.broadcast(state.params, num_workers))
+    views = stacked.unpool(held)
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
@@ -107,12 +108,13 @@ def step(
     if substitute:
         num_missing = jnp.where(is_survivor, jnp.sum(is_alive[None, :] & ~hears, axis=1), 0)
         shares = shares + jnp.diag(num_missing.astype(shares.dtype) / num_workers)
-    weights, used = jnp.where(is_generated, 1.0 / num_workers, 0.0), stacked.only_rows(is_generated, updates)
+    weights = jnp.where(is_generated, 1.0 / num_workers, 0.0)
+    used = stacked.pool(stacked.only_rows(is_generated, updates))
     new_state = State(
         num_steps=state.num_steps + 1,
         params=stacked.add(state.params, stacked.weighted_sum(weights, used)),
         is_alive=is_survivor,
-        received_params=stacked.add(state.received_params, stacked.weighted_sum(shares, used)),
+        received_params=stacked.add(state.received_params, stacked.pooled_sum(shares, used)),
         opt_states=stacked.where_rows(is_alive, opt_states, state.opt_states),
     )
     return new_state, base.info(

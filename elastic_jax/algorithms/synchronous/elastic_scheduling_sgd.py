@@ -36,7 +36,7 @@ from elastic_jax import barriers as barrier_models
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import layers, worker_optimizers
-from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Undelivered
+from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
 
@@ -49,9 +49,9 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken."""
-    params: Params
+    params: Pooled[Params]
     """[...], parameter units. x_t, with all complete rounds."""
-    received_params: Undelivered[Stacked[Params]]
+    received_params: Undelivered[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. y_t^i: everything that was received when the barrier opened."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
@@ -89,7 +89,7 @@ def step(
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
     # read: v^i = y^i
-    views = state.received_params
+    views = stacked.unpool(state.received_params)
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
@@ -98,11 +98,12 @@ def step(
     # communicate: R^i, and the sum of the late updates
     order = partial(layers.order, oracle, state.params, data, leaf_order)
     is_late = ~layers.received(barrier, key_schedule, state.num_steps, updates, order)
-    late = (_late_workers if barrier.over == "workers" else _late_layers)(is_late, updates, substitute=substitute)
+    sent = stacked.pool(updates)
+    late = (_late_workers if barrier.over == "workers" else _late_layers)(is_late, sent, substitute=substitute)
 
     # apply: x = x + (1/n) Σ u^j, y^i = x - (1/n) Σ of the late updates
     weights = jnp.full(num_workers, 1.0 / num_workers)
-    new_params = stacked.add(state.params, stacked.weighted_sum(weights, updates))
+    new_params = stacked.add(state.params, stacked.weighted_sum(weights, sent))
     new_state = State(
         num_steps=state.num_steps + 1,
         params=new_params,
@@ -242,7 +243,7 @@ def _late_workers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTre
     late = jnp.where(is_late, 1.0 / n, 0.0)
     if substitute:
         late = late - jnp.diag(jnp.sum(late, axis=1))
-    return stacked.weighted_sum(late, updates)
+    return stacked.pooled_sum(late, updates)
 
 
 def _late_layers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTree:

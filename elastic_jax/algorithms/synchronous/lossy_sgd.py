@@ -71,9 +71,9 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken."""
-    params: Params
+    params: Pooled[Params]
     """[...], parameter units. x_t, a virtual iterate; () with piggyback."""
-    received_params: Undelivered[Stacked[Params]]
+    received_params: Undelivered[Pooled[Stacked[Params]]]
     """[n, ...], parameter units. y_t^i: the parameters with everything that worker i has received."""
     pendings: Pooled[Stacked[PyTree]]
     """[n receiver, n sender, ...], parameter units. P_t^ij: what j still has to send to i; () without piggyback."""
@@ -128,7 +128,8 @@ def step(
     # read: v^i = y^i + (1/n) Σ_j S^ij
     views = state.received_params
     if piggyback and substitute:
-        views = stacked.add(views, stacked.unpool(jax.vmap(stacked.worker_mean)(state.stand_ins)))
+        views = stacked.add(views, jax.vmap(stacked.worker_mean)(state.stand_ins))
+    views = stacked.unpool(views)
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
@@ -141,7 +142,7 @@ def step(
 
     # apply: y^i = y^i + (1/n) Σ_R u^j, and what was dropped is sent again or lost
     deliver = _with_piggyback if piggyback else _without_piggyback
-    new_state = deliver(state, updates, is_delivered, substitute=substitute)
+    new_state = deliver(state, stacked.pool(updates), is_delivered, substitute=substitute)
     return new_state._replace(num_steps=state.num_steps + 1, opt_states=opt_states), base.info(
         workers=workers,
         views=views,
@@ -156,13 +157,13 @@ def step(
 
 def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
     """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
-    shares, updates = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0), stacked.pool(updates)
+    shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
     # two sums, so that P^ij + u^j is computed only once, to be stored
     resent, sent = jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.pooled_sum(shares, updates)
     pendings = jax.tree.map(lambda old, new: old + new[None], state.pendings, updates)
     stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates) if substitute else ()
     return state._replace(
-        received_params=stacked.add(state.received_params, stacked.unpool(stacked.add(resent, sent))),
+        received_params=stacked.add(state.received_params, stacked.add(resent, sent)),
         pendings=_keep(~is_delivered, pendings),
         stand_ins=_keep(~is_delivered, stand_ins),
         num_missing=jnp.where(is_delivered, 0, state.num_missing + 1),
@@ -176,7 +177,7 @@ def _without_piggyback(state: State, updates: PyTree, is_delivered: Array, *, su
     own_shares = jnp.diag(jnp.sum(1.0 / n - shares, axis=1)) if substitute else 0.0
     return state._replace(
         params=stacked.add(state.params, stacked.worker_mean(updates)),
-        received_params=stacked.add(state.received_params, stacked.weighted_sum(shares + own_shares, updates)),
+        received_params=stacked.add(state.received_params, stacked.pooled_sum(shares + own_shares, updates)),
         num_missing=jnp.where(is_delivered, state.num_missing, state.num_missing + 1),
     )
 
