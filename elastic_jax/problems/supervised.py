@@ -23,6 +23,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from jax.sharding import AbstractMesh, Mesh
 
 from elastic_jax import base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
@@ -109,7 +110,7 @@ def build(
     strategy: str = "auto",
     chunk: int | None = None,
     num_microbatches: int = 1,
-    mesh: jax.sharding.Mesh | None = None,
+    mesh: Mesh | None = None,
 ) -> base.Problem:
     """Build a problem from the loss of one worker and a data set.
 
@@ -255,34 +256,29 @@ def build(
 class _InitOnMesh(partial[Params]):
     """`init`, with each device drawing only its share of the parameters; the keywords of `init` stay visible."""
 
-    mesh: jax.sharding.Mesh
+    mesh: Mesh
 
     @classmethod
-    def of(cls, init: Callable[[Array], Params], mesh: jax.sharding.Mesh) -> _InitOnMesh:
+    def of(cls, init: Callable[[Array], Params], mesh: Mesh) -> _InitOnMesh:
         made = cls(init)
         made.mesh = mesh
         return made
 
     def __call__(self, key: Array) -> Params:  # type: ignore[override]  # an `init` takes nothing else
         init = partial(self.func, *self.args, **self.keywords)
-        if isinstance(key, Tracer):
-            return init(key)
         try:
             program, shapes = jax.make_jaxpr(init, return_shape=True)(key)
         except jax.errors.JAXTypeError:  # it computes with NumPy
             return init(key)
         if stacked.num_bytes(program.consts) > arrays.SMALL_BYTES:  # every device would get them whole
             return init(key)
-        placed = devices.shardings(shapes, self.mesh)
-        shares = jax.tree.map(
-            lambda leaf, on: leaf.dtype.itemsize * math.prod(on.shard_shape(leaf.shape)), shapes, placed
-        )
-        sizes = {
-            "number of parameters": stacked.num_elements(shapes),
-            "devices_per_worker": layouts.devices_per_worker(self.mesh),
-        }
-        limits.check_memory(sum(jax.tree.leaves(shares)), "a device's share of the parameters", sizes, limits.of_device)
-        return jax.jit(init, out_shardings=placed)(devices.replicate(key, self.mesh))
+        if not isinstance(key, Tracer):  # shapes alone are asked for of models that do not fit
+            size = layouts.devices_per_worker(self.mesh)
+            sizes = {"number of parameters": stacked.num_elements(shapes), "devices_per_worker": size}
+            share = stacked.num_bytes(shapes) // size
+            limits.check_memory(share, "a device's share of the parameters", sizes, limits.of_device)
+            key = devices.replicate(key, self.mesh)
+        return jax.jit(init, out_shardings=devices.shardings(shapes, self.mesh))(key)
 
 
 def _check(
@@ -363,8 +359,8 @@ def _objective(
     block_size: int,
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
-    measure = partial(on_mesh.measured, partial(_differentiable, measure=measure), layouts.mesh_of(params))
-    losses = _values(prepared, shards.examples, measure=measure, block_size=block_size)["loss"]
+    measure = partial(_differentiable, measure=measure)
+    losses = _values(prepared, shards.examples, layouts.mesh_of(params), measure=measure, block_size=block_size)["loss"]
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
         of_workers = _means.of_values(losses, is_real)
@@ -379,8 +375,7 @@ def _evaluate(
 ) -> dict[str, Array]:
     prepared = params if prepare is None else prepare(params, calibration)
     rows = jax.tree.map(lambda leaf: leaf[None], examples)
-    measure = partial(on_mesh.measured, measure, layouts.mesh_of(params))
-    values = _values(prepared, rows, measure=measure, block_size=block_size)
+    values = _values(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
     return {f"test_{name}": _mean(value) for name, value in values.items()}
 
 
@@ -392,10 +387,15 @@ def _mean(values: Array | Weighted) -> Array:
     return jnp.mean(mean.value, where=mean.weight != 0)
 
 
-def _values(prepared: Any, rows: PyTree, *, measure: Measure, block_size: int) -> dict[str, Any]:
+def _values(
+    prepared: Any, rows: PyTree, mesh: AbstractMesh | None, *, measure: Measure, block_size: int
+) -> dict[str, Any]:
     """Return the values of `measure` for all examples in `rows` [n, m, ...], block by block: {name: float[n, m]}."""
     n, m = jax.tree.leaves(rows)[0].shape[:2]
-    width = max(1, min(m, block_size // n))
+    # devices can only split a block that has the same number of examples for each
+    unit = 1 if mesh is None or layouts.devices_per_worker(mesh) == 1 else mesh.size // math.gcd(n, mesh.size)
+    width = unit * max(1, min(-(-m // unit), block_size // (n * unit)))
+    measure = partial(on_mesh.measured, measure, mesh)
 
     def of_block(start: Array) -> dict[str, Any]:
         # the last block repeats the last column; the extra values are cut off below
