@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax._core import layouts
 from elastic_jax._core.jax_internals import define_prng_impl
 
 KEY_PARITY = np.uint32(0x1BD11BDA)
@@ -60,7 +61,8 @@ def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
 
 def _counted(key: Array, shape: tuple[int, ...]) -> tuple[Array, Array]:
     """Apply Threefry to 0, 1, 2, ... in the order of the entries of `shape`."""
-    low = lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
+    is_split = layouts.devices_per_worker(layouts.mesh_of(key)) > 1
+    low = layouts.places(shape) if is_split else lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
     return _threefry(key, jnp.zeros_like(low), low)
 
 

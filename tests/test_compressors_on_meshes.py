@@ -16,6 +16,7 @@ from elastic_jax import compressors, devices, oracles, reads, run
 from elastic_jax._core import descriptions, layouts
 from elastic_jax._methods import exchanges, hooks, senders
 from elastic_jax.algorithms import demo_sgd, swarm_sgd, synchronous_sgd
+from elastic_jax.run._footprint import compile_loop
 
 pytestmark = pytest.mark.slow
 
@@ -80,8 +81,11 @@ def on_mesh(function, rows, devices_per_worker, *, num_devices=4):
     rows, shapes = jax.device_put(rows, placed(rows, leading)), jax.eval_shape(function, rows)
     is_stacked = jax.tree.map(jnp.shape, shapes) == jax.tree.map(jnp.shape, rows)
     program = jax.jit(function, out_shardings=placed(shapes, leading * is_stacked)).lower(rows).compile()
-    arrays = re.findall(r"\w\[([\d,]+)\]\{", program.as_text())
-    return jax.device_get(program(rows)), max(math.prod(map(int, shape.split(","))) for shape in arrays)
+    return jax.device_get(program(rows)), largest_array(program)
+
+
+def largest_array(program):
+    return max(math.prod(map(int, shape.split(","))) for shape in re.findall(r"\w\[([\d,]+)\]\{", program.as_text()))
 
 
 def assert_same(actual, expected):
@@ -159,6 +163,19 @@ def test_what_surrounds_a_compressor_does_not_gather(name):
 )
 def test_means_that_are_not_sums_keep_their_order_on_one_axis(mean, n):
     assert_same(on_mesh(mean, messages(n), 1)[0], jax.jit(mean)(messages(n)))
+
+
+def test_a_run_draws_only_its_share_of_the_random_numbers():
+    """On a CPU, runs have a generator of their own."""
+
+    def start(mesh):
+        oracle = oracles.from_loss(lambda params, batch: jnp.sum(params**2) * jnp.sum(batch), mesh=mesh)
+        algorithm = synchronous_sgd.build(oracle, num_workers=2, compressor=compressors.qsgd(64))
+        return algorithm, messages(1)["layers"][0], np.ones((2, 2))
+
+    mesh, given = devices.make_mesh(4, devices_per_worker=2), {"key": jax.random.key(0), "progress": False}
+    assert largest_array(compile_loop(*start(mesh), mesh=mesh)) < WHOLE
+    assert_same(*(run.run(*start(each), num_steps=2, mesh=each, **given).params for each in (mesh, None)))
 
 
 def _train(compressor, devices_per_worker, side=256, *, variant=synchronous_sgd, name="compressor"):

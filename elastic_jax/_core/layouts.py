@@ -42,6 +42,14 @@ def mesh_of(tree: PyTree) -> AbstractMesh | None:
     return next((mesh for mesh in meshes if AXIS in mesh.auto_axes and mesh.size > 1), None)
 
 
+def places(shape: tuple[int, ...]) -> jax.Array:
+    """Return 0, 1, 2, ... in the order of the entries, uint32[...]; unlike a reshaped range, XLA can split it."""
+    counted = jnp.zeros(shape, jnp.uint32)
+    for axis, length in enumerate(shape):
+        counted = counted * np.uint32(length) + jax.lax.broadcasted_iota(jnp.uint32, shape, axis)
+    return counted
+
+
 def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ...] = ()) -> PyTree:
     """Return a `PartitionSpec` for each leaf: its first axes as `leading` says, and one more split over "model".
 

@@ -53,10 +53,7 @@ def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
             f"a leaf of shape {shape} ends at entry {start + math.prod(shape):,}, but this compressor can number "
             f"at most {MOST_ENTRIES:,}; use one that works by chunks"
         )
-    places = jnp.zeros(shape, jnp.uint32)
-    for axis, length in enumerate(shape):
-        places = places * np.uint32(length) + lax.broadcasted_iota(jnp.uint32, shape, axis)
-    return places + np.uint32(start)
+    return layouts.places(shape) + np.uint32(start)
 
 
 def largest(magnitudes: PyTree, k: int) -> PyTree:
