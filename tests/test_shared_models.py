@@ -2,7 +2,9 @@
 
 As a script, this file prints the bytes of one device for DiLoCo, from programs that are compiled and never run:
 
-    python tests/test_shared_models.py SIZE NUM_WORKERS NUM_DEVICES
+    python tests/test_shared_models.py SIZE NUM_WORKERS NUM_DEVICES [TOP_K]
+
+With TOP_K, workers send that many entries of each chunk in two bits, with error feedback, as in SparseLoCo.
 """
 
 import json
@@ -18,7 +20,7 @@ import optax
 import pytest
 from flax import linen as nn
 
-from elastic_jax import data, devices, metrics, oracles, run, stacked
+from elastic_jax import compressors, data, devices, metrics, oracles, run, stacked
 from elastic_jax._core import limits
 from elastic_jax.algorithms import outer_optimizer_sgd
 from elastic_jax.problems import language_model, sequences, supervised
@@ -26,7 +28,7 @@ from elastic_jax.problems import language_model, sequences, supervised
 pytestmark = pytest.mark.slow
 
 
-def measure(size, num_workers, num_devices):
+def measure(size, num_workers, num_devices, top_k=None):
     """Return the footprint with AdamW in float32 and 8 x 1,024 tokens a worker, and the memory of `problem.init`."""
     devices.request_cpu_devices(num_devices)
     mesh = devices.make_mesh(num_devices, devices_per_worker=num_devices // num_workers)
@@ -40,7 +42,10 @@ def measure(size, num_workers, num_devices):
         **language_model.SIZES[size],
     )
     params = jax.eval_shape(problem.init, jax.random.key(0))
-    algorithm = outer_optimizer_sgd.build(problem.oracle, num_workers=num_workers, optimizer=optax.adamw(1e-4))
+    given = {"num_workers": num_workers, "optimizer": optax.adamw(1e-4)}
+    if top_k is not None:
+        given |= {"compressor": compressors.chunk_top_k(top_k, values=compressors.four_means()), "error_feedback": 0.95}
+    algorithm = outer_optimizer_sgd.build(problem.oracle, **given)
     measured = {"loss": metrics.loss(1), "test": metrics.evaluate(problem, 100)}
     found = run.footprint(algorithm, params, problem.data, mesh=mesh, metrics=measured)
     start = jax.jit(problem.init).lower(jax.random.key(0)).compile().memory_analysis()
@@ -50,19 +55,29 @@ def measure(size, num_workers, num_devices):
     }
 
 
+def measure_apart(*given):
+    command = [sys.executable, __file__, *map(str, given)]
+    # the level is that of the machine code, which does not change the buffers
+    own = os.environ | {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": "--xla_backend_optimization_level=0"}
+    return json.loads(subprocess.run(command, env=own, stdout=subprocess.PIPE, text=True, check=True).stdout)
+
+
 @pytest.mark.parametrize(
     ("size", "billions", "num_workers", "num_devices", "most"), [("1b", 1.07, 2, 8, 9e9), ("10b", 10.2, 8, 64, 40e9)]
 )
 def test_billions_of_parameters_fit_on_their_devices(size, billions, num_workers, num_devices, most):
-    command = [sys.executable, __file__, size, str(num_workers), str(num_devices)]
-    # the level is that of the machine code, which does not change the buffers
-    own = os.environ | {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": "--xla_backend_optimization_level=0"}
-    found = json.loads(subprocess.run(command, env=own, stdout=subprocess.PIPE, text=True, check=True).stdout)
+    found = measure_apart(size, num_workers, num_devices)
     share = 4 * found["num_parameters"] * num_workers / num_devices
     assert found["num_parameters"] == pytest.approx(billions * 1e9, rel=0.005)
     assert 5 * share <= found["state"] < found["memory"] <= most
     assert share <= found["start"] < 1.25 * share
     assert found["between_workers"] <= 2 * 2 * share  # the average of a round, and that of the evaluation
+
+
+def test_ten_billion_parameters_fit_with_the_chunks_of_sparse_loco():
+    """Outer momentum is kept too, which the preset does without. One whole message would take 41 GB."""
+    found = measure_apart("10b", 8, 64, 64)
+    assert 6 * 4 * found["num_parameters"] / 8 <= found["state"] < found["memory"] <= 60e9
 
 
 @pytest.fixture
