@@ -95,26 +95,42 @@ def num_in(mesh: Mesh | None) -> int:
 
 
 _spread_over: ContextVar[Mesh | None] = ContextVar("_spread_over", default=None)
+_spread: ContextVar[set[int]] = ContextVar("_spread")
 
 
 @contextmanager
-def spreading(mesh: Mesh | None) -> Iterator[None]:
+def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
     """Within this context, `run.run` without a mesh uses this one, if the workers can be split evenly over it.
 
+    Oracles without a mesh then use it, too; otherwise XLA might compute all gradients on every device.
     Runs with a small state stay on one device and are computed by every process, since communication would take longer
     than their steps.
+
+    Yields:
+        the numbers of workers of the runs that have used the mesh so far.
     """
-    token = _spread_over.set(mesh)
+    token, other = _spread_over.set(mesh), _spread.set(set())
     try:
-        yield
+        yield _spread.get()
     finally:
         _spread_over.reset(token)
+        _spread.reset(other)
 
 
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
     """Return the mesh of `spreading`; None if there is none, or if the workers cannot be split evenly over it."""
     mesh = _spread_over.get()
-    return None if mesh is None or (num_workers or 0) % layouts.num_groups(mesh) else mesh
+    if mesh is None or (num_workers or 0) % layouts.num_groups(mesh):
+        return None
+    if num_workers is not None:
+        _spread.get().add(num_workers)
+    return mesh
+
+
+def default_mesh_of(tree: Any) -> Mesh | None:
+    """Return the mesh of `spreading` if the traced arrays of `tree` are on it; else None."""
+    mesh = _spread_over.get()
+    return mesh if mesh is not None and layouts.mesh_of(tree) == mesh.abstract_mesh else None
 
 
 usual_mesh = get_default_mesh
