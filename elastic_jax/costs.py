@@ -52,7 +52,7 @@ NVIDIA's figures, and openmetal.io for the memory of the H200."""
 
 
 class Cost(NamedTuple):
-    """The cost of a program, independent of the accelerator."""
+    """The cost of a program, independent of the accelerator; on a mesh, that of all devices together."""
 
     flops: float = 0.0
     """Floating-point operations, except products in bfloat16."""
@@ -60,7 +60,7 @@ class Cost(NamedTuple):
     num_bytes: float = 0.0
     """Bytes read and written."""
     num_operations: float = 0.0
-    """Number of operations after fusion."""
+    """Number of operations after fusion; devices begin theirs at the same time, so they count once."""
     memory: float = 0.0
     """Peak memory in bytes, without the arguments."""
     is_complete: bool = True
@@ -86,10 +86,14 @@ class Cost(NamedTuple):
             is_complete=self.is_complete and other.is_complete,
         )
 
-    def seconds(self, accelerator: Accelerator) -> float:
-        """Return the expected duration, with `UTILISATION` and `LAUNCH_OVERHEAD`."""
+    def seconds(self, accelerator: Accelerator, num_devices: int = 1) -> float:
+        """Return the expected duration, with `UTILISATION` and `LAUNCH_OVERHEAD`.
+
+        Several devices are taken to share the work evenly, and to need no time for their traffic.
+        """
         products = self.flops / accelerator.flops + self.flops_bfloat16 / accelerator.flops_bfloat16
-        return products / UTILISATION + self.num_bytes / accelerator.bandwidth + self.num_operations * LAUNCH_OVERHEAD
+        work = products / UTILISATION + self.num_bytes / accelerator.bandwidth
+        return work / num_devices + self.num_operations * LAUNCH_OVERHEAD
 
 
 def of(program: ClosedJaxpr, args: Sequence[Any] = ()) -> Cost:
@@ -209,8 +213,11 @@ def _of_equation(equation: JaxprEqn, known: Known, *, is_written: bool) -> Cost:
         if chance is None or len(branches) != 2:
             return max(branches, key=lambda branch: (branch.flops + branch.flops_bfloat16, branch.num_bytes))
         return branches[0].times(1 - chance).then(branches[1].times(chance))
-    if name == "shard_map":
-        return _of_jaxpr(inner[0], {}).times(params["mesh"].size)
+    if name == "shard_map":  # shapes inside are divided only over the manual axes, not over those left to XLA
+        axes = params.get("newly_manual_axes") or params["manual_axes"]  # the name depends on the version of JAX
+        number = math.prod(params["mesh"].shape[axis] for axis in axes)
+        own = _of_jaxpr(inner[0], {})
+        return own.times(number)._replace(num_operations=own.num_operations, memory=number * own.memory)
     if _is_call(equation):
         return _of_jaxpr(inner[0], _known_inputs(inner[0], equation.invars, known))
     return _of_operation(equation, is_written=is_written)

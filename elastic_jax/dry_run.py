@@ -2,19 +2,23 @@
 
     with dry_run.recording(costs.ACCELERATORS["h100"]) as programs:
         train()
-    hours = sum(each.cost.seconds(costs.ACCELERATORS["h100"]) for each in programs) / 3600
+    hours = sum(each.seconds(costs.ACCELERATORS["h100"]) for each in programs) / 3600
 
-Programs that are not executed return ones, so the surrounding code must accept any result. `run.run` takes no steps.
+Programs that are not executed return ones, so the surrounding code must accept any result. `run.run` takes no steps,
+and needs only the shapes of the parameters, `jax.eval_shape(problem.init, key)`. With a mesh, which may consist of
+virtual devices, its loop is compiled, and its memory and traffic are those of one device, see `run.footprint`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import tempfile
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
@@ -24,11 +28,12 @@ from unittest import mock
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import NamedSharding
 from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import costs
-from elastic_jax._core import jax_internals
+from elastic_jax._core import arguments, jax_internals, layouts, limits, texts, units
 from elastic_jax._core.jax_internals import ClosedJaxpr
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import Console, page
@@ -36,6 +41,33 @@ from elastic_jax.costs import Accelerator, Cost
 
 CHEAP = 1e8
 """Number of floating-point operations, or of bytes, up to which a program is executed."""
+MOST_ALLOCATED = 2**30
+"""Bytes of the results of a program from which its ones are not allocated, see `ones`."""
+COMPILED = (
+    "Memory and traffic on a mesh are read from a program that was compiled for virtual CPU devices, not for a GPU or "
+    "TPU, whose compilers choose other temporary arrays and collectives."
+)
+
+
+class OnMesh(NamedTuple):
+    """What one device of a mesh holds and receives in a run, in bytes; read from the loop, compiled for that mesh."""
+
+    num_devices: int
+    devices_per_worker: int
+    state_bytes: float
+    """Its share of the states of all seeds and points."""
+    loop_bytes: float
+    """What the loop needs beside them: data, gradients, activations and measurements."""
+    start_bytes: float
+    """Its share of the initial parameters, if the caller keeps them on the mesh, as commands do; not in `memory`."""
+    between_workers_bytes: float
+    """Received from the devices of other workers, in a step in which averages and all measurements are due."""
+    between_workers_always_bytes: float
+    """The part of it that is received in every step."""
+    within_worker_bytes: float
+    """Received in the same step from the devices that share its worker."""
+    within_worker_always_bytes: float
+    """The part of it that is received in every step."""
 
 
 class Planned(NamedTuple):
@@ -45,9 +77,15 @@ class Planned(NamedTuple):
     num_steps: int
     """Number of calls, or of steps of `run.run`."""
     cost: Cost
-    """Total cost of all calls or steps."""
+    """Total cost of all calls or steps, on all devices."""
     memory: float
-    """Bytes: the arguments, and the peak memory in addition to them."""
+    """Bytes on one device: the arguments, and the peak memory in addition to them."""
+    on_mesh: OnMesh | None = None
+    """None unless this is a run with a mesh."""
+
+    def seconds(self, accelerator: Accelerator) -> float:
+        """Return the expected duration, if the devices share the work evenly and their traffic takes no time."""
+        return self.cost.seconds(accelerator, self.on_mesh.num_devices if self.on_mesh else 1)
 
 
 @dataclass(eq=False)
@@ -60,6 +98,8 @@ class Recorder:
     """True if all programs are executed at the moment, see `computing`."""
     known: dict[Hashable, Any] = field(default_factory=dict)
     """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
+    devices_per_worker: int = 1
+    """Of the mesh that was last used; results that were not allocated are taken to be split over so many devices."""
     _lowered: set[Hashable] = field(default_factory=set)
 
     def lower(self, kind: Hashable, make: Callable[[], ClosedJaxpr]) -> None:
@@ -90,8 +130,14 @@ class Recorder:
         if has_keys or max(cost.flops + cost.flops_bfloat16, cost.num_bytes) <= CHEAP:
             return None if costs.of(program).is_complete else run()  # its loops may be longer in the next call
         self.lower((name, cost, *(variable.aval for variable in program.jaxpr.invars)), lambda: program)
-        arguments = sum(array.nbytes for array in (*program.consts, *args) if hasattr(array, "nbytes"))
-        self.programs.append(Planned(name, 1, cost, arguments + cost.memory))
+        given = sum(array.nbytes for array in (*program.consts, *args) if hasattr(array, "nbytes"))
+        meshes = [arg.sharding.mesh for arg in args if isinstance(getattr(arg, "sharding", None), NamedSharding)]
+        if meshes:
+            self.devices_per_worker = layouts.devices_per_worker(meshes[0])
+        num_shares = self.devices_per_worker if meshes or any(map(is_unallocated, args)) else 1
+        self.programs.append(Planned(name, 1, cost, (given + cost.memory) / num_shares))
+        if sum(aval.size * aval.dtype.itemsize for aval in program.out_avals) > MOST_ALLOCATED:
+            return list(ones(program.out_avals))
         return [jax.device_put(np.ones(aval.shape, aval.dtype)) for aval in program.out_avals]  # no program of its own
 
 
@@ -116,6 +162,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
     with (
         jax_internals.intercept_calls(new_recorder.answer),
         mock.patch.object(jax, "default_backend", return_value=backend),
+        mock.patch.object(limits, "of_device", return_value=limits.Memory(math.inf, "a dry run")),  # another machine's
     ):
         _recorder = new_recorder
         try:
@@ -149,6 +196,18 @@ def ones(shapes: Any) -> Any:
     )
 
 
+def is_unallocated(array: Any) -> bool:
+    """Return whether an array is one of `ones`, which a copy would allocate."""
+    return getattr(array, "size", 0) > 1 and not any(getattr(array, "strides", (1,)))
+
+
+def for_shapes(params: Any) -> Any:
+    """Return the tree with `ones` for its `jax.ShapeDtypeStruct`s; outside of a dry run, return it unchanged."""
+    if _recorder is None:
+        return params
+    return jax.tree.map(lambda leaf: ones(leaf) if isinstance(leaf, jax.ShapeDtypeStruct) else leaf, params)
+
+
 class EndedError(BaseException):
     """Ends a dry run where the next code would need real results."""
 
@@ -167,36 +226,61 @@ class Need(NamedTuple):
     num_steps: int
     flops: float
     memory_bytes: float
-    """Peak memory of the largest program."""
+    """Peak memory of a device in the largest program; on a mesh, with the initial parameters."""
     hours: float
     is_complete: bool
     """False if a loop was counted once, because its number of iterations depends on computed values."""
+    on_mesh: OnMesh | None = None
+    """Of the largest run with a mesh; None if there is none."""
 
 
 def plan(
     experiment: Callable[..., object], config: Any, *, size: str, name: str, accelerator: str
 ) -> tuple[dict[str, Any], int]:
     """Print what an experiment needs; return the record, and status 1 if it exceeds the accelerator's memory."""
-    chosen = costs.ACCELERATORS[accelerator]
+    with tempfile.TemporaryDirectory() as folder:
+        work = partial(experiment, config, size=size, run_dir=Path(folder))
+        return report(work, name=f"{name}, size {size}", accelerator=accelerator)
+
+
+def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[dict[str, Any], int]:
+    """Print what `work()` needs in a dry run; return the record, and status 1 if a device has too little memory.
+
+    Args:
+        work: any code; what it prints is not shown.
+        name: for the title.
+        accelerator: a key of `costs.ACCELERATORS`.
+    """
+    chosen = costs.ACCELERATORS[arguments.one_of("accelerator", accelerator, costs.ACCELERATORS)]
     with (
-        tempfile.TemporaryDirectory() as folder,
         Console(stderr=True).status(Text(f"lowering all programs of {name} for {chosen.name}, which can take minutes")),
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
         recording(chosen) as programs,
     ):
-        experiment(config, size=size, run_dir=Path(folder))
+        work()
     program_needs = needs(programs, chosen)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)
     hours = sum(need.hours for need in program_needs)
     is_complete, fits = all(need.is_complete for need in program_needs), memory <= chosen.memory
-    _show(program_needs, memory, hours, is_complete=is_complete, title=f"{name}, size {size}, on one {chosen.name}")
-    if not fits:
-        page().print(f"It needs more than the {chosen.memory / 1e9:.0f} GB of {chosen.name}.", style="red")
+    spread = {need.name: need.on_mesh for need in program_needs if need.on_mesh}
+    num_devices = max((each.num_devices for each in spread.values()), default=1)
+    title = f"{name}, on {'one' if num_devices == 1 else f'{num_devices} of'} {chosen.name}"
+    _show(program_needs, memory, hours, is_complete=is_complete, title=title, is_spread=num_devices > 1)
+    for own_name, on_mesh in spread.items():
+        _show_device(own_name, on_mesh)
+    if spread:
+        page().print(COMPILED)
+    if fits:
+        page().print(f"It fits: a device needs {units.as_bytes(memory)} of its {chosen.memory / 1e9:.0f} GB.")
+    else:
+        too_much = f"It needs more than the {chosen.memory / 1e9:.0f} GB of {chosen.name}: {units.as_bytes(memory)}."
+        page().print(f"{too_much} A run needs less with more --devices-per-worker, or smaller batches.", style="red")
     record = {
         "accelerator": chosen.name,
-        "programs": [need._asdict() for need in program_needs],
+        "programs": [need._asdict() | {"on_mesh": need.on_mesh and need.on_mesh._asdict()} for need in program_needs],
         "memory_bytes": memory,
+        "fits": fits,
         "hours": hours,
         "is_complete": is_complete,
         "commit": provenance.commit(),
@@ -210,27 +294,35 @@ def needs(programs: Iterable[Planned], accelerator: costs.Accelerator) -> list[N
     program_needs = []
     for name, group in groupby(sorted(programs, key=attrgetter("name")), attrgetter("name")):
         own = list(group)
+        spread = [planned for planned in own if planned.on_mesh]
         need = Need(
             name=name,
             num_programs=len(own),
             num_steps=sum(planned.num_steps for planned in own),
             flops=sum(planned.cost.flops + planned.cost.flops_bfloat16 for planned in own),
-            memory_bytes=max(planned.memory for planned in own),
-            hours=sum(planned.cost.seconds(accelerator) for planned in own) / 3600,
+            memory_bytes=max(
+                planned.memory + (planned.on_mesh.start_bytes if planned.on_mesh else 0) for planned in own
+            ),
+            hours=sum(planned.seconds(accelerator) for planned in own) / 3600,
             is_complete=all(planned.cost.is_complete for planned in own),
+            on_mesh=max(spread, key=attrgetter("memory")).on_mesh if spread else None,
         )
         program_needs.append(need)
     return sorted(program_needs, key=attrgetter("hours"), reverse=True)
 
 
-def _show(program_needs: list[Need], memory: float, hours: float, *, is_complete: bool, title: str) -> None:
+def _show(
+    program_needs: list[Need], memory: float, hours: float, *, is_complete: bool, title: str, is_spread: bool
+) -> None:
     caption = (
         f"Expected at {costs.UTILISATION:.0%} of the published rate of products, the published bandwidth, and at least "
         f"{1e6 * costs.LAUNCH_OVERHEAD:.0f} µs for each operation; nothing was run."
     )
+    if is_spread:
+        caption += " Memory is that of one device. Hours assume evenly shared work, and no time for traffic."
     if not is_complete:
         caption += " ≥: a loop whose length depends on computed values counts once."
-    table = Table(title=title, caption=caption)
+    table = Table(title=Text(texts.visible(title), style="table.title"), caption=caption)
     for heading in ("program", "runs", "steps", "FLOPs", "memory (GB)", "hours"):
         table.add_column(heading, justify="left" if heading == "program" else "right", overflow="fold")
     for need in program_needs:
@@ -249,6 +341,24 @@ def _show(program_needs: list[Need], memory: float, hours: float, *, is_complete
     runs, steps = (sum(map(attrgetter(field), program_needs)) for field in ("num_programs", "num_steps"))
     total_hours = f"{least}{_estimated(hours)}"
     table.add_row("all", f"{runs:,}", f"{steps:,}", f"{least}{total:.1e}", f"{memory / 1e9:.2f}", total_hours)
+    page().print(table)
+
+
+def _show_device(name: str, on_mesh: OnMesh) -> None:
+    table = Table(f"{name}: one of {on_mesh.num_devices} devices, {on_mesh.devices_per_worker} a worker")
+    table.add_column("bytes", justify="right")
+    busiest = "  in a step with averages and all measurements"
+    rows = (
+        ("holds its share of the state", on_mesh.state_bytes),
+        ("  and of the initial parameters", on_mesh.start_bytes),
+        ("  and data, gradients, activations and measurements", on_mesh.loop_bytes),
+        ("receives from other workers, in every step", on_mesh.between_workers_always_bytes),
+        (busiest, on_mesh.between_workers_bytes),
+        ("receives within its worker, in every step", on_mesh.within_worker_always_bytes),
+        (busiest, on_mesh.within_worker_bytes),
+    )
+    for what, num_bytes in rows:
+        table.add_row(what, units.as_bytes(num_bytes))
     page().print(table)
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from jax import lax
 
-from elastic_jax import costs
+from elastic_jax import costs, devices
 
 
 def cost(function, *args):
@@ -86,3 +86,12 @@ def test_seconds_follow_the_limiting_resource():
     rates = costs.Cost(flops=gpu.flops * costs.UTILISATION), costs.Cost(num_bytes=gpu.bandwidth)
     assert [each.seconds(gpu) for each in rates] == pytest.approx([1, 1])
     assert costs.Cost(num_operations=3).seconds(gpu) == 3 * costs.LAUNCH_OVERHEAD
+
+
+@pytest.mark.parametrize("devices_per_worker", [1, 2, 4])
+def test_a_program_costs_the_same_however_devices_share_it(devices_per_worker):
+    rows, own = jnp.ones((8, 64, 64)), jax.sharding.PartitionSpec(devices.AXIS)
+    mesh = devices.make_mesh(4, devices_per_worker=devices_per_worker)
+    spread = jax.shard_map(jnp.matmul, mesh=mesh, in_specs=own, out_specs=own, axis_names={devices.AXIS})
+    shared, alone = cost(spread, rows, rows), cost(jnp.matmul, rows, rows)
+    assert (shared.flops, shared.num_operations) == (alone.flops, alone.num_operations)

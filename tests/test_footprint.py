@@ -86,7 +86,7 @@ def test_nothing_is_allocated():
     params = {"weight": jax.ShapeDtypeStruct((2**18, 2**18), jnp.float32)}
     found = run.footprint(local(None), params, batches(side=2**18))
     assert found.memory > found.state == 4 + 2**40
-    assert found[2:] == (0, 0, 0)
+    assert found[2:] == (0, 0, 0, 0)
 
 
 def test_it_prints_as_a_table():
@@ -97,6 +97,7 @@ def test_it_prints_as_a_table():
         "  received from other workers, dearest step    1.07 GB",
         "  received from other workers, every step     12 bytes",
         "  received within its worker, dearest step     0 bytes",
+        "  received within its worker, every step       0 bytes",
     ]
 
 

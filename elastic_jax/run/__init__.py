@@ -28,9 +28,9 @@ from elastic_jax.run._footprint import Footprint as Footprint
 from elastic_jax.run._footprint import footprint as footprint
 from elastic_jax.run._launch import INIT as INIT
 from elastic_jax.run._launch import SETTINGS as SETTINGS
-from elastic_jax.run._launch import SMALL_STATE_BYTES as SMALL_STATE_BYTES
 from elastic_jax.run._launch import launch
 from elastic_jax.run._launch import seed_key as seed_key
+from elastic_jax.run._program import SMALL_STATE_BYTES as SMALL_STATE_BYTES
 from elastic_jax.run._results import Best as Best
 from elastic_jax.run._results import Diverged as Diverged
 from elastic_jax.run._results import Interrupted as Interrupted

@@ -9,11 +9,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
+from jax.sharding import Mesh
 
 from elastic_jax import base, costs, dry_run, stacked
-from elastic_jax.base import Params, PyTree
+from elastic_jax._core import layouts
+from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.costs import Cost
-from elastic_jax.run import _program
+from elastic_jax.run import _footprint, _program
 from elastic_jax.run._program import Program, Shapes, measured_step
 from elastic_jax.run._results import Result
 
@@ -27,6 +29,8 @@ def plan(
     params: Params,
     data: PyTree,
     *,
+    described: Algorithm,
+    point: PyTree,
     num_steps: int,
     num_lanes: int | None,
     strategy: str | None,
@@ -41,6 +45,8 @@ def plan(
         state: shapes of the state of one lane.
         params: the starting point.
         data: the data that every step gets.
+        described: the algorithm whose name is recorded.
+        point: of the first lane of a sweep; None for a run.
         num_steps: T.
         num_lanes: S, or None for a run without seeds.
         strategy: "vmap" or "loop", or None for a run without seeds.
@@ -60,16 +66,28 @@ def plan(
     if strategy == "vmap":
         whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
     held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
-    name = base.module_of(program.algorithm).__name__.rpartition(".")[2]
-    recorder.programs.append(dry_run.Planned(name, num_steps, whole, held))
+    name, on_mesh = base.module_of(described).__name__.rpartition(".")[2], None
+    if (mesh := program.mesh) is not None:
+        alike = name, mesh, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
+        if alike not in recorder.known:
+            start = params if point is None else (point, params)
+            metrics = dict(program.metrics)
+            recorder.known[alike] = _footprint.footprint(program.algorithm, start, data, mesh=mesh, metrics=metrics)
+        on_mesh = _on_mesh(recorder.known[alike], params, mesh, lanes)
+        held = on_mesh.state_bytes + on_mesh.loop_bytes
+        recorder.devices_per_worker = on_mesh.devices_per_worker
+    recorder.programs.append(dry_run.Planned(name, num_steps, whole, held, on_mesh))
     leading = () if num_lanes is None else (num_lanes,)
 
     def stack(shapes: Any, *more: int) -> Any:
         return dry_run.ones(jax.tree.map(lambda leaf: leaf.update(shape=(*leading, *more, *leaf.shape)), shapes))
 
+    def repeated(leaf: Any) -> Any:
+        return (np if dry_run.is_unallocated(leaf) else jnp).broadcast_to(leaf, (*leading, *leaf.shape))
+
     return Result(
         state=stack(state),
-        params=jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (*leading, *leaf.shape)), params),
+        params=jax.tree.map(repeated, params),
         history={name: (steps, stack(given.values[name], len(steps))) for name, steps in measured_steps.items()},
         num_steps=num_steps,
         seconds=0.0,
@@ -77,6 +95,21 @@ def plan(
         divergence=None,
         seed_strategy=strategy,
         num_failures=0,
+    )
+
+
+def _on_mesh(one: _footprint.Footprint, params: Params, mesh: Mesh, num_lanes: int) -> dry_run.OnMesh:
+    """Return the needs of a device, given those of one lane; it holds the states of all, which step in turn."""
+    return dry_run.OnMesh(
+        num_devices=mesh.size,
+        devices_per_worker=layouts.devices_per_worker(mesh),
+        state_bytes=num_lanes * one.state,
+        loop_bytes=one.memory - one.state,
+        start_bytes=_footprint.share([params], mesh),
+        between_workers_bytes=one.between_workers,
+        between_workers_always_bytes=one.between_workers_always,
+        within_worker_bytes=one.within_worker,
+        within_worker_always_bytes=one.within_worker_always,
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,8 +17,8 @@ from elastic_jax._core.jax_internals import for_large_arrays
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
-from elastic_jax.run._launch import SMALL_STATE_BYTES, check_metrics
 from elastic_jax.run._loop import is_host_fed
+from elastic_jax.run._program import SMALL_STATE_BYTES, check_metrics
 
 
 class Footprint(NamedTuple):
@@ -35,6 +35,8 @@ class Footprint(NamedTuple):
     """The part of this that is received in every step."""
     within_worker: int
     """Received from the devices with which it shares a worker, in the same step as `between_workers`."""
+    within_worker_always: int = 0
+    """The part of this that is received in every step."""
 
     def __str__(self) -> str:
         labels = (
@@ -43,6 +45,7 @@ class Footprint(NamedTuple):
             "received from other workers, dearest step",
             "received from other workers, every step",
             "received within its worker, dearest step",
+            "received within its worker, every step",
         )
         rows = [f"  {label:42}{units.as_bytes(size):>10}" for label, size in zip(labels, self, strict=True)]
         return "\n".join(["On each device:", *rows])
@@ -82,8 +85,6 @@ def footprint(
     data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
     state = jax.eval_shape(algorithm.init, keys.unrolled(jax.random.key(0)), params)
-    if mesh is not None:
-        state = jax.tree.map(_share, state, devices.shardings(state, mesh))
     options = for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state)))
     loop = compile_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics), options=options)
     text, buffers = loop.as_text(), loop.memory_analysis()
@@ -92,11 +93,12 @@ def footprint(
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
     results = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
     return Footprint(
-        state=stacked.num_bytes(state),
+        state=share([state], mesh),
         memory=buffers.argument_size_in_bytes + results + buffers.temp_size_in_bytes,
         between_workers=between.most,
         between_workers_always=between.least,
         within_worker=within.most,
+        within_worker_always=within.least,
     )
 
 
@@ -128,5 +130,10 @@ def _on(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeSt
     return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
 
 
-def _share(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(sharding.shard_shape(leaf.shape), leaf.dtype)
+def share(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
+    """Return the bytes that one device holds of these trees."""
+    if mesh is None:
+        return stacked.num_bytes(trees)
+    placed = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
+    pairs = zip(jax.tree.leaves(trees), placed, strict=True)
+    return stacked.num_bytes([jax.ShapeDtypeStruct(each.shard_shape(leaf.shape), leaf.dtype) for leaf, each in pairs])

@@ -20,13 +20,22 @@ from jax.sharding import Mesh
 from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
 from elastic_jax.base import Algorithm, Params, PyTree
-from elastic_jax.metrics import Metric, check_measure
+from elastic_jax.metrics import Metric
 from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
+from elastic_jax.run._footprint import share
 from elastic_jax.run._history import History, stored_labels
 from elastic_jax.run._loop import Feed, Loop, execute, resume, shapes_of, start_lane, together
-from elastic_jax.run._program import Program, Shapes, separately_evaluated, shapes, traced_once
+from elastic_jax.run._program import (
+    SMALL_STATE_BYTES,
+    Program,
+    Shapes,
+    check_metrics,
+    separately_evaluated,
+    shapes,
+    traced_once,
+)
 from elastic_jax.run._results import Result, record_divergence
 
 INIT = 2**31 - 1
@@ -39,8 +48,6 @@ SETTINGS = {
 """JAX settings that affect results: {name in a record: name in `jax.config`}."""
 NOT_BATCHED = ("rbg", "unsafe_rbg")
 """Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
-SMALL_STATE_BYTES = 2**16
-"""Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
 LANE_BYTES = 1024
 """Bytes that are counted for the keys, measurements and Python objects of a lane, whatever its state."""
 MOST_STACKED = 256
@@ -103,7 +110,7 @@ def launch(
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
     options = _checked(Options(**keywords), algorithm)
-    params = arguments.float_params("params", params, is_copied=False)
+    params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
     rules = _old_rules.of_folder(options.run_dir, described or algorithm)
     ruled = algorithm if described else _old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
     check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
@@ -114,7 +121,8 @@ def launch(
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
-        return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
+        asked = {"described": described or ruled, "point": points[0] if points else None}
+        return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **asked, **sizes)
     with _opened(layout, described or ruled, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
@@ -177,7 +185,7 @@ def _lay_out(
         mesh = processes.get_default_mesh(algorithm.num_workers)
     if mesh is None and not processes.writes(processes.get_default_mesh()):
         folder = None  # every process computes the whole run, and only the first one saves it
-    feed = Feed(data, mesh)
+    feed = Feed(data, None if dry_run.recorder() else mesh)  # a dry run needs no copy on each device
     if check == "chunks" and feed.is_host_fed:
         raise ValueError(
             "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"
@@ -187,7 +195,7 @@ def _lay_out(
 
     num_lanes = None if options.seeds is None and not points else (len(points) or 1) * (options.seeds or 1)
     lanes = num_lanes or 1
-    state_bytes = lanes * (_share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
+    state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
     check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
     strategy = None if num_lanes is None else options.seed_strategy
     if strategy == "auto" and mesh is not None:
@@ -212,7 +220,7 @@ def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mes
     """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
     params = jax.eval_shape(init, key := jax.random.key(0))
     if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
-        need = _share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
+        need = share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
         _check_memory(algorithm, params, None, 0, need, "the parameters and the state")
 
 
@@ -220,15 +228,6 @@ def _carried(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params
     """Return the shapes of what the metrics of one lane carry from step to step."""
     start = partial(_program.start_of, algorithm=algorithm, params=params)
     return [jax.eval_shape(partial(start, metric)) for metric in metrics.values() if _program.is_carried(metric)]
-
-
-def _share(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
-    """Return the bytes that one device holds of these trees."""
-    if mesh is None:
-        return stacked.num_bytes(trees)
-    placed = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
-    pairs = zip(jax.tree.leaves(trees), placed, strict=True)
-    return stacked.num_bytes([jax.ShapeDtypeStruct(each.shard_shape(leaf.shape), leaf.dtype) for leaf, each in pairs])
 
 
 def _check_memory(
@@ -372,15 +371,3 @@ def _ran_batched(folder: Path | None) -> bool:
     """Return whether a folder has a run whose seeds were computed in one batch."""
     earlier = None if folder is None else _folder.read_config(folder / _folder.CONFIG)
     return earlier is not None and earlier.get("run", {}).get("seed_strategy") == "vmap"
-
-
-def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
-    """Return the metrics; raise a `TypeError` or `ValueError` that names a wrong one."""
-    for name, metric in metrics.items():
-        if not isinstance(name, str) or not name.isidentifier():
-            raise ValueError(f"metrics has the name {name!r}; it must be a Python identifier")
-        where = f"metrics[{name!r}]"
-        arguments.instance(where, metric, Metric, "e.g. metrics.loss(100)")
-        arguments.integer(f"{where}.every", metric.every, low=1, high=INIT)
-        check_measure(f"{where}.measure", metric.measure)
-    return metrics

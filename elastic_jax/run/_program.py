@@ -14,12 +14,14 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Wrapped
 
 from elastic_jax import base, devices, stacked
-from elastic_jax._core import arguments, arrays
+from elastic_jax._core import arguments, arrays, limits
 from elastic_jax._core.jax_internals import Var, jit_fast_compile, pruned
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax.base import Algorithm, Info, Params, PyTree
-from elastic_jax.metrics import Metric, Moment, Running, Total
+from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
 
+SMALL_STATE_BYTES = 2**16
+"""Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
 APART = 8
 """Metrics of cheap steps that are due at most once in so many steps are evaluated separately."""
 
@@ -36,6 +38,18 @@ class Program(NamedTuple):
     mesh: Mesh | None
     apart: tuple[str, ...] = ()
     """Names of the metrics that are measured separately, see `separately_evaluated`."""
+
+
+def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
+    """Return the metrics; raise a `TypeError` or `ValueError` that names a wrong one."""
+    for name, metric in metrics.items():
+        if not isinstance(name, str) or not name.isidentifier():
+            raise ValueError(f"metrics has the name {name!r}; it must be a Python identifier")
+        where = f"metrics[{name!r}]"
+        arguments.instance(where, metric, Metric, "e.g. metrics.loss(100)")
+        arguments.integer(f"{where}.every", metric.every, low=1, high=limits.LARGEST)
+        check_measure(f"{where}.measure", metric.measure)
+    return metrics
 
 
 def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: PyTree) -> tuple[PyTree, Info]:
@@ -80,24 +94,28 @@ def separately_evaluated(
     """
     t = arrays.zeros((), jnp.int32)
     new_state, info = jax.eval_shape(partial(step, program), keys, t, state, data)
-    names = []
+    names, key = [], base.step_key(keys, t)
     for name, metric in program.metrics:
-        value = partial(_value_of_one, program.algorithm, metric, t, data, base.step_key(keys, t))
+        value = partial(_value_of_one, program.algorithm, metric, t)
         is_condition_costly = metric.every >= APART and not program.is_checked
-        would_copy_state = metric.every > 1 and not is_small and _reads_states(value, state, new_state, info)
+        would_copy_state = (
+            metric.every > 1 and not is_small and _reads_states(value, (data, key), state, new_state, info)
+        )
         if not isinstance(metric.measure, Total | Running) and (is_condition_costly or would_copy_state):
             names.append(name)
     return tuple(names)
 
 
-def _reads_states(value: Callable[..., PyTree], state: PyTree, new_state: PyTree, info: Info) -> bool:
+def _reads_states(
+    value: Callable[..., PyTree], given: tuple[PyTree, Array], state: PyTree, new_state: PyTree, info: Info
+) -> bool:
     """Return whether a measurement depends on the state before or after the step, and not only on `info`."""
-    jaxpr = jax.make_jaxpr(value)(state, new_state, info).jaxpr
+    jaxpr = jax.make_jaxpr(value)(*given, state, new_state, info).jaxpr
     needed = {variable for variable in jaxpr.outvars if isinstance(variable, Var)}
     for equation in reversed(jaxpr.eqns):
         if needed.intersection(equation.outvars):
             needed.update(variable for variable in equation.invars if isinstance(variable, Var))
-    states = jaxpr.invars[: len(jax.tree.leaves((state, new_state)))]
+    states = jaxpr.invars[len(jax.tree.leaves(given)) :][: len(jax.tree.leaves((state, new_state)))]
     return bool(needed.intersection(states))
 
 

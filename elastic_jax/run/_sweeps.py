@@ -24,7 +24,7 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, devices, processes
+from elastic_jax import base, devices, dry_run, processes
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -136,7 +136,7 @@ def sweep(
         _old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
         build = partial(_by_old_rules, build, rules)
         points = _points(build, grid)
-    params = arguments.float_params("params", params, is_copied=False)
+    params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
     numbers = [name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1]
@@ -573,6 +573,8 @@ def _merge_results(
             np.asarray(leaf).reshape(len(group), *([] if seeds is None else [seeds]), *np.shape(leaf)[1:])
             for leaf, group in zip(leaves, groups, strict=True)
         ]
+        if dry_run.recorder() and dry_run.is_unallocated(parts[0]):
+            return np.broadcast_to(parts[0][0], (len(points), *parts[0].shape[1:]))
         return np.concatenate(parts)[order]
 
     first = results[0]
