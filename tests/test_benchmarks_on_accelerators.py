@@ -9,14 +9,17 @@ import time
 from importlib import metadata
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
+from elastic_jax import devices
 from elastic_jax.benchmarks._accelerator import __main__ as program
 from elastic_jax.benchmarks._accelerator import (
     agreement,
     estimates,
     findings,
+    meshes,
     parts,
     report,
     trajectories,
@@ -24,6 +27,7 @@ from elastic_jax.benchmarks._accelerator import (
 from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
 from elastic_jax.benchmarks._accelerator.parts import Part
 from elastic_jax.benchmarks.relaxed import CASES
+from elastic_jax.oracles import on_mesh
 
 PLANTED = """
 import os, subprocess, sys, time
@@ -148,6 +152,33 @@ def test_rounded_layers_are_noticed():
     exact, rounded = (trajectories.follow(of_model("language_model", each), "small") for each in (EXACT, BFLOAT16))
     assert agreement.compared("itself", exact, exact, agreement.MODEL_LIMIT).is_met
     assert not agreement.compared("rounded", rounded, exact, agreement.MODEL_LIMIT).is_met
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("as_users_run")
+def test_a_device_that_holds_more_than_its_footprint_is_noticed(monkeypatch):
+    """A CPU does not count its peak, so one is planted."""
+    mesh = devices.make_mesh(4, devices_per_worker=2)
+    state = meshes.held("state", mesh, "small")
+    assert state.value == pytest.approx(1, rel=1e-3)
+    monkeypatch.setattr(meshes, "peak_bytes", lambda _: 2 * state.details["footprint"]["memory"])
+    peak = meshes.held("peak", mesh, "small")
+    assert (peak.value, peak.is_met) == (2, False)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("as_users_run")
+def test_devices_that_compute_another_gradient_are_noticed(monkeypatch):
+    spread = on_mesh.spread
+    monkeypatch.setattr(on_mesh, "spread", lambda *given: jax.tree.map(lambda leaf: 1.01 * leaf, spread(*given)))
+    found = meshes.compared("planted", "outer_optimizer_sgd", devices.make_mesh(4, devices_per_worker=2), "small")
+    assert found.is_met is False
+
+
+def test_one_device_shares_no_worker(monkeypatch):
+    monkeypatch.setattr(jax, "device_count", lambda: 1)
+    (found,) = meshes.two_axes("full", "gpu")
+    assert (found.is_met, found.note) == (None, "not measured: there is only one device")
 
 
 def test_another_schedule_is_counted():
