@@ -22,6 +22,7 @@ from stored_runs import archive
 
 STORED_STEPS = 40
 SMALL = "--problem quadratic --problem-set dim=3 --num-workers 4"
+SHARED = "--num-devices 2 --devices-per-worker 2"
 NEWEST = ("demo", "hierarchical", "ia2", "malenia", "pipeline", "ringleader", "sparta")
 DIAGNOSTICS = (
     "grad_variance heterogeneity critical_batch_size consistency_constant consensus_distance_sq grad_second_moment "
@@ -37,6 +38,8 @@ COMMANDS = {
         "--checkpoint-every 30 --set compressor=top_k(0.5) error_feedback=True --prove"
     ),
     "devices": "train --algorithm local_sgd --problem logistic --num-workers 4 --num-devices 2",
+    "shared workers": f"train --algorithm local_sgd {SMALL.replace('dim=3', 'dim=4096')} {SHARED}",
+    "sweep of shared workers": f"sweep --algorithm local_sgd {SMALL} {SHARED} --over step_size=0.01,0.1",
     "processes": f"train --algorithm local_sgd {SMALL} --num-devices 1{PROCESSES}",
     "network": "train --algorithm local_sgd --problem mlp --data digits --problem-set widths=(4,) --num-workers 2",
     "own data": "train --algorithm gossip_sgd --problem log_cosh --data own.npz --regression --num-workers 4",

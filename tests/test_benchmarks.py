@@ -53,7 +53,7 @@ def test_results_survive_a_failing_case_and_an_interruption(tmp_path, monkeypatc
     row = grid.Row("a", "p", 4, "cpu", 1, 1.0, 1.0, 1.0, 4, 1.0, 8, 8, None)
     outcomes = iter([row, error, row, row])
 
-    def measure(*case, num_rounds):
+    def measure(*case, num_rounds, devices_per_worker):
         outcome = next(outcomes)
         if isinstance(outcome, BaseException):
             raise outcome

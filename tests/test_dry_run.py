@@ -10,10 +10,10 @@ import offered
 import pytest
 from commands import exit_status
 
-from elastic_jax import costs, data, dry_run, metrics, run
+from elastic_jax import costs, data, devices, dry_run, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.cli.reproduce import Reproduce
-from elastic_jax.problems import mlp
+from elastic_jax.problems import language_model, mlp
 
 GPU, TPU = costs.ACCELERATORS["h100"], costs.ACCELERATORS["tpu-v5e"]
 
@@ -104,6 +104,31 @@ def test_a_run_takes_no_step_and_returns_results_of_the_right_shapes(seeds):
     assert expected <= program.cost.flops <= 2 * expected
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("as_users_run")
+@pytest.mark.parametrize("has_shapes", [False, True], ids=["init", "shapes"])
+def test_on_a_mesh_the_memory_is_that_of_a_device_and_nothing_large_is_allocated(has_shapes):
+    mesh, key = devices.make_mesh(4, devices_per_worker=4), jax.random.key(0)
+    sizes = {"width": 2048, "hidden_width": 8192, "num_layers": 6, "is_scanned": True}
+    problem = language_model.build(num_workers=2, batch_size=4, mesh=mesh, **sizes)
+    algorithm = local_sgd.build(problem.oracle, num_workers=2)
+    with dry_run.recording(GPU) as programs:
+        params = jax.eval_shape(problem.init, key) if has_shapes else problem.init(key)
+        result = run.run(algorithm, params, problem.data, num_steps=5, key=key, mesh=mesh)
+        problem.evaluate(result.params)
+        footprint = run.footprint(algorithm, params, problem.data, mesh=mesh)
+    assert all(map(dry_run.is_unallocated, jax.tree.leaves(result.params)))
+    (planned,) = (each for each in programs if each.on_mesh)
+    whole = stacked.num_bytes(params)
+    assert planned.on_mesh.state_bytes == pytest.approx(2 * whole / 4, rel=1e-3)
+    assert planned.memory == footprint.memory
+    assert dry_run.needs([planned], GPU)[0].memory_bytes == pytest.approx(footprint.memory + whole / 4, rel=1e-3)
+    assert planned.on_mesh.within_worker_bytes == footprint.within_worker > 0
+    assert len(programs) == 3 - has_shapes
+    assert all(each.memory < whole for each in programs if each is not planned)
+    assert planned.seconds(GPU) < planned.cost.seconds(GPU)
+
+
 def test_an_unsupported_operation_is_noticed():
     with pytest.raises(Exception, match=r"platform|lowering|supported"), dry_run.recording(TPU):
         jax.jit(lambda x: (x @ x, jnp.linalg.eig(x)[0]))(jnp.ones((1024, 1024)))
@@ -123,6 +148,16 @@ def test_a_dry_run_of_an_experiment(tmp_path, capsys):
     assert {"synchronous_sgd", "local_sgd", "gossip_sgd"} <= {need["name"] for need in record["programs"]}
     assert record["hours"] > 0
     assert "on one TPU v5e" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_dry_run_of_an_experiment_on_a_mesh(tmp_path, monkeypatch):
+    """Its networks are so small that they would stay on one device."""
+    monkeypatch.setattr("elastic_jax.run._launch.SMALL_STATE_BYTES", 0)
+    record, _ = dry_run_of(tmp_path, "families_on_digits", "smoke", "--num-devices", 4, "--devices-per-worker", 2)
+    (need,) = (need for need in record["programs"] if need["name"] == "local_sgd")
+    assert (need["on_mesh"]["num_devices"], need["on_mesh"]["devices_per_worker"]) == (4, 2)
+    assert need["on_mesh"]["between_workers_bytes"] > need["on_mesh"]["between_workers_always_bytes"]
 
 
 def test_every_accelerator_can_be_chosen():

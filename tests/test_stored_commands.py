@@ -18,7 +18,7 @@ from stored_commands import COMMANDS
 from elastic_jax.run._checkpoints import Checkpoints
 
 END = 60
-WITHOUT_EFFECT = {"json", "root", "run-dir"}
+WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator"}
 """Flags that do not change what a folder holds."""
 OLD_RULES = {"demo": ("--set", "mean_over=workers")}
 """Flags with which a new run has the rule of a stored one."""
@@ -60,7 +60,7 @@ def results(name, *flags):
     """Run a command in the current folder; return the numbers and verdicts that it writes."""
     stored_commands.write_own_data()
     words = stored_commands.words(name, END)
-    if name == "devices":  # tests have started JAX with four
+    if "--num-devices" in words and name != "processes":  # tests have started JAX with four
         words[words.index("--num-devices") + 1] = "4"
     assert exit_status(*words, *flags, "--json", "result.json") == 0
     record = json.loads(Path("result.json").read_text(encoding="utf-8"))

@@ -42,6 +42,7 @@ class Row:
     state_bytes: int
     formula_bytes: int
     limit: float | None
+    devices_per_worker: int = 1
 
 
 def measure(
@@ -52,6 +53,7 @@ def measure(
     *,
     num_rounds: int,
     parts: Mapping[str, Any] | None = None,
+    devices_per_worker: int = 1,
 ) -> Row:
     """Time `num_rounds` rounds of the step and of the ideal loop, alternately.
 
@@ -62,8 +64,9 @@ def measure(
         num_devices: number of devices to spread the workers over.
         num_rounds: rounds, >= 1.
         parts: further arguments of the variant's `build`; None: its defaults.
+        devices_per_worker: see `devices.make_mesh`; no ratio is promised for more than one.
     """
-    mesh = devices.make_mesh(num_devices) if num_devices > 1 else None
+    mesh = devices.make_mesh(num_devices, devices_per_worker=devices_per_worker) if num_devices > 1 else None
     work = WORKLOADS[workload](num_workers, mesh)
     build, own = algorithms.variant(algorithm).build, parts or {}
     built = build(work.problem.oracle, num_workers=num_workers, step_size=1e-3, **own)
@@ -105,7 +108,8 @@ def measure(
         compile_s=compile_s,
         state_bytes=state_bytes,
         formula_bytes=formula_bytes,
-        limit=_limit(workload, num_devices),
+        limit=_limit(workload, num_devices) if devices_per_worker == 1 else None,
+        devices_per_worker=devices_per_worker,
     )
 
 

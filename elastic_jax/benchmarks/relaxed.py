@@ -85,21 +85,30 @@ CASES = {**RELAXED, **MIXED, **PAIRED, **SCHEDULED}
 """All cases that are timed, by name."""
 
 
-def measure(label: str, num_devices: int, *, num_rounds: int) -> grid.Row:
+def measure(label: str, num_devices: int, *, num_rounds: int, devices_per_worker: int = 1) -> grid.Row:
     """Measure one of `CASES`.
 
     Args:
         label: its name.
         num_devices: number of devices to spread the workers over.
         num_rounds: rounds, >= 1.
+        devices_per_worker: see `grid.measure`.
     """
     variant, parts = CASES[label]
     base_limit = LIMIT_MIXED if label in MIXED else LIMIT
-    row = grid.measure(variant, WORKLOAD, NUM_WORKERS, num_devices, num_rounds=num_rounds, parts=parts)
+    row = grid.measure(
+        variant,
+        WORKLOAD,
+        NUM_WORKERS,
+        num_devices,
+        num_rounds=num_rounds,
+        parts=parts,
+        devices_per_worker=devices_per_worker,
+    )
     compressor = parts.get("compressor")
     selection_ms = 0.0 if compressor is None else 1e3 * selection_seconds(compressor, row.num_active, num_rounds)
-    # a step with a single gradient cannot be spread, so every device computes all of it
-    is_spread = row.num_active >= num_devices
+    # a ratio is promised only if each device computes whole gradients of its own
+    is_spread = row.num_active >= num_devices and devices_per_worker == 1
     limit = base_limit + selection_ms / row.ideal_ms if is_spread and jax.default_backend() == "cpu" else None
     return dataclasses.replace(row, algorithm=f"{variant} ({label})", limit=limit)
 

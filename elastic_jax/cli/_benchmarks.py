@@ -20,6 +20,7 @@ from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _first_results, grid, peers, rates, relaxed, workloads
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
+from elastic_jax.cli.flags import check_layout
 
 PART = re.compile(r"\n<!-- ([^:\n]+): begin .*?<!-- \1: end -->\n", re.DOTALL)
 """A section of a page that one command replaces and all others keep."""
@@ -55,14 +56,17 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
     chosen = [name for name in workloads.WORKLOADS if not flags.workloads or name.startswith(flags.workloads)]
     if not chosen:
         arguments.one_of("--workloads", flags.workloads[0], workloads.WORKLOADS)
+    per_worker = arguments.integer("--devices-per-worker", flags.devices_per_worker, low=1)
     counts = _device_counts(flags)
+    for count in counts:
+        check_layout(f"--num-devices = {count}", count, per_worker, None)
     cases = [
         (algorithm, workload, n, count)
         for workload in chosen
         for algorithm in flags.algorithms
         for n in flags.num_workers
         for count in counts
-        if n % count == 0
+        if n % (count // per_worker) == 0
     ]
     labels = [(label, count) for label in relaxed.CASES for count in counts] if flags.relaxed else []
     others = "" if flags.markdown is None else "".join(read_parts(flags.markdown).values())
@@ -74,7 +78,7 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
             flags.markdown.write_text(_markdown(rows, flat_rates) + others, encoding="utf-8")
 
     def row(measure: Callable[..., grid.Row], *case: Any) -> None:
-        keep(rows, [measure(*case, num_rounds=rounds)])
+        keep(rows, [measure(*case, num_rounds=rounds, devices_per_worker=per_worker)])
 
     def measure_rates() -> None:
         keep(flat_rates, rates.all_rates(rounds))
@@ -138,8 +142,8 @@ def _device_counts(flags: Bench) -> Sequence[int]:
         if max(wanted) > 1:
             devices.request_cpu_devices(max(wanted))
         return wanted
-    devices.request_cpu_devices(2)
-    return sorted({1, jax.device_count()})
+    devices.request_cpu_devices(max(2, flags.devices_per_worker))
+    return sorted({1, jax.device_count()}) if flags.devices_per_worker == 1 else [jax.device_count()]
 
 
 def _measure_each(
@@ -168,6 +172,7 @@ def _grid_cells(row: grid.Row) -> tuple[str, ...]:
     times = f"{row.step_ms:.3g}", f"{row.ideal_ms:.3g}", f"{row.ratio:.2f}", limit, f"{row.compile_s:.1f}"
     sizes = row.num_workers, row.num_devices, row.state_bytes, row.formula_bytes
     num_workers, num_devices, state_bytes, formula_bytes = map(str, sizes)
+    num_devices += f", {row.devices_per_worker} a worker" * (row.devices_per_worker > 1)
     return row.algorithm, row.problem, num_workers, num_devices, *times, state_bytes, formula_bytes
 
 

@@ -16,8 +16,21 @@ from jax import Array
 from jax.sharding import Mesh
 from rich.table import Table
 
-from elastic_jax import algorithms, bands, base, clocks, metrics, optimizers, oracles, problems, run
-from elastic_jax._core import arguments, by_name, files, limits, texts
+from elastic_jax import (
+    algorithms,
+    bands,
+    base,
+    clocks,
+    dry_run,
+    metrics,
+    optimizers,
+    oracles,
+    problems,
+    processes,
+    run,
+    stacked,
+)
+from elastic_jax._core import arguments, by_name, files, layouts, limits, texts, units
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
@@ -25,6 +38,7 @@ from elastic_jax.cli.flags import PROOFS
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _folder, _launch
+from elastic_jax.run._footprint import share
 
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
@@ -62,8 +76,8 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
         **({} if flags.step_size is None else {"step_size": flags.step_size}),
     )
     every = arguments.integer("--measure-every", flags.measure_every, low=1)
-    if mesh is None:
-        _launch.check_state(algorithm, problem.init)
+    if not flags.dry_run:
+        _launch.check_state(algorithm, problem.init, mesh)
     params, key = begin(flags, problem)
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
     measured = measures(problem, every, times) | further_measures(flags.measure, problem, every)
@@ -89,9 +103,11 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
 
 
 def begin(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
-    """Return the initial parameters [...] and the key of the run."""
+    """Return the initial parameters [...] and the key of the run; a dry run allocates none."""
     seed = arguments.integer("--seed", flags.seed, low=-(2**63), high=2**63 - 1)
     key_params, key_run = jit_fast_compile(_split)(jax.random.key(seed))
+    if flags.dry_run:
+        return dry_run.ones(jax.eval_shape(problem.init, key_params)), key_run
     with counting_seconds("compiling the initial parameters"):
         return jax.block_until_ready(problem.init(key_params)), key_run
 
@@ -101,21 +117,52 @@ def _split(key: Array) -> tuple[Array, ...]:
 
 
 def train(flags: Train) -> tuple[dict[str, Any], int]:
-    """Train; return {config, metrics, final, run_dir, proofs}, and status 1 if a proved statement is violated."""
+    """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
     problem, algorithm, params, run_dir, start = prepare(flags)
     proofs = Proofs(algorithm, params, problem, flags.measure_every, run_dir, flags.measure) if flags.prove else None
-    strategy_text = _describe_strategy(problem, algorithm, params)
     train_now: Callable[[], run.Result] = start
     if proofs is not None:
         train_now = partial(proofs.watched, partial(start, metrics={**start.keywords["metrics"], **proofs.metrics}))
+    if flags.dry_run:
+        return dry_run.report(train_now, name=Path(flags.algorithm).name, accelerator=flags.accelerator)
+    mesh = start.keywords["mesh"]
+    remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
     with ThreadPoolExecutor(1) as thread:
-        if start.keywords["mesh"] is None:  # while the run compiles, which mostly takes one core
+        if mesh is None:  # while the run compiles, which mostly takes one core
             thread.submit(supervised.compile_evaluation, problem, params)
         result = train_now()
-    if proofs is None:
-        return _record(flags, problem, result, run_dir, strategy_text), 0
-    record, status = proofs.tell(result)
-    return _record(flags, problem, result, run_dir, strategy_text) | {"proofs": record, "bounds": proofs.bounds}, status
+    more: dict[str, Any] = {"layout": layout_of(mesh)}
+    status = 0
+    if proofs is not None:
+        more["proofs"], status = proofs.tell(result)
+        more["bounds"] = proofs.bounds
+    return _record(flags, problem, result, run_dir, remarks) | more, status
+
+
+def layout_of(mesh: Mesh | None) -> dict[str, int]:
+    """Return {num_devices, devices_per_worker, num_processes} for the record of a command."""
+    return {
+        "num_devices": 1 if mesh is None else mesh.size,
+        "devices_per_worker": layouts.devices_per_worker(mesh),
+        "num_processes": processes.num_in(mesh),
+    }
+
+
+def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) -> str:
+    """Describe who shares a worker, and what a device holds; "" if each worker is on one device."""
+    if mesh is None or (size := layouts.devices_per_worker(mesh)) == 1:
+        return ""
+    state, num_groups = jax.eval_shape(algorithm.init, jax.random.key(0), params), layouts.num_groups(mesh)
+    num_own = algorithm.num_workers // num_groups
+    held, whole = map(units.as_bytes, (share([state], mesh), stacked.num_bytes(state)))
+    text = (
+        f"{mesh.size} devices in {num_groups} group{'s' * (num_groups > 1)} of {size}, with {num_own} "
+        f"worker{'s' * (num_own > 1)} in a group: a device holds {held} of the {whole} of a state"
+    )
+    if share([params], mesh) == stacked.num_bytes(params):
+        needed = f"{layouts.SMALLEST_SPLIT:,} entries and an axis that {size} divides"
+        text += f"; no parameter is split, since none has {needed}"
+    return text
 
 
 def _describe_strategy(problem: base.Problem, algorithm: base.Algorithm, params: base.Params) -> str:
@@ -217,28 +264,29 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
 
 
 def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None) -> base.Problem:
-    """Build the problem on its data set, with the arguments of `--problem-set`."""
+    """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`."""
     build = problems.problem(flags.problem).build
     takes = inspect.signature(build).parameters
     fixed: dict[str, Any] = {"num_workers": num_workers}
     if mesh is not None and "mesh" in takes:
         fixed["mesh"] = mesh
-    if flags.data is not None:
+    bound = by_name.assignments(flags.problem_set, flag="--problem-set")
+    own = getattr(problems.problem(flags.problem), "load", None)  # for text files that are not LIBSVM
+    of_data = {name: bound.pop(name) for name in getattr(own, "__kwdefaults__", None) or () if name in bound}
+    if flags.data is not None or of_data:
         if "dataset" not in takes:
             raise ValueError(f"--data {flags.data!r} does not apply: the problem {flags.problem!r} takes no data set")
         from elastic_jax import data  # slow to import, and not all problems need it
 
-        own = getattr(problems.problem(flags.problem), "load", None)  # for text files that are not LIBSVM
         if own and flags.regression:
             raise ValueError(f"--regression does not apply: the data of the problem {flags.problem!r} have no labels")
-        load = own or partial(data.load, regression=flags.regression or None)
-        fixed["dataset"] = load(flags.data, flags.root)
-    bound = by_name.assignments(flags.problem_set, flag="--problem-set")
+        load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None)
+        fixed["dataset"] = load(flags.data, flags.root, **of_data)
     return by_name.call(build, bound, what=flags.problem, **fixed)
 
 
 def _record(
-    flags: Train, problem: base.Problem, result: run.Result, run_dir: Path, strategy_text: str
+    flags: Train, problem: base.Problem, result: run.Result, run_dir: Path, remarks: Sequence[str]
 ) -> dict[str, Any]:
     """Print the last values; return the machine-readable result."""
     final = {name: _plain(values) for name, values in _last_values(flags, result).items()}
@@ -263,8 +311,8 @@ def _record(
         is_exact = name not in WITH_BANDS and np.ptp(np.asarray(value, float)) == 0
         table.add_row(name, "–" if is_missing else f"{band.middle:.6g}" if is_exact else bands.as_text(band))
     console.print(table)
-    if strategy_text:
-        console.print(strategy_text, markup=False, highlight=False)
+    for remark in filter(None, remarks):
+        console.print(remark, markup=False, highlight=False)
     console.print(
         f"{result.seconds:.1f} s and {result.compile_seconds:.1f} s of compilation; all of it is in "
         f"{texts.visible(run_dir)}",

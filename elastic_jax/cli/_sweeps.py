@@ -17,14 +17,14 @@ import numpy as np
 from rich.table import Table
 from rich.text import Text
 
-from elastic_jax import algorithms, bands, base, run
+from elastic_jax import algorithms, bands, base, dry_run, run
 from elastic_jax._core import arguments, by_name, limits, texts
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli import _runs
 from elastic_jax.cli.compare import Compare
-from elastic_jax.cli.flags import Flags, of_band
+from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band
 from elastic_jax.cli.train import Train
 from elastic_jax.run import _folder
 from elastic_jax.run._sweeps import Readable, add_earlier_points, can_widen, labelled_values, numbers_in
@@ -58,20 +58,37 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     plans = [_plan(own) for own in variants.values()]
     if flags.widen and not any(can_widen(plan.over) for plan in plans):
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
+    mesh = flags.mesh(num_workers)
     with counting_seconds("preparing the problem"):
-        problem = _runs.problem_of(flags, num_workers, None)
+        problem = _runs.problem_of(flags, num_workers, mesh)
     name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
+    if flags.dry_run:
+        work = partial(_start_all, [replace(own, run_dir=run_dir) for own in variants.values()], problem)
+        return dry_run.report(work, name="the sweep", accelerator=flags.accelerator)
+    layout = {"layout": _runs.layout_of(mesh)}
     try:
         if len(variants) == 1:
             (own,) = variants.values()
             record = _tune(replace(own, run_dir=run_dir), plans[0], problem)
-            return record, int(record["best"] is None)
-        return _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem)
+            return record | layout, int(record["best"] is None)
+        record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem)
+        return record | layout, status
     except KeyboardInterrupt as interrupt:
         raise KeyboardInterrupt(
             f"interrupted; the runs so far are saved in {run_dir}, and the same command resumes them"
         ) from interrupt
+
+
+def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
+    """Start the runs of a sweep in a dry run, in which the first point stands for the best, and no grid is widened."""
+    if len(variants) == 1:
+        _start(variants[0], _plan(variants[0]), problem, None)
+        return
+    for flags in variants:
+        parts = [part for part, _ in _with_equal_gradients(flags, problem, _runs.begin(flags, problem)[0])]
+        swept = [_start(part, plan, problem, None).texts(0) for part in parts if (plan := _plan(part)).over]
+        _runs.prepare(_at_best(parts[0], swept[0] if swept else {}, Path(str(flags.run_dir))), problem).start()
 
 
 # Which arguments each variant gets.
@@ -217,10 +234,15 @@ def _split_at_commas(text: str) -> Iterable[str]:
 
 def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
     """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
-    params, key = _runs.begin(flags, problem)
     run_dir = Path(str(flags.run_dir))
     add_earlier_points(run_dir, lambda over: _points(replace(flags, over=tuple(over), num_seeds=1))[0])
-    result = run.sweep(
+    return _record(flags, _start(flags, plan, problem, run_dir), run_dir)
+
+
+def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
+    """Train at every point; a dry run has no `run_dir`."""
+    params, key = _runs.begin(flags, problem)
+    return run.sweep(
         partial(plan.build, problem.oracle),
         params,
         problem.data,
@@ -229,14 +251,14 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
         metrics=_runs.measures(problem, flags.measure_every, plan.times),
+        mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
-        checkpoint_every=flags.checkpoint_every,
+        checkpoint_every=None if run_dir is None else flags.checkpoint_every,
         config=flags.config(),
         config_defaults=flags.defaults(),
-        widen=flags.metric if flags.widen else None,
+        widen=flags.metric if flags.widen and not flags.dry_run else None,
         announce=_print_line,
     )
-    return _record(flags, result, run_dir)
 
 
 def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
@@ -441,7 +463,7 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
 
 def _at_best(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
     """Return the flags of a run at a point, with a seed whose runs are not those of the sweep."""
-    shared = {field.name: getattr(flags, field.name) for field in fields(Flags)}
+    shared = {field.name: getattr(flags, field.name) for field in (*fields(Flags), *fields(Devices), *fields(DryRun))}
     num_seeds = flags.final_seeds or max(FEWEST_SEEDS, _plan(flags).num_seeds)
     return Train(
         **shared

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -46,6 +46,8 @@ class Bench:
     """Numbers of workers to time."""
     num_devices: tuple[int, ...] = ()
     """Numbers of devices to spread workers over; default 1 and 2 on a CPU (virtual ones), else 1 and all devices."""
+    devices_per_worker: int = field(default=1, kw_only=True)
+    """Split each worker over this many devices; it must divide each of --num-devices, whose default is then all."""
     rounds: int = 5
     """Number of timed rounds of each side; the tables show their medians."""
     relaxed: bool = True
@@ -56,9 +58,9 @@ class Bench:
     """Write the tables to this file, with machine and commit."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {"rows": [{algorithm, problem, num_workers, device, num_devices, step_ms, ideal_ms, ratio, num_active,
-    compile_s, state_bytes, formula_bytes, limit}], "rates": [...], "failures": [{case, error}], machine, commit,
-    versions} to this file; with --peers {"peers": [{work, peer, ours_ms, theirs_ms, ratio}], ...}, with --first-result
-    {"first_result": [{what, seconds, ratio}], ...}."""
+    compile_s, state_bytes, formula_bytes, limit, devices_per_worker}], "rates": [...], "failures": [{case, error}],
+    machine, commit, versions} to this file; with --peers {"peers": [{work, peer, ours_ms, theirs_ms, ratio}], ...},
+    with --first-result {"first_result": [{what, seconds, ratio}], ...}."""
     peers: bool = False
     """Time FedJAX, DrJAX, decent-bench and PyTorch instead.
     They are installed into separate environments in .peers/."""

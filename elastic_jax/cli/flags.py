@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import sys
 import tempfile
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import MISSING, asdict, dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 
 import tyro
 
@@ -22,8 +24,90 @@ if TYPE_CHECKING:
     from jax.sharding import Mesh
 
 
+AcceleratorName = Literal["a100", "h100", "h200", "tpu-v5e", "tpu-v6e"]
+"""The keys of `costs.ACCELERATORS`, which `--help` must not import."""
+
+
 @dataclass(frozen=True, kw_only=True)
-class Distributed:
+class DryRun:
+    """Flags for planning a run instead of training."""
+
+    dry_run: bool = False
+    """Train nothing and write no run folder: estimate the memory of a device, its traffic, and the hours.
+    The devices are virtual, so any machine can plan for many. Exits with 1 if the run does not fit."""
+    accelerator: AcceleratorName = "h100"
+    """The accelerator for --dry-run."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Devices:
+    """Flags for the devices that a command computes on, or plans for."""
+
+    num_devices: int | None = None
+    """Spread the workers over this many GPUs or TPUs, or virtual devices of the CPU."""
+    devices_per_worker: int = 1
+    """Split the parameters, optimiser state and batch of each worker over this many devices.
+    Example: --num-workers 2 --num-devices 8 --devices-per-worker 4."""
+
+    def mesh(self, num_workers: int | None = None) -> Mesh | None:
+        """Return the mesh that the flags ask for, or None; raise a `ValueError` if the workers do not fit it."""
+        import jax
+
+        from elastic_jax import devices
+        from elastic_jax._core import arguments
+
+        per_worker = arguments.integer("--devices-per-worker", self.devices_per_worker, low=1)
+        num_devices, given = self._count()
+        if num_devices is None:
+            if per_worker == 1:
+                return None
+            example = per_worker * (num_workers or 1)
+            raise ValueError(f"--devices-per-worker = {per_worker} needs --num-devices, e.g. --num-devices {example}")
+        check_layout(given, num_devices, per_worker, num_workers)
+        if self._is_dry_run():  # the GPUs of this machine, if it has any, are not those that it plans for
+            jax.config.update("jax_platforms", "cpu")
+        if num_devices != 1 and not self.is_multiprocess():
+            devices.request_cpu_devices(num_devices)
+        return devices.make_mesh(num_devices, devices_per_worker=per_worker)
+
+    def is_multiprocess(self) -> bool:
+        """Return whether this command runs in several processes."""
+        return False
+
+    def _is_dry_run(self) -> bool:
+        return getattr(self, "dry_run", False)
+
+    def _count(self) -> tuple[int | None, str]:
+        """Return the number of devices, and the words for it in an error."""
+        from elastic_jax._core import arguments
+
+        number = None if self.num_devices is None else arguments.integer("--num-devices", self.num_devices, low=1)
+        return number, f"--num-devices = {number}"
+
+
+def check_layout(given: str, num_devices: int, per_worker: int, num_workers: int | None) -> None:
+    """Raise a `ValueError` with values that fit, unless the devices form groups that have equally many workers.
+
+    Args:
+        given: words for the number of devices.
+        num_devices: of all processes.
+        per_worker: the size of a group.
+        num_workers: None if it is not known yet.
+    """
+    fitting = num_devices // math.gcd(num_devices, num_workers or num_devices)
+    if num_devices % per_worker:
+        sizes = [str(size) for size in range(fitting, num_devices + 1, fitting) if num_devices % size == 0]
+        raise ValueError(f"--devices-per-worker = {per_worker} does not divide {given}; it can be {', '.join(sizes)}")
+    if num_workers is not None and num_workers % (num_groups := num_devices // per_worker):
+        groups = f" in groups of --devices-per-worker = {per_worker}" * (per_worker > 1)
+        raise ValueError(
+            f"--num-workers = {num_workers} cannot be split evenly over {given}{groups}; give --devices-per-worker "
+            f"{fitting}, or a multiple of {num_groups} workers, or fewer devices"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Distributed(Devices):
     """Flags for running one command in several processes: all compute, and only the first prints and writes."""
 
     num_devices: int | None = None
@@ -41,8 +125,9 @@ class Distributed:
     """Number of this process, from 0."""
 
     def is_multiprocess(self) -> bool:
-        """Return whether this command runs in several processes."""
-        return self.distributed or (self.coordinator, self.num_processes, self.process) != (None, None, None)
+        """Return whether this command runs in several processes; a dry run plans for them in one."""
+        asked = self.distributed or (self.coordinator, self.num_processes, self.process) != (None, None, None)
+        return asked and not self._is_dry_run()
 
     is_in_company = is_multiprocess
     """Alias for programs of earlier versions."""
@@ -69,19 +154,35 @@ class Distributed:
         with open(os.devnull, "w") as nowhere, contextlib.redirect_stdout(nowhere):
             yield False
 
-    def mesh(self, num_workers: int | None = None) -> Mesh | None:
-        """Return a mesh of all processes' devices, or of --num-devices; None if neither is asked for."""
-        from elastic_jax import devices
+    def _count(self) -> tuple[int | None, str]:
+        import jax
+
         from elastic_jax._core import arguments
 
         if self.is_multiprocess():
-            return devices.make_mesh()
-        if self.num_devices is None:
-            return None
-        num_devices = arguments.integer("--num-devices", self.num_devices, low=1, high=num_workers)
-        if num_devices != 1:
-            devices.request_cpu_devices(num_devices)
-        return devices.make_mesh(num_devices)
+            return jax.device_count(), f"the {jax.device_count()} devices of {jax.process_count()} processes"
+        own, given = super()._count()
+        if self.num_processes is not None:  # in a dry run
+            number = (own or 1) * arguments.integer("--num-processes", self.num_processes, low=1)
+            return number, f"the {number} devices of --num-processes = {self.num_processes}"
+        if self.distributed:
+            warnings.warn("--dry-run plans for one process, unless --num-processes is given", UserWarning, stacklevel=1)
+        return own, given
+
+    @contextmanager
+    def spreading(self, mesh: Mesh | None) -> Iterator[None]:
+        """Spread runs over the mesh; warn if devices were to share a worker, and no run could use them."""
+        from elastic_jax import processes
+
+        with processes.spreading(mesh) as spread:
+            yield
+        if self.devices_per_worker > 1 and not spread and processes.writes(mesh):
+            warnings.warn(
+                f"--devices-per-worker {self.devices_per_worker} had no effect: it applies to unfinished calls of "
+                "run.run with more than 64 KiB of state, whose workers can be split evenly over the groups of devices",
+                UserWarning,
+                stacklevel=1,
+            )
 
     @contextmanager
     def shared(self, run_dir: Path) -> Iterator[Path]:
@@ -93,7 +194,7 @@ class Distributed:
         from elastic_jax import processes
 
         mesh = self.mesh()
-        with processes.spreading(mesh), tempfile.TemporaryDirectory() as own:
+        with self.spreading(mesh), tempfile.TemporaryDirectory() as own:
             if processes.writes(mesh):
                 for name in SHARED if self.is_multiprocess() else ():
                     (run_dir / name).mkdir(parents=True, exist_ok=True)
@@ -132,7 +233,10 @@ def quit_with(status: int) -> NoReturn:
 
 PROOFS = "proofs"
 """Name of the metric that --prove adds."""
-MAY_CHANGE = ("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", *NAMES)
+MAY_CHANGE = (
+    *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
+    *NAMES,
+)
 
 
 def of_band(band: Sequence[Any]) -> dict[str, Any]:

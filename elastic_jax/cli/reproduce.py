@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from elastic_jax.cli.flags import Distributed
+from elastic_jax.cli.flags import AcceleratorName, Distributed
 
 
 @dataclass(frozen=True)
@@ -31,14 +31,15 @@ class Reproduce(Distributed):
     versions} to this file; with --dry-run {accelerator, programs, memory_bytes, hours, is_complete, ...}."""
     dry_run: bool = False
     """Run nothing: lower every program for an accelerator, and estimate the memory, operations and hours it needs.
-    Exits with 1 if it does not fit."""
-    accelerator: Literal["a100", "h100", "h200", "tpu-v5e", "tpu-v6e"] = "h100"
+    With --num-devices, which are then virtual, the memory is that of one device. Exits with 1 if it does not fit."""
+    accelerator: AcceleratorName = "h100"
     """The accelerator for --dry-run."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the answer; return the record, and status 0 if all claims hold."""
         from elastic_jax._core import arguments, registry
 
+        mesh = self.mesh()  # before an experiment is imported, which may start JAX
         with registry.bundled_package("experiments") as experiments:
             size = "smoke" if self.smoke else self.size
             module = experiments.experiment(self.name)
@@ -50,7 +51,8 @@ class Reproduce(Distributed):
             if self.dry_run:
                 from elastic_jax import dry_run
 
-                return dry_run.plan(module.main, config, size=size, name=self.name, accelerator=self.accelerator)
+                with self.spreading(mesh):
+                    return dry_run.plan(module.main, config, size=size, name=self.name, accelerator=self.accelerator)
             folder = arguments.folder("--run-dir", self.run_dir or Path("runs") / f"{self.name}-{size}")
             with self.shared(folder) as run_dir:
                 answer = module.main(config, size=size, run_dir=run_dir)

@@ -8,11 +8,11 @@ from typing import Annotated, Any
 
 import tyro
 
-from elastic_jax.cli.flags import Flags
+from elastic_jax.cli.flags import Devices, DryRun, Flags
 
 
 @dataclass(frozen=True)
-class Sweep(Flags):
+class Sweep(DryRun, Devices, Flags):
     """Train at every combination of values, and find the best; the same command resumes an interrupted sweep.
 
     Example: elastic-jax sweep --algorithm local_sgd --problem logistic --data digits --over step_size=0.01,0.03,0.1
@@ -48,7 +48,7 @@ class Sweep(Flags):
     without ALGORITHM for several variants."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {config, metric, points: [{algorithm, point, value, low, high}], best, tuned, comparison, run_dir, figures}
-    to this file."""
+    to this file; with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""
     regression: bool = False
     """Treat whole-number targets in your own file as quantities, not as classes."""
 

@@ -9,13 +9,13 @@ from typing import Annotated, Any
 import tyro
 
 from elastic_jax._core.moved import former_names
-from elastic_jax.cli.flags import Distributed, Flags
+from elastic_jax.cli.flags import Distributed, DryRun, Flags
 
 __getattr__ = former_names(__name__)
 
 
 @dataclass(frozen=True)
-class Train(Distributed, Flags):
+class Train(DryRun, Distributed, Flags):
     """Train with any variant on any problem and data set; started again with the same run folder, it resumes.
 
     Example: elastic-jax train --algorithm local_sgd --problem cnn --data digits --set period=8
@@ -34,12 +34,13 @@ class Train(Distributed, Flags):
     consistency_constant, consensus_distance_sq, grad_second_moment; of the workers' updates, update_cosine,
     noise_cosine, update_rank, matrix_rank and momentum_alignment; on all training data, grad_norm_sq and curvature."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
-    """Write {config, metrics, final, run_dir, proofs} to this file."""
+    """Write {config, metrics, final, run_dir, layout, proofs} to this file;
+    with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""
     regression: bool = False
     """Treat whole-number targets in your own file as quantities, not as classes."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
-        """Train; return {config, metrics, final, run_dir, proofs}, and status 1 if a proved statement is violated."""
+        """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
         from elastic_jax.cli import _runs
 
         return _runs.train(self)

@@ -160,9 +160,21 @@ def loss(params: Params, batch: PyTree, **bound: Any) -> Array:
     return jnp.mean(measure(params, batch, **bound)["loss"])
 
 
-def load(name: str, root: str | os.PathLike[str] | None = None) -> data.Dataset:
-    """Load the data set named by `--data`: "gcide" or your own text file; see `data.load_text`."""
-    return data.load_text(name, root).dataset
+def load(
+    name: str | None, root: str | os.PathLike[str] | None = None, *, num_subwords: int = 4000, length: int = 64
+) -> data.Dataset:
+    """Load the data set named by `--data`; `--problem-set` gives the two sizes.
+
+    Args:
+        name: "gcide" or your own text file, see `data.load_text`; None: a `sequences.chain` of 5 of the tokens.
+        root: the folder with the data sets.
+        num_subwords: V, number of tokens, in [8, 65536].
+        length: >= 1, tokens per window.
+    """
+    if name is not None:
+        return data.load_text(name, root, num_subwords=num_subwords, length=length).dataset
+    num_subwords = arguments.integer("num_subwords", num_subwords, low=8, high=1 << 16)
+    return sequences.chain(num_words=5, length=length)._replace(num_classes=num_subwords)
 
 
 def _block_size(batch_size: int | None, num_microbatches: int, mesh: Mesh | None, *, is_large: bool) -> int:

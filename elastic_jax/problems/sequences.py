@@ -63,7 +63,7 @@ def chain(
     rng = np.random.default_rng(arguments.integer("seed", seed, low=0))
     sizes = {"length": length, "num_train": num_train, "num_test": num_test}
     limits.check_memory(8 * num_rows * (length + 1), "the rows of tokens", sizes)
-    successors = np.stack([rng.permutation(num_words)[: len(SUCCESSORS)] for _ in range(num_words)])
+    successors = np.stack([rng.permutation(num_words)[: len(SUCCESSORS)].copy() for _ in range(num_words)])
     words = np.empty((num_rows, length + 1), np.int32)
     words[:, 0] = rng.integers(0, num_words, num_rows)
     for place in range(length):
