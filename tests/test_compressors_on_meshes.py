@@ -122,6 +122,15 @@ def test_fewer_or_more_workers_than_groups_of_devices(name, n, devices_per_worke
     assert largest < max(1, n // 2) * WHOLE
 
 
+def test_leaves_are_gathered_one_after_the_other():
+    mesh = devices.make_mesh(4, devices_per_worker=4)
+    sharding = NamedSharding(mesh, jax.P(layouts.AXIS, layouts.MODEL_AXIS))
+    rows = [jax.ShapeDtypeStruct((1, 128, 128), np.float32, sharding=sharding)] * 12
+    compress = partial(compressors.compress_rows, own("leaf"), jax.random.split(jax.random.key(1), 1))
+    temporaries = jax.jit(compress, out_shardings=sharding).lower(rows).compile().memory_analysis().temp_size_in_bytes
+    assert temporaries < 6 * (4 * 128 * 128)
+
+
 def _hook(compressor, num_steps, rows):
     factors = hooks.start(jax.random.key(0), jax.tree.map(lambda leaf: leaf[0], rows), compressor)
     return compressor.all_reduce.mean(rows, factors, jnp.int32(num_steps))[0]

@@ -188,13 +188,16 @@ def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
     def flattened(key: Array, leaf: Array) -> Array:
         return compress(key, leaf.reshape(-1)).reshape(leaf.shape)
 
-    def of_leaf(key: Array, leaf: Array) -> Any:
-        is_in_place = _takes_any_shape(compress) and split.is_split(leaf)
-        return compress(key, leaf) if is_in_place else split.whole(flattened, key, leaf)
-
     leaves, treedef = jax.tree.flatten(message)
     keys = [key] if len(leaves) == 1 else [jax.random.fold_in(key, index) for index in range(len(leaves))]
-    parts = [of_leaf(k, leaf) if leaf.size else leaf for k, leaf in zip(keys, leaves, strict=True)]
+    parts, before = [], None
+    for k, leaf in zip(keys, leaves, strict=True):
+        if not split.is_split(leaf):
+            parts.append(split.whole(flattened, k, leaf) if leaf.size else leaf)
+        elif _takes_any_shape(compress):
+            parts.append(compress(k, leaf))
+        else:
+            parts.append(before := split.after(before, flattened, k, leaf))
     return jax.tree.unflatten(treedef, parts)
 
 

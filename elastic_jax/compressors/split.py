@@ -46,6 +46,24 @@ def whole(function: Callable[..., PyTree], *trees: PyTree) -> Any:
     return function(*trees) if mesh is None else _on_each(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
 
 
+def after(before: Array | None, function: Callable[[Array, Array], Array], key: Array, leaf: Array) -> Array:
+    """Return `whole(function, key, leaf)`, split again, once `before` is there: else XLA gathers all leaves first."""
+    mesh = jax.typeof(leaf).sharding.mesh
+    spec = layouts.specs(leaf, mesh)
+    axis = spec.index(MODEL_AXIS)
+
+    def of_part(before: Array | None, key: Array, own: Array) -> Array:
+        if before is not None:  # always true, but XLA must wait for it; on a CPU it does not wait at a barrier
+            entry = before.reshape(-1)[0]
+            own = jnp.where(jnp.isnan(entry) | (entry < 0) | (entry >= 0), own, 0)
+        changed = function(key, lax.all_gather(own, MODEL_AXIS, axis=axis, tiled=True))
+        return lax.dynamic_slice_in_dim(changed, lax.axis_index(MODEL_AXIS) * own.shape[axis], own.shape[axis], axis)
+
+    specs = (None if before is None else layouts.specs(before, mesh), PartitionSpec(), spec)
+    result: Array = _on_each(of_part, mesh, specs, spec)(before, key, leaf)
+    return result
+
+
 def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
     """Return `start` plus the place of every entry in the flattened leaf, uint32[...], without flattening it."""
     if start + math.prod(shape) > MOST_ENTRIES:
