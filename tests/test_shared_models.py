@@ -128,6 +128,19 @@ def test_a_users_model_starts_split_and_is_measured_whatever_its_boxes_name(mesh
     assert problem.objective(params, devices.place_data(problem.data, mesh)) == 64**2
 
 
+def test_a_start_has_the_same_bits_under_every_layout(mesh, key, monkeypatch):
+    """Run folders know their start by a checksum. XLA would merge the two factors of this one."""
+
+    def init(key):
+        return 0.1 * jax.random.normal(key, (64, 64), jnp.float32) / 3
+
+    np.testing.assert_array_equal(own_problem(init, mesh).init(key), init(key))
+    monkeypatch.setattr(limits, "ALWAYS_FITS", 0)
+    large = own_problem(jax.jit(init), mesh).init(key)
+    assert is_placed(large, mesh)
+    np.testing.assert_array_equal(large, jax.jit(init)(key))
+
+
 def test_weights_from_elsewhere_stay_out_of_programs(mesh, key):
     pretrained = np.ones((64, 2**15), np.float32)
     assert own_problem(lambda _: pretrained, mesh).init(key) is pretrained

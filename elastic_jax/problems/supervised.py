@@ -145,7 +145,9 @@ def build(
         num_microbatches: see `oracles.from_loss`.
         mesh: devices to spread the workers over, see `oracles.from_loss`. If devices share a worker, `Problem.init`
             creates the parameters already split over them, unless `init` holds or reads large arrays or cannot be
-            traced; and `objective` and `evaluate` split each block over the devices.
+            traced; and `objective` and `evaluate` split each block over the devices. From 64 MiB on, `init` is
+            compiled for this, which can change last bits: to resume such a run with one device per worker, pass
+            `jax.jit(init)` from its start.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range; flax's dropout has a fixed key; or the
@@ -273,6 +275,9 @@ class _InitOnMesh(partial[Params]):
         if stacked.num_bytes(program.consts) > arrays.SMALL_BYTES:  # every device would get them whole
             return init(key)
         if not isinstance(key, Tracer):  # shapes alone are asked for of models that do not fit
+            if stacked.num_bytes(shapes) < limits.ALWAYS_FITS and not descriptions.is_ours(init):
+                # compiled, it could round differently, and a run of another layout would not know its start again
+                return devices.place(init(key), self.mesh)
             size = layouts.devices_per_worker(self.mesh)
             sizes = {"number of parameters": stacked.num_elements(shapes), "devices_per_worker": size}
             share = stacked.num_bytes(shapes) // size
