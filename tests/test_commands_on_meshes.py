@@ -88,6 +88,13 @@ def test_a_run_is_resumed_with_another_layout_and_ends_as_on_one_device(capsys):
 
 
 @pytest.mark.slow
+def test_seeds_that_began_on_a_mesh_are_resumed_without_one():
+    written(f"{TRAIN.replace('steps 6', 'steps 3')} {SHARED} --num-seeds 2")
+    with pytest.warns(UserWarning, match="continues with other versions or devices"):
+        assert written(f"{TRAIN} --num-seeds 2")["final"]["num_steps"] == 6
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "tolerance"),
     [

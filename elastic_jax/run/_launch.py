@@ -198,10 +198,10 @@ def _lay_out(
     state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
     check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
     strategy = None if num_lanes is None else options.seed_strategy
-    if strategy == "auto" and mesh is not None:
+    if strategy == "auto" and (mesh is not None or _stored_strategy(folder) == "loop"):  # e.g. begun on a mesh
         strategy = "loop"
     elif strategy == "auto" and jax.random.key_impl(key) in NOT_BATCHED:
-        strategy = "vmap" if _ran_batched(folder) else "loop"
+        strategy = _stored_strategy(folder) or "loop"
     elif strategy == "auto":  # under `vmap` convolutions become grouped convolutions, which are slow on the CPU
         step, is_cpu = traced_once(algorithm), jax.default_backend() == "cpu"
         strategy = "loop" if is_cpu and convolutions.has_convolution(step, key, state, feed.data) else "vmap"
@@ -367,7 +367,7 @@ def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
     return resumed(leaves) if resumed and leaves else metric
 
 
-def _ran_batched(folder: Path | None) -> bool:
-    """Return whether a folder has a run whose seeds were computed in one batch."""
+def _stored_strategy(folder: Path | None) -> str | None:
+    """Return how the seeds of the run in a folder were computed; None if it has no run with seeds."""
     earlier = None if folder is None else _folder.read_config(folder / _folder.CONFIG)
-    return earlier is not None and earlier.get("run", {}).get("seed_strategy") == "vmap"
+    return None if earlier is None else earlier.get("run", {}).get("seed_strategy")
