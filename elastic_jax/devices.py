@@ -169,6 +169,7 @@ def shardings(state: PyTree, mesh: Mesh) -> PyTree:
         second, and replicate everything else over `workers`. Over `model`, a leaf is split along the axis that its
         flax box names (`nn.with_partitioning`, `nnx.with_partitioning`). Without a box, a leaf of at least 4,096
         entries is split along its longest axis that the devices divide, unless it holds keys or indices.
+        Large fields annotated `Pooled` are split over `workers` along the last axis of a leaf that the devices divide.
 
     Raises:
         TypeError: a leaf is not an array of numbers; the message names it.
