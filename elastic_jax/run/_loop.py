@@ -703,6 +703,7 @@ def _final(loop: Loop, strategy: str | None) -> tuple[PyTree, Params]:
 def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
     state, params = _final(loop, strategy)
     mesh = loop.program.mesh
+    # if no devices share a worker, each has held a whole set of parameters anyway
     has_room = layouts.devices_per_worker(mesh) == 1 or stacked.num_bytes(params) <= GATHERED_BYTES
     if processes.num_in(mesh) > 1 and has_room:  # so that they can be combined with local arrays
         params = jax.tree.map(lambda leaf: jnp.asarray(devices.gather(leaf)), params)
