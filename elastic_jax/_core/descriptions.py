@@ -23,6 +23,8 @@ Made = TypeVar("Made")
 LIBRARY = "elastic_jax"
 LARGEST = 2**20
 """Largest number of entries for which an array's values are recorded, as a checksum; else only dtype and shape are."""
+UNRECORDED = {"Compressor": ("gathers",)}
+"""Fields of parts that do not change a result, and that older records do not have."""
 
 
 @overload
@@ -105,7 +107,7 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
         given = {str(number): item for number, item in enumerate(value.args)} | value.keywords
         return record(value.func) | {name: record(item) for name, item in given.items()}
     if hasattr(value, "_asdict"):
-        left_out = getattr(value, "UNRECORDED", ())
+        left_out = UNRECORDED.get(type(value).__name__, ())
         return {name: record(item) for name, item in value._asdict().items() if name not in left_out}
     if isinstance(value, Mapping):
         return {str(name): record(item) for name, item in value.items()}

@@ -88,7 +88,8 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: 
     # after its first step, DDP arranges the bucket in the order in which the gradients were ready
     if split.has_groups(rows):
         ends = lax.cond(num_steps == 0, lambda: _ring_ends(shares), lambda: _ring_ends(shares[::-1])[::-1])
-        sums = jax.tree.leaves(split.over_workers(_sum_in_order, treedef.unflatten(shares), treedef.unflatten(ends)))
+        trees = (jax.tree.unflatten(treedef, each) for each in (shares, ends))  # flax's boxes tell the layout
+        sums = jax.tree.leaves(split.over_workers(_sum_in_order, *trees))
     else:
         sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
     mean = [total.astype(leaf.dtype) for total, leaf in zip(sums, leaves, strict=True)]

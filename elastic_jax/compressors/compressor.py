@@ -73,12 +73,9 @@ class Compressor(NamedTuple):
     all_reduce: AllReduce | None = None
     """The mean that `data_parallel_sgd` takes; None if each is compressed alone, and all are gathered."""
     gathers: str = "message"
-    """What each device must hold whole if several share a worker. "message": `encode` and `decode` get all of it.
-    "nothing": they get split leaves, which is right if they keep their shapes, and use only entrywise operations and
-    reductions. "leaves" is for `scoped`, which gathers them one by one. The result does not depend on it."""
-
-    UNRECORDED = ("gathers",)  # type: ignore[misc]
-    """Fields that run folders leave out."""
+    """The part that a device must hold whole if several share a worker; the result does not depend on it. "message":
+    `encode` and `decode` get all of it. "nothing": they get split leaves, which is right if they keep their shapes, and
+    use only entrywise operations and reductions. "leaves" is for `scoped`, which gathers them one by one."""
 
 
 GATHERED = ("message", "leaves", "nothing")

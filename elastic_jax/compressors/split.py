@@ -102,7 +102,7 @@ def _highest(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) ->
         return jnp.where(holds(found | bit), found | bit, found), None
 
     bits = np.array([1 << place for place in reversed(range(min(num_bits, 8 * dtype.itemsize)))], dtype)
-    return lax.scan(try_bit, jnp.zeros((), dtype), bits)[0]
+    return lax.scan(try_bit, jnp.zeros((), dtype), jnp.asarray(bits))[0]
 
 
 def as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
@@ -151,7 +151,7 @@ class Bands(NamedTuple):
 
     mesh: AbstractMesh
     shape: tuple[int, ...]
-    """Of the leaf."""
+    """The shape of the leaf."""
     axis: int
     """0 for bands of rows, 1 for bands of columns."""
     length: int
