@@ -16,6 +16,7 @@ from elastic_jax import compressors, devices, oracles, reads, run
 from elastic_jax._core import descriptions, layouts
 from elastic_jax._methods import exchanges, hooks, senders
 from elastic_jax.algorithms import demo_sgd, swarm_sgd, synchronous_sgd
+from elastic_jax.compressors.compressor import scoped
 from elastic_jax.run._footprint import compile_loop
 
 pytestmark = pytest.mark.slow
@@ -37,7 +38,7 @@ def _running_mean(key, vector):
 
 
 def own(scope):
-    return compressors.scoped(scope, compress=_running_mean, bits=operator.mul, contraction=lambda _: None)
+    return scoped(scope, compress=_running_mean, bits=operator.mul, contraction=lambda _: None)
 
 
 COMPRESSORS = {
@@ -95,7 +96,8 @@ def assert_same(actual, expected):
 def test_the_law_covers_every_compressor():
     made = {name for name, item in vars(compressors).items() if hasattr(item, "__wrapped__")}
     used = {name.split(",")[0].split()[0] for name in COMPRESSORS}
-    assert made - used == {"scoped"}  # which makes the user's own
+    assert len(made) > 10
+    assert made <= used
 
 
 @pytest.mark.parametrize("name", COMPRESSORS)

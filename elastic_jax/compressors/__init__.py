@@ -30,7 +30,6 @@ from elastic_jax.compressors.compressor import AllReduce as AllReduce
 from elastic_jax.compressors.compressor import Compressor as Compressor
 from elastic_jax.compressors.compressor import Nearness as Nearness
 from elastic_jax.compressors.compressor import contracted as contracted
-from elastic_jax.compressors.compressor import scoped as scoped
 from elastic_jax.compressors.entrywise import LARGE
 from elastic_jax.compressors.entrywise import chunk_top_k as chunk_top_k
 from elastic_jax.compressors.entrywise import four_means as four_means

@@ -14,8 +14,8 @@ from elastic_jax.compressors.entrywise import LARGE
 
 REMEDY = (
     "To avoid it, use a compressor that works by chunks, such as compressors.chunk_top_k(64) or your own function in "
-    'compressors.scoped("chunk", ...), or one of the library that works leaf by leaf. If your own has only entrywise '
-    'operations and reductions, give it gathers="nothing"'
+    'compressors.compressor.scoped("chunk", ...), or one of the library that works leaf by leaf. If your own has only '
+    'entrywise operations and reductions, give it gathers="nothing"'
 )
 
 
