@@ -98,7 +98,7 @@ class Recorder:
     """True if all programs are executed at the moment, see `computing`."""
     known: dict[Hashable, Any] = field(default_factory=dict)
     """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
-    devices_per_worker: int = 1
+    devices_per_worker: int = field(default=1, kw_only=True)
     """Of the mesh that was last used; results that were not allocated are taken to be split over so many devices."""
     _lowered: set[Hashable] = field(default_factory=set)
 

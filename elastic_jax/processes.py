@@ -94,7 +94,6 @@ def num_in(mesh: Mesh | None) -> int:
     return 1 if mesh is None else len({device.process_index for device in mesh.devices.flat})
 
 
-_spread_over: ContextVar[Mesh | None] = ContextVar("_spread_over", default=None)
 _spread: ContextVar[set[int]] = ContextVar("_spread")
 
 
@@ -109,28 +108,22 @@ def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
     Yields:
         the numbers of workers of the runs that have used the mesh so far.
     """
-    token, other = _spread_over.set(mesh), _spread.set(set())
+    token, other = layouts.default_mesh.set(mesh), _spread.set(set())
     try:
         yield _spread.get()
     finally:
-        _spread_over.reset(token)
+        layouts.default_mesh.reset(token)
         _spread.reset(other)
 
 
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
     """Return the mesh of `spreading`; None if there is none, or if the workers cannot be split evenly over it."""
-    mesh = _spread_over.get()
+    mesh = layouts.default_mesh.get()
     if mesh is None or (num_workers or 0) % layouts.num_groups(mesh):
         return None
     if num_workers is not None:
         _spread.get().add(num_workers)
     return mesh
-
-
-def default_mesh_of(tree: Any) -> Mesh | None:
-    """Return the mesh of `spreading` if the traced arrays of `tree` are on it; else None."""
-    mesh = _spread_over.get()
-    return mesh if mesh is not None and layouts.mesh_of(tree) == mesh.abstract_mesh else None
 
 
 usual_mesh = get_default_mesh

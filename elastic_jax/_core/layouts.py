@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
@@ -24,6 +25,9 @@ MODEL_AXIS = "model"
 """Name of the second mesh axis, if there is one: the devices that share a worker."""
 SMALLEST_SPLIT = 2**12
 """Number of entries from which a leaf is split over the devices of a worker, unless the model says otherwise."""
+
+default_mesh: ContextVar[Mesh | None] = ContextVar("default_mesh", default=None)
+"""The mesh of `processes.spreading`."""
 
 
 def num_groups(mesh: Mesh | AbstractMesh | None) -> int:
@@ -48,6 +52,12 @@ def places(shape: tuple[int, ...]) -> jax.Array:
     for axis, length in enumerate(shape):
         counted = counted * np.uint32(length) + jax.lax.broadcasted_iota(jnp.uint32, shape, axis)
     return counted
+
+
+def default_mesh_of(tree: PyTree) -> Mesh | None:
+    """Return the mesh of `processes.spreading` if the traced arrays of `tree` are on it; else None."""
+    mesh = default_mesh.get()
+    return mesh if mesh is not None and mesh_of(tree) == mesh.abstract_mesh else None
 
 
 def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ...] = ()) -> PyTree:

@@ -40,9 +40,10 @@ HOMES = {
         "mixings.mixing mixings.spread"
     ),
     "run._checkpoints": "run.apart run.checkpoints run.worker_checksums",
+    "run._dry_runs": "run.planned",
     "run._folder": "run.differences run.records run.run_folder",
     "run._history": "run.history run.measurements",
-    "run._launch": "run.launching run.planned",
+    "run._launch": "run.launching",
     "run._loop": "run.execution run.feed run.loop run.together",
     "run._program": "run.buffers run.chunks run.program",
     "run._results": "run.outcome run.stored run.sweep_result",
@@ -68,7 +69,7 @@ BESIDE = {
 """{former name: present name} of modules and packages outside the library; the first that fits a name counts."""
 ELSEWHERE = {
     "cli.train": "cli.flags cli.sweep",
-    "run": "run._launch",
+    "run": "run._launch run._dry_runs run._program",
     "run._folder": "_core.descriptions",
     "topologies": "_core.products",
 }

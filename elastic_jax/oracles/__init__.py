@@ -22,7 +22,7 @@ import jax.numpy as jnp
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import devices, processes, stacked
+from elastic_jax import devices, stacked
 from elastic_jax._core import arguments, descriptions, layouts
 from elastic_jax.base import Oracle, Params, PyTree
 from elastic_jax.oracles import batches, forward_pass, microbatches, on_mesh, one_worker, strategies
@@ -373,7 +373,7 @@ def _evaluate(
     """Draw the batches, then evaluate the stack."""
     k = keys.shape[0]
     if mesh is None and strategy != "pmap":
-        mesh = processes.default_mesh_of(views)
+        mesh = layouts.default_mesh_of(views)
     num_devices = _num_devices(k, data, strategy, mesh)
     draw = partial(batches.draw, batch_size=batch_size, takes_key=takes_key)
     evaluate = partial(strategies.evaluate, value_and_grad, strategy=strategy, chunk=chunk, is_spread=num_devices > 1)

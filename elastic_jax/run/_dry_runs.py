@@ -29,11 +29,11 @@ def plan(
     params: Params,
     data: PyTree,
     *,
-    described: Algorithm,
-    point: PyTree,
     num_steps: int,
     num_lanes: int | None,
     strategy: str | None,
+    described: Algorithm | None = None,
+    point: PyTree = None,
 ) -> Result:
     """Record the cost of a run of all lanes, and return a result in which every measurement is 1.
 
@@ -45,11 +45,11 @@ def plan(
         state: shapes of the state of one lane.
         params: the starting point.
         data: the data that every step gets.
-        described: the algorithm whose name is recorded.
-        point: of the first lane of a sweep; None for a run.
         num_steps: T.
         num_lanes: S, or None for a run without seeds.
         strategy: "vmap" or "loop", or None for a run without seeds.
+        described: the algorithm whose name is recorded, if it is not that of the program.
+        point: of the first lane of a sweep; None for a run.
     """
     measured_steps = {name: _measured_steps(metric.every, num_steps) for name, metric in program.metrics}
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (keys, state, data))
@@ -66,7 +66,7 @@ def plan(
     if strategy == "vmap":
         whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
     held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
-    name, on_mesh = base.module_of(described).__name__.rpartition(".")[2], None
+    name, on_mesh = base.module_of(described or program.algorithm).__name__.rpartition(".")[2], None
     if (mesh := program.mesh) is not None:
         alike = name, mesh, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
         if alike not in recorder.known:

@@ -121,7 +121,7 @@ def launch(
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
-        asked = {"described": described or ruled, "point": points[0] if points else None}
+        asked = {"described": described, "point": points[0] if points else None}
         return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **asked, **sizes)
     with _opened(layout, described or ruled, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
