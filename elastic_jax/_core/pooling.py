@@ -119,6 +119,15 @@ def one_of_equal(rows: PyTree) -> PyTree:
     return _with_specs(of_leaf, rows, mesh, 1) if pays(rows, 0, instead_of=math.inf) else jax.tree.map(first, rows)
 
 
+def common_row(rows: PyTree) -> PyTree:
+    """Return the first of rows that are all equal: [n, ...] -> [...]. On a mesh, each device reads its own."""
+    first, mesh = partial(jax.tree.map, lambda leaf: leaf[0]), layouts.mesh_of(rows)
+    if mesh is None or len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh):
+        return first(rows)
+    before = layouts.specs(rows, mesh, (AXIS,))
+    return _on_devices(first, mesh, (before,), jax.tree.map(lambda spec: PartitionSpec(*spec[1:]), before))(rows)
+
+
 def _with_specs(of_leaf: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:
     return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (*[None] * (num_axes - 1), AXIS)))
 

@@ -13,6 +13,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import stacked
+from elastic_jax._core import pooling
 from elastic_jax._methods import timetables
 from elastic_jax._methods.options import Step
 from elastic_jax.base import Info, Params, PyTree
@@ -52,7 +53,7 @@ def around_round(
     new, info = step(key, state, data)
     if not jax.tree.leaves(state.server_params):
         return new, info
-    z, mean = state.server_params, stacked.first(new.local_params)
+    z, mean = state.server_params, pooling.common_row(new.local_params)
 
     def serve() -> tuple[Params, PyTree, PyTree, Params]:
         moved, opt_state = mean, state.server_opt_state
