@@ -50,14 +50,14 @@ COMPILED = (
 
 
 class OnMesh(NamedTuple):
-    """What one device of a mesh holds and receives in a run, in bytes; read from the loop, compiled for that mesh."""
+    """Bytes that one device of a mesh holds and receives in a run, read from the loop as compiled for that mesh."""
 
     num_devices: int
     devices_per_worker: int
     state_bytes: float
     """Its share of the states of all seeds and points."""
     loop_bytes: float
-    """What the loop needs beside them: data, gradients, activations and measurements."""
+    """The rest of the loop's memory: data, gradients, activations and measurements."""
     start_bytes: float
     """Its share of the initial parameters, if the caller keeps them on the mesh, as commands do; not in `memory`."""
     between_workers_bytes: float
@@ -99,7 +99,7 @@ class Recorder:
     known: dict[Hashable, Any] = field(default_factory=dict)
     """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
     devices_per_worker: int = field(default=1, kw_only=True)
-    """Of the mesh that was last used; results that were not allocated are taken to be split over so many devices."""
+    """Devices per worker of the last mesh; results that were not allocated are taken to be split over so many."""
     _lowered: set[Hashable] = field(default_factory=set)
 
     def lower(self, kind: Hashable, make: Callable[[], ClosedJaxpr]) -> None:
@@ -231,7 +231,7 @@ class Need(NamedTuple):
     is_complete: bool
     """False if a loop was counted once, because its number of iterations depends on computed values."""
     on_mesh: OnMesh | None = None
-    """Of the largest run with a mesh; None if there is none."""
+    """Figures of the largest run with a mesh; None if there is none."""
 
 
 def plan(

@@ -240,7 +240,7 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
 
 
 def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
-    """Train at every point; a dry run has no `run_dir`."""
+    """Train at every point; `run_dir` is None in a dry run."""
     params, key = _runs.begin(flags, problem)
     return run.sweep(
         partial(plan.build, problem.oracle),

@@ -121,8 +121,8 @@ def launch(
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
-        asked = {"described": described, "point": points[0] if points else None}
-        return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **asked, **sizes)
+        sizes |= {"described": described, "point": points[0] if points else None}
+        return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
     with _opened(layout, described or ruled, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
@@ -368,6 +368,6 @@ def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
 
 
 def _stored_strategy(folder: Path | None) -> str | None:
-    """Return how the seeds of the run in a folder were computed; None if it has no run with seeds."""
+    """Return how the seeds of the run in a folder were computed; None without a run with seeds."""
     earlier = None if folder is None else _folder.read_config(folder / _folder.CONFIG)
     return None if earlier is None else earlier.get("run", {}).get("seed_strategy")
