@@ -61,6 +61,7 @@ def combine(
         leaves [k, ...], split by worker if the groups divide k, and otherwise replicated.
     """
     mesh = layouts.mesh_of(rows)
+    assert mesh is not None
     size = layouts.num_groups(mesh)
 
     def on_device(block: Array, *given: Array) -> Array:
