@@ -61,8 +61,6 @@ def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTr
     """
     if is_identity(compressor):
         return messages
-    if is_identity(compressor):
-        return messages
     num_elements = stacked.num_elements(messages) // stacked.num_rows(messages)
     is_split = compressor.gathers != "message"
     return stacked.map_rows(
