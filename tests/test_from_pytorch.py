@@ -91,8 +91,5 @@ def test_trained_weights_give_the_same_logits_in_transformers(tmp_path, monkeypa
 
 
 TRAINED = """
-from types import SimpleNamespace
-
-changed = jax.tree.map(lambda leaf: 1.1 * leaf, pretrained["ln_f"])
-results = {"DiLoCo": SimpleNamespace(stored_params={"ln_f": changed})}
+tuned = pretrained | {"ln_f": jax.tree.map(lambda leaf: 1.1 * leaf, pretrained["ln_f"])}
 """
