@@ -58,7 +58,7 @@ def test_parts_give_the_mean_of_the_whole_batch(build, function, num_microbatche
 
 @pytest.mark.slow
 def test_parts_count_by_their_weights():
-    """The first worker has a part of weight 0, whose loss is 0/0; the second has no weight at all."""
+    """The first worker has a part of weight 0, whose loss is 0/0; all weights of the second are 0."""
     data = DATA | {"weights": DATA["weights"] * [np.arange(12) % 3 > 0, np.zeros(12, bool)]}
     found = evaluated(oracles.from_loss(weighted, num_microbatches=3), data=data)
     assert_close(found, evaluated(oracles.from_loss(weighted), data=data))

@@ -266,11 +266,11 @@ class _InitOnMesh(partial[Params]):
         made.mesh = mesh
         return made
 
-    def __call__(self, key: Array) -> Params:  # type: ignore[override]  # an `init` takes nothing else
+    def __call__(self, key: Array) -> Params:
         init = partial(self.func, *self.args, **self.keywords)
         try:
             program, shapes = jax.make_jaxpr(init, return_shape=True)(key)
-        except jax.errors.JAXTypeError:  # it computes with NumPy
+        except Exception:  # it may draw with NumPy, or change an object
             return init(key)
         if stacked.num_bytes(program.consts) > arrays.SMALL_BYTES:  # every device would get them whole
             return init(key)
