@@ -166,16 +166,13 @@ def presets_table() -> str:
 
 def traffic_table() -> str:
     """Return the variants that declare extra traffic, with their defaults or the arguments of the laws, in Markdown."""
-    from elastic_jax.laws import cases
+    from elastic_jax.laws import traffic
 
-    rows: dict[str, dict[str, None]] = {}
+    rows: dict[str, list[str]] = {}
     for name, module in algorithms.variants().items():
-        by_default = cases.Case(name, module).build().extra_traffic
-        for case in cases.of_module(name, module):
-            reason = None if case.refusal() else case.build().extra_traffic
-            if reason and (case.is_default or reason != by_default):
-                rows.setdefault(reason, {})[case.name] = None
-    lines = [f"| {_quoted(list(names))} | {reason} |" for reason, names in rows.items()]
+        for case, reason in traffic.declared(name, module):
+            rows.setdefault(reason, []).append(case.name)
+    lines = [f"| {_quoted(names)} | {reason} |" for reason, names in rows.items()]
     return "\n".join(["| variant | why |", "|---|---|", *lines]) if lines else "No variant of the library declares any."
 
 

@@ -19,7 +19,7 @@ from jax.sharding import AxisType, Mesh
 from elastic_jax import base, compressors, devices, metrics, oracles, stacked
 from elastic_jax._core import collectives, layouts
 from elastic_jax._core.jax_internals import QUICK, jit_fast_compile, known_options, spare_cpu_devices
-from elastic_jax.laws.cases import Case
+from elastic_jax.laws.cases import PARTS, Case, of_module
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.laws.runs import DoesNotApply
 from elastic_jax.run._footprint import compile_loop
@@ -85,14 +85,26 @@ def faults(case: Case) -> Iterator[tuple[str, str | None]]:
             yield f"what a device receives {what}, faster than the method's messages", many.algorithm.extra_traffic
 
 
+def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
+    """Yield the simplest cases in which a variant declares extra traffic, also with momentum, and their reasons."""
+    for case in of_module(name, module):
+        momentum = {"optimizer": PARTS["optimizer"]["momentum"], **case.arguments}
+        label = f"{case.name[:-1]}, " if case.arguments else f"{name}("
+        for each in (case, Case(f"{label}optimizer=momentum)", module, momentum)):
+            if each.refusal() is None and (reason := each.build().extra_traffic):
+                yield each, reason
+                if case.is_default:
+                    return
+                break
+
+
 def _num_averages(case: Case, measured: Measured) -> float:
     """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
     sent, given = measured.sent, base.hyper_parameters(measured.algorithm)
     if sent.are_all_active:
-        # Controls have an average of their own. So do further levels and workers that join: a program does not show
-        # whether these are due in the same step as the others.
-        has_levels = measured.algorithm.communication.levels is not None
-        more = case.has_mark(base.Learnt) + has_levels + ("members" in case.arguments)
+        # Controls have an average of their own. So do a warm-up and absent workers: a program does not show whether
+        # these are due in the same step as the others.
+        more = case.has_mark(base.Learnt) + bool(given.get("warmup_steps")) + ("members" in case.arguments)
         return (sent.messages + more) * sent.num_active / measured.num_groups
     # All devices get the messages of the few active workers, and may need their parameters and optimiser states.
     moments = jax.eval_shape(given["optimizer"].init, PARAMS) if given.get("optimizer") else ()

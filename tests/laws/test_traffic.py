@@ -1,6 +1,7 @@
 """The law of traffic for every variant and preset, and for each argument with some of the variants that take it."""
 
 import inspect
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -114,6 +115,15 @@ def test_a_distance_of_each_worker_costs_nothing_between_measurements(monkeypatc
     monkeypatch.setattr(traffic, "METRICS", {"distances": metrics.consistency_distance_sq(10)})
     for case in (Case("", VARIANTS["local_sgd"]), Case("", VARIANTS["outer_optimizer_sgd"])):
         assert traffic.measure(case, 8, 4, 2).always < traffic.SMALL
+
+
+@pytest.mark.slow
+def test_each_declaration_of_the_library_is_needed():
+    found = [each for name, module in VARIANTS.items() for each in traffic.declared(name, module)]
+    assert found
+    for case, reason in found:
+        with pytest.raises(laws.DoesNotApply, match=re.escape(reason)):
+            laws.law_traffic(case)
 
 
 @pytest.mark.slow
