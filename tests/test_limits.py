@@ -122,7 +122,7 @@ def seconds_of(algorithm):
 def start(monkeypatch):
     """Return a function that traces the run and the bound of a variant, and asserts that the run would be small."""
 
-    def small(layout, *_):
+    def small(layout, *_, **__):
         assert stacked.num_bytes(layout.state) * (layout.num_lanes or 1) < MEMORY.num_bytes
         assert layout.shapes.workers.size * stacked.num_bytes(PARAMS) < MEMORY.num_bytes
         raise Begun

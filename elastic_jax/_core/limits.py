@@ -36,7 +36,7 @@ LIMITS: Mapping[tuple[str, ...], float] = {
     ("widths", "hidden_width"): 2**24,
     ("width", "channels", "widen_factor", "num_heads"): 2**20,  # a layer has its square
     ("depth", "num_layers"): MOST_UNROLLED,
-    ("num_devices",): 4096,  # each virtual device has its own threads
+    ("num_devices", "devices_per_worker"): 4096,  # each virtual device has its own threads
     # more than there is means all of it
     ("chunk", "chunk_size", "block_size", "k", "rank", "num_calibration", "max_lost"): math.inf,
     ("seed", "checkpoint_every", "test_every"): math.inf,
