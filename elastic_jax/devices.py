@@ -236,7 +236,11 @@ def place_own(data: PyTree, mesh: Mesh) -> PyTree:
         size = len(rows) // len(groups)
         parts = {size * group: rows[size * number : size * (number + 1)] for number, group in enumerate(groups)}
         shape = (size * num_groups, *rows.shape[1:])
-        return jax.make_array_from_callback(shape, by_worker, lambda index: parts[index[0].start or 0])
+
+        def part_at(index: Any) -> Any:
+            return parts[index[0].start or 0]
+
+        return jax.make_array_from_callback(shape, by_worker, part_at)
 
     return jax.tree_util.tree_map_with_path(of_leaf, arguments.arrays("data", data))
 

@@ -85,7 +85,7 @@ def _term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.
         return np.uint32(zlib.crc32(content.data))
     last_cut = max(axis for axis, size in enumerate(shape) if piece.shape[axis] < size)
     runs = content.reshape(math.prod(piece.shape[:last_cut]), -1)
-    terms = np.fromiter(map(zlib.crc32, runs), np.uint32, len(runs))
+    terms = np.fromiter((zlib.crc32(run.data) for run in runs), np.uint32, len(runs))
     indices = [*np.indices(piece.shape[:last_cut], sparse=True), *[0] * (len(shape) - last_cut)]
     begins = np.ravel_multi_index([index + first for index, first in zip(indices, corner, strict=True)], shape)
     num_after = (math.prod(shape) - np.ravel(begins)) * piece.itemsize - runs.shape[1]

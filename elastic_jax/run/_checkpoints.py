@@ -66,7 +66,7 @@ class Deferred(NamedTuple):
     shapes: PyTree
     """A tree of `jax.ShapeDtypeStruct`s; those without a sharding are not bound to a device."""
     create: Callable[[], PyTree]
-    """Returns the arrays. It is called only if a checkpoint lacks some of them, and before the others are read."""
+    """Returns the arrays. It is called only if some are missing from a checkpoint, before the others are read."""
 
 
 class Checkpoints:
