@@ -106,9 +106,10 @@ def _num_averages(case: Case, measured: Measured) -> float:
         # these are due in the same step as the others.
         more = case.has_mark(base.Learnt) + bool(given.get("warmup_steps")) + ("members" in case.arguments)
         return (sent.messages + more) * sent.num_active / measured.num_groups
-    # All devices get the messages of the few active workers, and may need their parameters and optimiser states.
-    moments = jax.eval_shape(given["optimizer"].init, PARAMS) if given.get("optimizer") else ()
-    return max(2, sent.num_active * sent.messages) * stacked.num_bytes((PARAMS, moments)) / stacked.num_bytes(PARAMS)
+    # All devices get the messages of the few active workers, and may need each of their rows of the state.
+    state = jax.eval_shape(measured.algorithm.init, jax.random.key(0), PARAMS)
+    num_rows = stacked.num_bytes(state) // (measured.algorithm.num_workers * stacked.num_bytes(PARAMS))
+    return max(2, sent.num_active * sent.messages) * max(1, num_rows)
 
 
 def measure(case: Case, num_workers: int, num_groups: int, devices_per_worker: int = 1) -> Measured | None:

@@ -1,6 +1,7 @@
 """The law of traffic for every variant and preset, and for each argument with some of the variants that take it."""
 
 import inspect
+import math
 import re
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,7 +27,7 @@ USUAL = {
     "mixing=exponential": {"mixing": mixings.exponential},
     "mixing=matchings": {"mixing": lambda n: mixings.matchings(topologies.ring(n))},
     "mixing=pairs of all": {"mixing": lambda n: mixings.pairs(topologies.complete(n))},
-    "topology=torus": {"topology": topologies.torus},
+    "topology=torus": {"topology": lambda n: topologies.torus(math.isqrt(n), math.isqrt(n))},
 }
 """Arguments that people use, besides those of the other laws; they fit any number of workers."""
 
