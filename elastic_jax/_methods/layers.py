@@ -11,11 +11,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax import Array
 from jax.tree_util import SequenceKey
 
-from elastic_jax import base, oracles
+from elastic_jax import base, oracles, stacked
+from elastic_jax._core import layouts
 from elastic_jax.barriers import Barrier
 from elastic_jax.base import Oracle, Params, PyTree
 
@@ -102,3 +104,11 @@ def shown(names: Sequence[str]) -> str:
     """Return the names without repetitions; of many, the first and the last ones."""
     names, half = list(dict.fromkeys(names)), MOST_SHOWN // 2
     return ", ".join(names if len(names) <= MOST_SHOWN else [*names[:half], "...", *names[-half:]])
+
+
+def sum_if_sent(is_reached: Array, weights: Array, updates: Params) -> Params:
+    """Return Σ_i weights[i] updates[i]. If no layer was reached it is 0, and devices of a mesh exchange nothing."""
+    if layouts.mesh_of(updates) is None:
+        return stacked.weighted_sum(weights, updates)
+    nothing = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), updates)
+    return jax.lax.cond(jnp.any(is_reached), lambda: stacked.weighted_sum(weights, updates), lambda: nothing)

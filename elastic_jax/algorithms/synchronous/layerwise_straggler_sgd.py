@@ -124,7 +124,7 @@ def step(
     weights = jnp.full(num_workers, 1.0 / num_workers)
     new_state = State(
         num_steps=state.num_steps + 1,
-        params=stacked.add(state.params, stacked.weighted_sum(weights, updates)),
+        params=stacked.add(state.params, layers.sum_if_sent(is_reached, weights, updates)),
         opt_states=opt_states,
     )
     return new_state, base.info(
