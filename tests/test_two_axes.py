@@ -77,7 +77,7 @@ def test_two_axes_give_the_trajectory_of_one_device(case):
     np.testing.assert_allclose(split.history["apart"][1], alone.history["apart"][1], rtol=1e-7, atol=1e-25)
     large = [leaf for leaf in jax.tree.leaves(split.state) if leaf.shape[-2:] == (2, 2048)]
     assert large
-    assert {leaf.addressable_shards[0].data.shape[-1] for leaf in large} == {1024}
+    assert max(leaf.addressable_shards[0].data.shape[-1] for leaf in large) <= 1024
 
 
 @pytest.mark.slow

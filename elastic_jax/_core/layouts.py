@@ -83,7 +83,9 @@ def without_constraints(tree: PyTree) -> PyTree:
     def is_box(part: Any) -> bool:
         return isinstance(part, linen.Partitioned)
 
-    return jax.tree.map(lambda part: _quiet(type(part))(**vars(part)) if is_box(part) else part, tree, is_leaf=is_box)
+    return jax.tree.map(
+        lambda part: _quiet(part.__class__)(**vars(part)) if is_box(part) else part, tree, is_leaf=is_box
+    )
 
 
 @cache

@@ -17,6 +17,7 @@ Departures: no biases and no dropout; the embedding is also the last layer.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from functools import partial
 from typing import Any
@@ -63,9 +64,9 @@ class LanguageModel(nn.Module):
     """Tokens per row, for learnt positions."""
     is_bfloat16: bool = False
     """If True, layers compute in bfloat16; parameters, norms and logits keep the dtype of the parameters."""
-    is_rematerialized: bool = False
+    is_rematerialized: bool = dataclasses.field(default=False, kw_only=True)
     """If True, the backward pass computes each layer again from its input."""
-    is_scanned: bool = False
+    is_scanned: bool = dataclasses.field(default=False, kw_only=True)
     """If True, the layers are a loop over the parameters "layers", whose leaves are [num_layers, ...]."""
 
     @nn.compact
