@@ -83,9 +83,10 @@ def without_constraints(tree: PyTree) -> PyTree:
     def is_box(part: Any) -> bool:
         return isinstance(part, linen.Partitioned)
 
-    return jax.tree.map(
-        lambda part: _quiet(part.__class__)(**vars(part)) if is_box(part) else part, tree, is_leaf=is_box
-    )
+    def quiet(part: Any) -> Any:
+        return _quiet(part.__class__)(**vars(part)) if is_box(part) else part
+
+    return jax.tree.map(quiet, tree, is_leaf=is_box)
 
 
 @cache

@@ -32,10 +32,14 @@ class Check:
     """Write the results for a run to this file, as a page to read."""
     statement: Annotated[tuple[str, ...], tyro.conf.arg(metavar="FILE ...")] = field(default=(), kw_only=True)
     """For a run: compare both sides of your own statements, ./my_theorem.py, too."""
+    on_mesh: bool = field(default=False, kw_only=True)
+    """For a variant: also check that the devices of a mesh exchange no more than it sends, or one dense average."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print a table; return the results as plain data, and the exit status."""
         if self.what.endswith(".npz"):
+            if self.on_mesh:
+                raise ValueError(f"--on-mesh is for variants, but {self.what} is a recorded run")
             from elastic_jax.cli import _recorded
 
             return _recorded.check(self)
@@ -75,7 +79,7 @@ class Check:
                 "`elastic-jax new my_sgd` is a start, or a run that any framework has recorded: run.npz"
             ) from error
         with console.status("") as status:
-            for finding in laws.findings(module, name=module.__name__.rpartition(".")[2]):
+            for finding in laws.findings(module, name=module.__name__.rpartition(".")[2], on_mesh=self.on_mesh):
                 findings.append(finding)
                 status.update(Text(texts.visible(f"{finding.case}: {finding.law}")))
         table = Table("law", "holds in", "broken", "does not apply", "what it says")

@@ -53,7 +53,7 @@ class Finding(NamedTuple):
     """What is wrong, with the first step and the numbers, or why the law does not apply."""
 
 
-def check(module: ModuleType, *, name: str | None = None) -> list[Finding]:
+def check(module: ModuleType, *, name: str | None = None, on_mesh: bool = False) -> list[Finding]:
     """Check all laws on a variant: with its defaults, with each of its parts, and in its synchronous SGD limit.
 
     This takes half a minute to a minute on two cores, mostly for compilation.
@@ -61,11 +61,12 @@ def check(module: ModuleType, *, name: str | None = None) -> list[Finding]:
     Args:
         module: a module with a function `build(oracle, *, num_workers, ...)` that returns a `base.Algorithm`.
         name: the name of the variant; default that of the module.
+        on_mesh: whether to check `law_traffic`, too. Breaking only this law makes a variant slow, not wrong.
     """
-    return list(findings(module, name=name))
+    return list(findings(module, name=name, on_mesh=on_mesh))
 
 
-def findings(module: ModuleType, *, name: str | None = None) -> Iterator[Finding]:
+def findings(module: ModuleType, *, name: str | None = None, on_mesh: bool = False) -> Iterator[Finding]:
     """Yield the findings of `check` one by one."""
     name = module.__name__.rpartition(".")[2] if name is None else name
     with jax.enable_x64(True):  # laws are judged to 1e-12
@@ -73,7 +74,7 @@ def findings(module: ModuleType, *, name: str | None = None) -> Iterator[Finding
             refusal = case.refusal()
             for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:
                 yield _finding(law, case, refusal)
-            if case.is_default or case.arguments.keys() & OF_MESSAGES:  # it compiles three programs
+            if on_mesh and (case.is_default or case.arguments.keys() & OF_MESSAGES):  # it compiles three programs
                 yield _finding(law_traffic, case, refusal)
         for case in at_its_limit(name, module):
             yield _finding(law_sgd_limit, case)

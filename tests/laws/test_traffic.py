@@ -12,6 +12,7 @@ import pytest
 from elastic_jax import algorithms, base, compressors, laws, metrics, mixings, presets, stacked, topologies
 from elastic_jax._core import usual_names
 from elastic_jax.cli import list as list_command
+from elastic_jax.cli.check import Check
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case
 from elastic_jax.run import _program
@@ -81,6 +82,25 @@ def test_devices_exchange_what_the_method_sends_or_one_dense_average(case):
 def test_a_planted_bug_is_described(bug, message):
     with pytest.raises(AssertionError, match=message):
         laws.law_traffic(bug.case)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_command_checks_the_law_only_if_asked(monkeypatch):
+    """A variant that computes both branches of every condition wastes traffic, but is correct."""
+
+    def both(is_due, first, second, *given):
+        return stacked.where(is_due, first(*given), second(*given))
+
+    for others in ("ON_DEFAULTS", "IN_ALL_CASES"):
+        monkeypatch.setattr(laws, others, ())
+    monkeypatch.setattr(jax.lax, "cond", both)
+    assert Check("local_sgd").execute()[1] == 0
+    found, status = Check("local_sgd", on_mesh=True).execute()
+    assert status == 1
+    [broken] = [each for each in found["findings"] if each["verdict"] == laws.BROKEN]
+    assert "even if the method sends nothing" in broken["reason"]
+    jax.clear_caches()
 
 
 @pytest.mark.slow
