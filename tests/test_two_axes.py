@@ -27,9 +27,12 @@ DATA = base.Shards(draw((4, 6, 2048)), np.array([4, 5, 6, 6], np.int32))
 
 
 def loss(params, batch, key):
-    """Not a mean over examples: they are normalised together, and get noise."""
+    """Not a mean over examples: they are normalised together, and get noise.
+
+    It does not saturate, since DeMo would then step along the signs of rounding errors.
+    """
     hidden = (batch + 0.1 * jax.random.uniform(key, batch.shape, batch.dtype)) @ params["weight"].T
-    return 0.01 * jnp.mean((jnp.tanh(hidden - hidden.mean(0, keepdims=True) + params["bias"][None]) - 0.5) ** 2)
+    return 0.01 * jnp.mean((jnp.arcsinh(hidden - hidden.mean(0, keepdims=True) + params["bias"][None]) - 0.5) ** 2)
 
 
 @functools.cache
@@ -56,7 +59,7 @@ def assert_same(found, expected, start, tolerance):
 
 def on(mesh, case):
     oracle = oracles.from_loss(loss, batch_size=4, takes_key=True, mesh=mesh)
-    return trained(case.build(oracle), PARAMS, DATA, mesh)
+    return trained(case.build(oracle), PARAMS, DATA, mesh, num_steps=20)
 
 
 def named(cases, in_ci=()):

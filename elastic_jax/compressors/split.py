@@ -92,7 +92,11 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
 
     least = _highest(lambda value: count([bits >= value for bits in patterns]) >= np.uint32(k), word, 8 * word.itemsize)
     end = _highest(lambda end: count(kept(end)) <= np.uint32(k), np.dtype("uint32"), int(starts[-1]).bit_length())
-    return jax.tree.unflatten(treedef, kept(end))
+    # In a loop of one pass, so that XLA reads the numbers that were counted. Otherwise it may compute them again for
+    # each use of a mask, with other rounding, and the k-th largest is sent by one use and not by another.
+    none = [jnp.zeros(leaf.shape, bool) for leaf in leaves]
+    _, masks = lax.while_loop(lambda carry: carry[0], lambda _: (np.False_, kept(end)), (end > 0, none))
+    return jax.tree.unflatten(treedef, masks)
 
 
 def _highest(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) -> Array:
