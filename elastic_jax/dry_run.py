@@ -59,7 +59,7 @@ class OnMesh(NamedTuple):
     loop_bytes: float
     """The rest of the loop's memory: data, gradients, activations and measurements."""
     start_bytes: float
-    """Its share of the initial parameters, if the caller keeps them on the mesh, as commands do; not in `memory`."""
+    """Its share of the initial parameters, unless they are donated; not in `memory`."""
     between_workers_bytes: float
     """Received from the devices of other workers, in a step in which averages and all measurements are due."""
     between_workers_always_bytes: float
@@ -226,7 +226,7 @@ class Need(NamedTuple):
     num_steps: int
     flops: float
     memory_bytes: float
-    """Peak memory of a device in the largest program; on a mesh, with the initial parameters."""
+    """Peak memory of a device in the largest program; on a mesh, with the initial parameters unless donated."""
     hours: float
     is_complete: bool
     """False if a loop was counted once, because its number of iterations depends on computed values."""

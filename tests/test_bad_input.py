@@ -128,6 +128,7 @@ FUNCTIONS = [
             ("config", NOT_A_MAPPING, {}),
             ("config_defaults", NOT_A_MAPPING, {}),
             ("progress", NOT_A_FLAG, {}),
+            ("donate_params", NOT_A_FLAG, {}),
             ("watch", NOT_A_FUNCTION, {}),
         )
     ),

@@ -299,3 +299,24 @@ def test_networks_take_the_same_steps_on_two_axes(name, variant):
 
     alone, params = on(None)
     assert_same(on(mesh_of(2, 2))[0], alone, params, 1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [None, (2, 2)], ids=str)
+def test_donated_parameters_are_gone_in_the_first_step_and_change_nothing(shape, tmp_path):
+    """Also when the run resumes, and if one array is in the tree twice."""
+    mesh = shape and mesh_of(*shape)
+    oracle = oracles.from_loss(lambda x, batch: jnp.mean((batch @ (x[0] + x[1]) - 1) ** 2), mesh=mesh)
+    algorithm, data = parameter_server_sgd.build(oracle, num_workers=4), DATA.examples[:, :4, :64]
+
+    def after(num_steps, **options):
+        leaf, are_gone = jnp.zeros((64, 64)) if mesh is None else devices.place(np.zeros((64, 64)), mesh), set()
+        options["watch"] = lambda *_: are_gone.add(leaf.is_deleted())
+        return trained(algorithm, (leaf, leaf), data, mesh, num_steps, **options).params, are_gone
+
+    expected, are_gone = after(4)
+    assert are_gone == {False}
+    for num_steps in (2, 4):
+        found, are_gone = after(num_steps, donate_params=True, run_dir=tmp_path)
+        assert are_gone == {True}
+    np.testing.assert_array_equal(found, expected)

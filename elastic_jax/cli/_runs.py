@@ -120,7 +120,8 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
     """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
     problem, algorithm, params, run_dir, start = prepare(flags)
     proofs = Proofs(algorithm, params, problem, flags.measure_every, run_dir, flags.measure) if flags.prove else None
-    train_now: Callable[[], run.Result] = start
+    # parameters that were created on the mesh are large, and nothing else refers to them
+    train_now: Callable[[], run.Result] = partial(start, donate_params=hasattr(problem.init, "mesh"))
     if proofs is not None:
         train_now = partial(proofs.watched, partial(start, metrics={**start.keywords["metrics"], **proofs.metrics}))
     if flags.dry_run:

@@ -65,13 +65,14 @@ def run(
     config_defaults: Mapping[str, Any] | None = None,
     progress: bool = True,
     watch: Callable[[int, dict[str, PyTree]], None] | None = None,
+    donate_params: bool = False,
 ) -> Result:
     """Run an algorithm for `num_steps` steps.
 
     Args:
         algorithm: of a variant's `build`.
-        params: [...], the starting point x_0; neither it nor `data` is donated. It may be on the host, on a device,
-            or split over the devices of the mesh.
+        params: [...], the starting point x_0; by default neither it nor `data` is donated. It may be on the host, on a
+            device, or split over the devices of the mesh.
         data: the data that every step gets, on the device; or an iterator of host batches (or an iterable, such as a
             loader), one for each step and all of the same shapes; the next batch is transferred while a step runs. When
             a run is resumed, iterators of `data.batches` and grain are set to the next batch. Other iterators must
@@ -104,6 +105,7 @@ def run(
         watch: `watch(num_steps, seen)`, called after every chunk with the number of steps taken and {metric:
             (steps, values)} of what was measured in it, as in `Result.history`; for a `Running` metric it gets the
             current value instead. An exception it raises ends the run.
+        donate_params: delete the JAX arrays in `params` before the first step, to make room on their devices.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -133,4 +135,5 @@ def run(
         config_defaults=config_defaults,
         progress=progress,
         watch=watch,
+        donate_params=donate_params,
     )

@@ -34,6 +34,7 @@ def plan(
     strategy: str | None,
     described: Algorithm | None = None,
     point: PyTree = None,
+    keeps_params: bool = True,
 ) -> Result:
     """Record the cost of a run of all lanes, and return a result in which every measurement is 1.
 
@@ -50,6 +51,7 @@ def plan(
         strategy: "vmap" or "loop", or None for a run without seeds.
         described: the algorithm whose name is recorded, if it is not that of the program.
         point: of the first lane of a sweep; None for a run.
+        keeps_params: False if `params` are donated.
     """
     measured_steps = {name: _measured_steps(metric.every, num_steps) for name, metric in program.metrics}
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (keys, state, data))
@@ -73,7 +75,7 @@ def plan(
             start = params if point is None else (point, params)
             metrics = dict(program.metrics)
             recorder.known[alike] = _footprint.footprint(program.algorithm, start, data, mesh=mesh, metrics=metrics)
-        on_mesh = _on_mesh(recorder.known[alike], params, mesh, lanes)
+        on_mesh = _on_mesh(recorder.known[alike], params if keeps_params else (), mesh, lanes)
         held = on_mesh.state_bytes + on_mesh.loop_bytes
         recorder.devices_per_worker = on_mesh.devices_per_worker
     recorder.programs.append(dry_run.Planned(name, num_steps, whole, held, on_mesh))

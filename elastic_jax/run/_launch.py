@@ -73,6 +73,7 @@ class Options(NamedTuple):
     config_defaults: Mapping[str, Any]
     progress: bool
     watch: Callable[[int, dict[str, PyTree]], None] | None
+    donate_params: bool = False
 
 
 class Layout(NamedTuple):
@@ -110,6 +111,7 @@ def launch(
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
     options = _checked(Options(**keywords), algorithm)
+    donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
     params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
     rules = _old_rules.of_folder(options.run_dir, described or algorithm)
     ruled = algorithm if described else _old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
@@ -122,11 +124,16 @@ def launch(
         program, feed, key, state, given, num_lanes, strategy, _ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
         sizes |= {"described": described, "point": points[0] if points else None}
+        sizes["keeps_params"] = not options.donate_params
         return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
     with _opened(layout, described or ruled, params, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
+        if donated:
+            jax.block_until_ready(loop.cores())
+        for leaf in donated:
+            leaf.delete()
         every, progress = options.checkpoint_every, options.progress
         written = layout.folder if processes.writes(layout.program.mesh) else None
         record_divergence(written, None)  # that of an earlier start, which may have had more steps
@@ -154,6 +161,7 @@ def _checked(given: Options, algorithm: Algorithm) -> Options:
         raise ValueError(f"checkpoint_every = {every} needs a run_dir to save into")
     arguments.flag("share_schedule", options.share_schedule)
     arguments.flag("progress", options.progress)
+    arguments.flag("donate_params", options.donate_params)
     if options.watch is not None:
         arguments.function("watch", options.watch, "of the steps taken and {metric: what was measured}")
     arguments.one_of("seed_strategy", options.seed_strategy, ("auto", "vmap", "loop"))
