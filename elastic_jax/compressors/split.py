@@ -95,7 +95,7 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
     # In a loop of one pass, so that XLA reads the numbers that were counted. Otherwise it may compute them again for
     # each use of a mask, with other rounding, and the k-th largest is sent by one use and not by another.
     none = [jnp.zeros(leaf.shape, bool) for leaf in leaves]
-    _, masks = lax.while_loop(lambda carry: carry[0], lambda _: (np.False_, kept(end)), (end > 0, none))
+    _, masks = lax.while_loop(lambda carry: carry[0], lambda _: (jnp.zeros((), bool), kept(end)), (end > 0, none))
     return jax.tree.unflatten(treedef, masks)
 
 
