@@ -32,7 +32,7 @@ def refuses(match, function, *positional, **named):
         function(*positional, **named)
 
 
-def rejects(name, value, function, *positional, **named):
+def rejects(name, value, function, /, *positional, **named):
     """Check that `function` raises an error of the library that begins with "name = value"."""
     with library_error(f"{re.escape(name)} = ") as caught:
         function(*positional, **named)

@@ -23,6 +23,7 @@ from elastic_jax.problems import (
     classification,
     decoding,
     finite_sum,
+    language_model,
     logistic,
     normalization,
     quadratic,
@@ -67,6 +68,7 @@ IN_ORACLES = {
     "takes_key": NOT_A_FLAG,
     "strategy": NOT_A_NAME,
     "chunk": NOT_A_COUNT,
+    "num_microbatches": not_an_integer(1) | st.none(),
     "mesh": NOT_A_PART,
 }
 FUNCTIONS = [
@@ -136,6 +138,13 @@ FUNCTIONS = [
         (run.footprint, {each: RUN[each] for each in ("algorithm", "params", "data")}, *row)
         for row in {"algorithm": NOT_A_PART | st.none(), "mesh": NOT_A_PART, "metrics": NOT_A_MAPPING}.items()
     ),
+    (devices.make_mesh, {}, "devices_per_worker", NOT_A_COUNT | st.none() | st.integers(min_value=5)),
+    (devices.own_workers, {"mesh": devices.make_mesh(2)}, "num_workers", NOT_A_COUNT | st.none()),
+    (devices.own_workers, {"num_workers": 2}, "mesh", NOT_A_PART | st.none()),
+    (language_model.load, {}, "name", st.integers() | st.floats()),
+    (language_model.load, {"name": "gcide"}, "root", st.integers() | st.floats()),
+    (language_model.load, {"name": None}, "num_subwords", not_an_integer(8) | st.integers(min_value=2**16 + 1)),
+    (language_model.load, {"name": None}, "length", NOT_A_COUNT | st.none()),
     (run.seed_key, {"seed": 0}, "key", NOT_A_KEY),
     (augmentation.crop_and_flip, {"images": jnp.zeros((1, 2, 2, 1))}, "key", NOT_A_KEY),
     (
@@ -193,7 +202,7 @@ IN_PROBLEMS = {
     "split": NOT_A_NAME,
     "alpha": ABOVE_ZERO | st.floats(min_value=1e6, exclude_min=True),
     "seed": NOT_A_SEED,
-    **{name: IN_ORACLES[name] for name in ("strategy", "chunk", "mesh", "takes_key")},
+    **{name: IN_ORACLES[name] for name in ("strategy", "chunk", "num_microbatches", "mesh", "takes_key")},
     "module": NOT_A_PART,
     **dict.fromkeys(("num_examples", "dim", "num_heads", "num_layers", "hidden_width"), NOT_A_COUNT | st.none()),
     **dict.fromkeys(("num_words", "max_length", "num_train", "num_test"), NOT_A_COUNT | st.none()),
@@ -209,7 +218,9 @@ IN_PROBLEMS = {
     "centre_spread": BELOW_ZERO | st.none(),
     "label_smoothing": BELOW_ZERO | st.floats(min_value=1, exclude_min=True),
     "weight_decay": BELOW_ZERO,
-    **dict.fromkeys(("is_tied", "is_bfloat16", "intercept", "is_augmented"), NOT_A_FLAG),
+    **dict.fromkeys(
+        ("is_tied", "is_bfloat16", "intercept", "is_augmented", "is_rematerialized", "is_scanned"), NOT_A_FLAG
+    ),
     "length": NOT_A_COUNT | st.none(),
     "positions": NOT_A_NAME,
     "norm": NOT_A_NAME,
