@@ -121,8 +121,8 @@ def _is_box(part: Any) -> bool:
 
 
 def _names(part: Any) -> tuple[Any, ...] | None:
-    """Return the mesh axes that a box of flax declares, after its logical rules; None if `part` is no such box."""
-    linen, nnx = sys.modules.get("flax.linen"), sys.modules.get("flax.nnx")  # without them there are no boxes
+    """Return the mesh axes that a box of flax declares, after its logical rules; None for anything else."""
+    linen, nnx = sys.modules.get("flax.linen"), sys.modules.get("flax.nnx")  # a box needs one of them
     if linen is not None and isinstance(part, linen.Partitioned):
         names, rules = part.names, getattr(part, "rules", None)
     elif nnx is not None and isinstance(part, nnx.Variable):

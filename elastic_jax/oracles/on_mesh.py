@@ -1,4 +1,4 @@
-"""How the devices of a mesh share the gradients of k workers.
+"""Share the gradients of k workers among the devices of a mesh.
 
 Each group of devices evaluates its own workers. Within a group, the examples of a batch are split, and views and
 gradients keep the layout of the state. Only the places of the numbers are given, and XLA adds what devices must
