@@ -18,6 +18,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from elastic_jax._core import compiled_text
+from elastic_jax._core.compiled_text import numbers
+
 _FROM_EACH = {
     "all-reduce": lambda size: 2 / size,
     "all-gather": lambda size: 1 / size,
@@ -29,8 +32,6 @@ _FROM_EACH = {
 }
 """{operation: the share of its result that a device receives from each peer, by the size of their group}."""
 
-_COMPUTATION = re.compile(r"^(ENTRY )?%?([\w.\-]+) [^\n]*\{\n(.*?)^\}", re.MULTILINE | re.DOTALL)
-_INSTRUCTION = re.compile(r"^\s*(?:ROOT )?\S+ = (.*?) ([a-z][a-z\-]*)\((.*)$", re.MULTILINE)
 _IOTA = r"\[([\d,]+)\](?:T\(([\d,]+)\))?"
 
 
@@ -64,11 +65,7 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
     Raises:
         NotImplementedError: the text has a form that is not known.
     """
-    found = _COMPUTATION.findall(text)
-    bodies = {name: _INSTRUCTION.findall(body) for _, name, body in found}
-    entries = [name for is_entry, name, _ in found if is_entry]
-    if len(entries) != 1:
-        raise NotImplementedError(f"the text of the compiled program has {len(entries)} entry computations, not one")
+    entry, bodies = compiled_text.computations(text)
     workers = np.arange(num_devices) // devices_per_worker
     is_within = workers[:, None] == workers
 
@@ -76,32 +73,24 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
     def of(name: str) -> np.ndarray:
         """Return float[2, 2, num_devices]: (least, most) of (between, within) for each device."""
         total = np.zeros((2, 2, num_devices))
-        for shape, operation, rest in bodies[name]:
+        for one in bodies[name]:
+            _, shape, operation, rest = one
             if (kind := operation.removesuffix("-start")) in _FROM_EACH:
                 peers = _peers(rest, num_devices)
                 each = _result_bytes(shape, operation) * _FROM_EACH[kind](1 + peers.sum(axis=1))
                 total += each * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
             elif operation == "conditional":
-                branches = np.stack([of(one) for one in _called(rest, r"(?:branch|true|false)_computations?")])
+                branches = np.stack([of(branch) for branch in one.called(compiled_text.BRANCHES)])
                 total += np.stack([branches[:, 0].min(axis=0), branches[:, 1].max(axis=0)])
             elif operation == "while":
-                [condition], [body] = _called(rest, "condition"), _called(rest, "body")
-                known = re.search(r"known_trip_count\W+n\W+(\d+)", rest)
-                is_flag = {each for _, each, _ in bodies[condition]} <= {"parameter", "get-tuple-element", "copy"}
-                passes = np.array([int(known[1])] * 2 if known else [not is_flag, 1])
-                total += passes[:, None, None] * (of(condition) + of(body))
+                passes = np.array(compiled_text.passes(one, bodies))
+                total += passes[:, None, None] * sum(map(of, one.called("condition|body")))
             elif kind in ("call", "fusion", "async"):
-                total += sum(of(one) for one in _called(rest, "to_apply|calls"))
+                total += sum(map(of, one.called("to_apply|calls")))
         return total
 
-    between, within = np.rint(of(entries[0]).max(axis=2).T).astype(np.int64).tolist()
+    between, within = np.rint(of(entry).max(axis=2).T).astype(np.int64).tolist()
     return Traffic(Received(*between), Received(*within))
-
-
-def _called(attributes: str, which: str) -> list[str]:
-    """Return the names of the computations in the attributes that match `which`."""
-    values = re.findall(rf", (?:{which})=(\{{.*?\}}|[^\s,]+)", attributes)
-    return re.findall(r"[\w.\-]+", " ".join(values))
 
 
 def _result_bytes(shape: str, operation: str) -> float:
@@ -109,15 +98,14 @@ def _result_bytes(shape: str, operation: str) -> float:
     shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", shape)  # layouts and comments
     if operation.endswith("-start") and (operation != "all-reduce-start" or shape.startswith("((")):
         shape = re.findall(r"\([^()]*\)|\w+\[.*?\]", shape[1:-1])[1]
-    arrays = re.findall(r"\b[a-z]+(\d*)\w*\[(.*?)\]", shape)  # the first number in a type's name is its bits
-    return sum(int(bits or 8) / 8 * math.prod(_numbers(sizes)) for bits, sizes in arrays)
+    return compiled_text.num_bytes(shape)
 
 
 def _peers(attributes: str, num_devices: int) -> np.ndarray:
     """Return bool[num_devices, num_devices]: whether device i receives from device j, by their places in the mesh."""
     peers = np.zeros((num_devices, num_devices), bool)
     if pairs := re.search(r"source_target_pairs=\{([\d,{} ]*)\}", attributes):
-        sources, targets = np.array(_numbers(pairs[1]), int).reshape(-1, 2).T
+        sources, targets = np.array(numbers(pairs[1]), int).reshape(-1, 2).T
         peers[targets, sources] = True
     else:
         for group in _groups(attributes.partition("replica_groups=")[2], num_devices):
@@ -131,12 +119,12 @@ def _groups(text: str, num_devices: int) -> list[list[int]]:
     if not text or text.startswith(("{}", "{{0}}")):  # the one replica, with all its partitions
         return [list(range(num_devices))]
     if listed := re.match(r"\{(\{[\d,{} ]*\})\}", text):
-        return [_numbers(group) for group in re.findall(r"\{.*?\}", listed[1])]
+        return [numbers(group) for group in re.findall(r"\{.*?\}", listed[1])]
     if iota := re.match(rf"\[([\d,]+)\]<={_IOTA}", text):
-        return list(_iota(iota[2], iota[3]).reshape(_numbers(iota[1])).tolist())
+        return list(_iota(iota[2], iota[3]).reshape(numbers(iota[1])).tolist())
     if mesh := re.match(rf"mesh\[(.*?)\](?:,? device_ids=\((?:{_IOTA}|([\d, ]+))\))? \{{(.*?)\}}", text):
         places = _along_axes(mesh[1], mesh[5])
-        ids = _iota(mesh[2], mesh[3]) if mesh[2] else np.array(_numbers(mesh[4] or "") or range(places.size))
+        ids = _iota(mesh[2], mesh[3]) if mesh[2] else np.array(numbers(mesh[4] or "") or range(places.size))
         return list(ids[places].tolist())
     raise NotImplementedError(f"the compiled program has groups of devices in an unknown notation: {text[:80]}")
 
@@ -157,9 +145,5 @@ def _along_axes(mesh: str, axes: str) -> np.ndarray:
 
 def _iota(shape: str, order: str | None) -> np.ndarray:
     """Return the numbers 0, 1, ... of an array of this shape, in their order after it is transposed."""
-    sizes = _numbers(shape)
-    return np.arange(math.prod(sizes)).reshape(sizes).transpose(_numbers(order) if order else range(len(sizes))).ravel()
-
-
-def _numbers(text: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", text)]
+    sizes = numbers(shape)
+    return np.arange(math.prod(sizes)).reshape(sizes).transpose(numbers(order) if order else range(len(sizes))).ravel()

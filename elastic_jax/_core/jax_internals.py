@@ -35,6 +35,8 @@ QUICK = {
     "xla_cpu_parallel_codegen_split_count": 1,
 }
 """Options with which XLA compiles small programs in a third of the time, but to slower code."""
+AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
+"""Those of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
 
 
 def jit_fast_compile(
