@@ -75,6 +75,15 @@ def for_large_arrays(num_entries: int) -> dict[str, Any]:
     return {"xla_disable_hlo_passes": "gemv-rewriter"} if num_entries >= 2**31 else {}
 
 
+def in_place() -> dict[str, Any]:
+    """Return the options with which XLA writes a row of a table in place, even if a step also reads the old table.
+
+    By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
+    or a metric is enough to break. With these options it orders the write after the reads. Results do not change.
+    """
+    return known_options({f"xla_{jax.default_backend()}_copy_insertion_use_region_analysis": True})
+
+
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of XLA's compiler options that the installed version supports; this starts the backend."""
     return {name: value for name, value in options.items() if _is_known(name, value)}

@@ -15,7 +15,7 @@ from jax.stages import Wrapped
 
 from elastic_jax import base, devices, stacked
 from elastic_jax._core import arguments, arrays, limits
-from elastic_jax._core.jax_internals import Var, jit_fast_compile, pruned
+from elastic_jax._core.jax_internals import Var, in_place, jit_fast_compile, pruned
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
@@ -409,7 +409,7 @@ def start(program: Program, given: Shapes, state: PyTree, *, is_owned: bool = Fa
 @lru_cache(maxsize=32)
 def compiled(program: Program) -> Wrapped:
     """Return `advance` under `jit`, with core and buffers donated; runs of the same program share it."""
-    return jax.jit(partial(advance, program), donate_argnums=(0, 1))
+    return jax.jit(partial(advance, program), donate_argnums=(0, 1), compiler_options=in_place())
 
 
 @lru_cache(maxsize=32)

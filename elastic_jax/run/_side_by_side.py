@@ -16,6 +16,7 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments, arrays
+from elastic_jax._core.jax_internals import in_place
 from elastic_jax._reports import console
 from elastic_jax.run import _program
 from elastic_jax.run._program import Carry, Core, Program
@@ -206,7 +207,7 @@ class _Loops:
         self._unused: list[list[Carry]] = []
         """States and buffers for the runs that are idle in a call; several threads call at the same time."""
         programs = [request.program for request in requests]
-        advance = jax.jit(partial(_advance_all, programs), donate_argnums=0)
+        advance = jax.jit(partial(_advance_all, programs), donate_argnums=0, compiler_options=in_place())
         self.compiled = advance.lower(self._carried, self._inputs).compile()
 
     def advance(self, number: int, given: Given) -> tuple[Core, dict[str, Any], Array]:
