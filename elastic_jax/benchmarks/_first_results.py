@@ -57,25 +57,29 @@ def measure(
         for number in track(range(num_rounds * len(seconds))):
             turn, place = divmod(number, len(seconds))
             if place == 0:
-                seconds[0].append(_time(Path(folder), "-c", IMPORTS))
+                seconds[0].append(time_python(Path(folder), "-c", IMPORTS))
                 continue
             arguments = commands[place - 1][1].split()
             home = Path(folder, str(turn), arguments[0])  # a repeated command gets the same cache folder
             run_dir = home / f"run {place}"
-            seconds[place].append(_time(home, "-m", "elastic_jax.cli", *arguments, "--run-dir", str(run_dir)))
+            seconds[place].append(time_python(home, "-m", "elastic_jax.cli", *arguments, "--run-dir", str(run_dir)))
     medians = np.median(seconds, axis=1)
     names = (f"`{IMPORTS}`", *(what for what, _ in commands))
     return [Wait(name, float(median), float(median / medians[0])) for name, median in zip(names, medians, strict=True)]
 
 
-def _time(home: Path, *arguments: str) -> float:
-    """Return the seconds that Python takes, with `home` as the user's cache folder."""
+def time_python(home: Path, *arguments: str, **variables: str) -> float:
+    """Return the seconds that Python takes, with `home` as the user's cache folder and more environment `variables`.
+
+    Raises:
+        RuntimeError: it fails; the message has its last line.
+    """
     chosen = ("JAX_COMPILATION_CACHE_DIR", "JAX_ENABLE_COMPILATION_CACHE", "XLA_FLAGS")
     environment = {name: value for name, value in os.environ.items() if name not in chosen}
     start = time.perf_counter()
     process = subprocess.run(
         [sys.executable, *arguments],
-        env=environment | {"XDG_CACHE_HOME": str(home)},
+        env=environment | {"XDG_CACHE_HOME": str(home), **variables},
         capture_output=True,
         text=True,
         check=False,

@@ -1,8 +1,9 @@
-"""Implementation of `elastic-jax bench`: times steps, other libraries, and the wait for a first result."""
+"""Implementation of `elastic-jax bench`: times steps, cliffs, other libraries, and the wait for a first result."""
 
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -18,7 +19,7 @@ from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
-from elastic_jax.benchmarks import _first_results, grid, peers, rates, relaxed, workloads
+from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
 from elastic_jax.cli.flags import check_layout
 
@@ -28,12 +29,16 @@ BEGIN, END = "<!-- peers: begin (made by `make bench-peers`) -->", "<!-- peers: 
 FOLDER = Path(".peers")
 COLUMNS = ("work", "compared with", "elastic_jax (ms)", "the other (ms)", "times as fast")
 _WAIT_COLUMNS = ("what", "seconds", "relative to the import")
+_CLIFF_COLUMNS = ("what is run", "against", "measured", "ratio", "limit", "met")
 
 
 def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     """Print the tables; return the record, and status 1 if a promised limit is missed or a measurement failed."""
     rounds = arguments.integer("--rounds", flags.rounds, low=1)
-    measure = _peers if flags.peers else _first_result if flags.first_result else _steps
+    if flags.cliffs is not None and (flags.peers or flags.first_result):
+        raise ValueError(f"--cliffs is given with {'--peers' if flags.peers else '--first-result'}; give one of them")
+    alone = _peers if flags.peers else _first_result if flags.first_result else None
+    measure = alone or (_steps if flags.cliffs is None else _cliff_ratios)
     console, failures = page(), list[Failure]()
     record, is_missed = measure(flags, rounds, console, failures)
     for failure in failures:
@@ -48,7 +53,7 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
 
 
 def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
-    """Time the steps of variants, relaxations and single mechanisms."""
+    """Time the steps of variants, relaxations and single mechanisms, and the cliffs."""
     for name in flags.algorithms:
         algorithms.variant(name)
     for n in flags.num_workers:
@@ -92,7 +97,33 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
     if flat_rates:
         missed += (missed_rates := [not rate.is_met for rate in flat_rates])
         console.print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, flat_rates), missed_rates))
-    return {"rows": [asdict(row) for row in rows], "rates": [asdict(rate) for rate in flat_rates]}, any(missed)
+    record = {"rows": [asdict(row) for row in rows], "rates": [asdict(rate) for rate in flat_rates]}
+    cliffs, is_missed = _cliff_ratios(flags, rounds, console, failures) if flags.rates else ({"cliffs": []}, False)
+    return record | cliffs, any(missed) or is_missed
+
+
+def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+    """Measure what people run against jobs that need as much."""
+    cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or ())}
+    rows = list[_cliffs.Row]()
+
+    def measure(name: str) -> None:
+        rows.append(_cliffs.measure(cases[name], rounds))
+
+    _measure_each("cliffs", [(name,) for name in cases], measure, console, failures)
+    cells, missed = [_cliff_cells(row) for row in rows], [not row.is_met for row in rows]
+    if rows:
+        console.print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
+    if rows and flags.markdown is not None:
+        command = shlex.join(["elastic-jax", "bench", "--cliffs", *(flags.cliffs or ())])
+        about = (
+            f"Made by `{command} --markdown docs/benchmarks.md`: both sides are measured in turn; medians of {rounds}, "
+            f"or of {min(rounds, _cliffs.MOST_PROCESSES)} for compiling and `plan`. Machine: {provenance.machine()}, "
+            f"{provenance.cores()}. Commit {provenance.commit()}."
+        )
+        lines = ["## Performance cliffs", "", about, "", *markdown_table(_CLIFF_COLUMNS, cells)]
+        write_part(flags.markdown, "cliffs", "elastic-jax bench --cliffs", lines)
+    return {"cliffs": [row._asdict() for row in rows]}, any(missed)
 
 
 def _peers(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
@@ -178,6 +209,12 @@ def _grid_cells(row: grid.Row) -> tuple[str, ...]:
 
 def _rate_cells(rate: rates.Rate) -> tuple[str, ...]:
     return rate.name, f"{rate.value:.3g} {rate.unit}", rate.limit, "yes" if rate.is_met else "NO"
+
+
+def _cliff_cells(row: _cliffs.Row) -> tuple[str, ...]:
+    value, baseline = (f"{float(f'{each:.3g}'):,g}" for each in (row.value, row.baseline))  # without an exponent
+    measured = f"{value} / {baseline} {row.unit}"
+    return row.name, row.against, measured, f"{row.ratio:.2f}", f"{row.limit:g}", "yes" if row.is_met else "NO"
 
 
 def _peer_cells(row: peers.Row) -> tuple[str, ...]:

@@ -53,13 +53,14 @@ class Bench:
     relaxed: bool = True
     """Also time each relaxation on the CNN with 8 workers; --no-relaxed leaves them out."""
     rates: bool = True
-    """Also time single mechanisms, such as random numbers; --no-rates leaves them out."""
+    """Also time single mechanisms, such as random numbers, and the cases of --cliffs; --no-rates leaves both out."""
     markdown: Path | None = None
     """Write the tables to this file, with machine and commit."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {"rows": [{algorithm, problem, num_workers, device, num_devices, step_ms, ideal_ms, ratio, num_active,
-    compile_s, state_bytes, formula_bytes, limit, devices_per_worker}], "rates": [...], "failures": [{case, error}],
-    machine, commit, versions} to this file; with --peers {"peers": [{work, peer, ours_ms, theirs_ms, ratio}], ...},
+    compile_s, state_bytes, formula_bytes, limit, devices_per_worker}], "rates": [...], "cliffs": [...], "failures":
+    [{case, error}], machine, commit, versions} to this file; with --cliffs {"cliffs": [{name, against, value, baseline,
+    unit, ratio, limit, is_met}], ...}, with --peers {"peers": [{work, peer, ours_ms, theirs_ms, ratio}], ...},
     with --first-result {"first_result": [{what, seconds, ratio}], ...}."""
     peers: bool = False
     """Time FedJAX, DrJAX, decent-bench and PyTorch instead.
@@ -67,6 +68,9 @@ class Bench:
     first_result: bool = False
     """Time how long a user waits for a first run, a second one and the demo instead, from start to end.
     This takes about a minute for each of --rounds."""
+    cliffs: Annotated[tuple[str, ...] | None, tyro.conf.arg(metavar="[WORD ...]")] = field(default=None, kw_only=True)
+    """Measure only what many clients, seeds, metrics and the like cost, each against a job that needs as much.
+    This takes about six minutes. With words, such as seeds or scaffold, only the cases whose names contain one."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return the record, and status 1 if a promised limit is missed."""
