@@ -1,5 +1,8 @@
 """The benchmark compares equivalent work and writes the documented record."""
 
+import contextlib
+import functools
+import importlib
 import json
 import os
 import stat
@@ -13,7 +16,7 @@ import optax
 import pytest
 from commands import exit_status
 
-from elastic_jax import algorithms
+from elastic_jax import algorithms, presets
 from elastic_jax.benchmarks import _first_results, grid, peers, relaxed, timing, workloads
 from elastic_jax.cli import _benchmarks
 from elastic_jax.problems import quadratic
@@ -115,6 +118,46 @@ def test_a_program_that_ends_early_is_named_with_its_last_message(tmp_path, peer
     work = peers.Comparison("nothing", peer, ("gossip", "10"), ("swim",))
     with pytest.raises(RuntimeError, match=r"^ours\.py: KeyError: 'swim'$"):
         peers.compare(work, tmp_path, num_rounds=1)
+
+
+@pytest.fixture
+def ours(monkeypatch):
+    """Return this library's program, with few clients and a small model."""
+    monkeypatch.syspath_prepend(peers.PROGRAMS)
+    program = importlib.import_module("ours")
+    monkeypatch.setattr(program.work, "SAMPLED", program.work.Federated(30, (6, 5, 10)))
+    yield program
+    del sys.modules["ours"], sys.modules["work"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "message"),
+    [
+        ({}, None),
+        ({"worker_weights": None}, "differ from federated averaging"),
+        ({"step_size": 0.0099}, "differ from federated averaging"),
+        ({"period": 5}, "differ from federated averaging"),
+        ({"num_sampled": 9}, "each must draw 10 anew"),
+    ],
+)
+def test_sampled_rounds_are_timed_only_if_they_do_the_agreed_work(ours, monkeypatch, bug, message):
+    fedavg = presets.fedavg
+    monkeypatch.setattr(presets, "fedavg", lambda oracle, **given: fedavg(oracle, **given | bug))
+    with pytest.raises(ValueError, match=message) if bug else contextlib.nullcontext():
+        assert ours.sampled()(3).num_steps == 30
+
+
+def test_a_peer_is_timed_in_its_fastest_way(ours, monkeypatch, capsys):
+    now = [0.0]
+    monkeypatch.setattr(time, "perf_counter", lambda: now[0])
+    monkeypatch.setattr(sys, "stdin", ["go"])
+
+    def advance(seconds, length):
+        now[0] += seconds * length
+
+    ours.work.serve(*(functools.partial(advance, seconds) for seconds in (3, 2, 5)))
+    assert capsys.readouterr().out.split() == ["ready", "2.0"]
 
 
 def test_the_table_of_peers_replaces_itself_and_survives_other_benchmarks(tmp_path, monkeypatch, peer):

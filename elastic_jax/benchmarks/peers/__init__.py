@@ -56,6 +56,12 @@ COMPARISONS = (
         for name, work in FEDERATED.items()
         for peer in (FEDJAX, DRJAX)
     ),
+    Comparison(
+        "federated averaging, MLP 784-200-10, 10 of 1,000 clients with unequal shards, 10 steps",
+        FEDJAX._replace(script="with_fedjax_sampled.py"),
+        ("sampled",),
+        (),
+    ),
     *(
         Comparison(f"gossip on a ring, quadratics d = 10, {n} workers", DECENT_BENCH, ("gossip", n), (n,))
         for n in ("10", "100", "1000")

@@ -1,4 +1,4 @@
-"""The work in this library: `python ours.py federated WORK`, `gossip NUM_WORKERS` or `cnn`."""
+"""The work in this library: `python ours.py federated WORK`, `sampled`, `gossip NUM_WORKERS` or `cnn`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import numpy as np
 import work
 from jax import Array
 
-from elastic_jax import base, data, devices, oracles
+from elastic_jax import base, data, devices, oracles, presets, stacked
 from elastic_jax.algorithms import gossip_sgd, local_sgd
 from elastic_jax.benchmarks import timing
 from elastic_jax.problems import cnn
@@ -27,6 +27,32 @@ def federated(name: str) -> Callable[[int], Any]:
     algorithm = local_sgd.build(oracle, num_workers=n, step_size=work.STEP_SIZE, period=work.LOCAL_STEPS)
     shards = base.Shards(setting.data(), jnp.full(n, work.NUM_EXAMPLES, jnp.int32))
     steps = _steps(algorithm, setting.params(), shards)
+    return lambda length: steps(length * work.LOCAL_STEPS)
+
+
+def sampled() -> Callable[[int], Any]:
+    """Return a function that computes rounds in which a few of many clients take part."""
+    work.check_rounds(_two_rounds)
+    return _sampled_rounds(work.unequal_shards())
+
+
+def _two_rounds(shards: list[work.Shard]) -> tuple[Any, Any]:
+    first, second, after = map(_sampled_rounds(shards), range(3))
+    return (first.participants, second.participants), stacked.first(after.local_params)
+
+
+def _sampled_rounds(shards: list[work.Shard]) -> Callable[[int], Any]:
+    sizes = [len(labels) for _, labels in shards]
+    padded = jax.tree.map(lambda *own: np.stack([np.resize(x, (max(sizes), *x.shape[1:])) for x in own]), *shards)
+    algorithm = presets.fedavg(
+        oracles.from_loss(work.loss_of_pixels, batch_size=work.BATCH_SIZE),
+        num_workers=len(shards),
+        num_sampled=work.NUM_SAMPLED,
+        worker_weights=sizes,
+        step_size=work.STEP_SIZE,
+        period=work.LOCAL_STEPS,
+    )
+    steps = _steps(algorithm, work.SAMPLED.params(), base.Shards(padded, jnp.array(sizes, jnp.int32)))
     return lambda length: steps(length * work.LOCAL_STEPS)
 
 
@@ -64,7 +90,12 @@ def _steps(algorithm: base.Algorithm, params: Any, examples: Any, mesh: Any = No
     return lambda length: jax.block_until_ready(loop(*start, length))
 
 
-WORK: dict[str, Callable[..., Callable[[int], Any]]] = {"federated": federated, "gossip": gossip, "cnn": network}
+WORK: dict[str, Callable[..., Callable[[int], Any]]] = {
+    "federated": federated,
+    "sampled": sampled,
+    "gossip": gossip,
+    "cnn": network,
+}
 
 if __name__ == "__main__":
     work.serve(WORK[sys.argv[1]](*sys.argv[2:]))

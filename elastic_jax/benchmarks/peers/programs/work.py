@@ -21,7 +21,7 @@ STEP_SIZE = 0.01
 
 
 class Federated(NamedTuple):
-    """A classifier, a multi-layer perceptron, trained by federated averaging with all workers in each round."""
+    """A classifier, a multi-layer perceptron, trained by federated averaging."""
 
     num_workers: int
     widths: tuple[int, ...]
@@ -62,6 +62,68 @@ def loss(params: Any, batch: Any) -> Any:
     return -jnp.mean(jnp.take_along_axis(jax.nn.log_softmax(hidden), labels[:, None], axis=1))
 
 
+SAMPLED = Federated(1000, (784, 200, 10))
+"""Its workers hold `unequal_shards`, and only `NUM_SAMPLED` of them take part in a round."""
+NUM_SAMPLED = 10
+Shard = tuple[np.ndarray, np.ndarray]
+
+
+def unequal_shards() -> list[Shard]:
+    """Return pixels uint8[m_i, d] and labels int32[m_i] of each worker, 60 on average.
+
+    A worker has one batch with random labels, and a Dirichlet(0.1) share of the other examples of each class.
+    """
+    random, n, (num_pixels, *_, num_classes) = np.random.default_rng(0), SAMPLED.num_workers, SAMPLED.widths
+    counts = random.multinomial((60 - BATCH_SIZE) * n // num_classes, random.dirichlet(np.full(n, 0.1), num_classes))
+    counts += random.multinomial(BATCH_SIZE, np.full(num_classes, 1 / num_classes), n).T
+    labels = [np.repeat(np.arange(num_classes, dtype=np.int32), own) for own in counts.T]
+    return [(random.integers(0, 256, (len(own), num_pixels), np.uint8), own) for own in labels]
+
+
+def loss_of_pixels(params: Any, batch: Any) -> Any:
+    """Return the loss of a batch of `unequal_shards`."""
+    pixels, labels = batch
+    if len(labels) != BATCH_SIZE:
+        raise ValueError(f"a batch has {len(labels)} examples; it must have {BATCH_SIZE}")
+    return loss(params, (pixels.astype(np.float32) / 128 - 1, labels))
+
+
+def check_rounds(two_rounds: Callable[[list[Shard]], tuple[Any, Any]]) -> None:
+    """Check that a library does the work of `SAMPLED`: two of its rounds must equal those of a plain loop.
+
+    Libraries draw different clients and batches. So the loop takes the library's clients, and each shard is filled with
+    copies of its first example.
+
+    Args:
+        two_rounds: returns, for the given shards, the workers of both rounds, int[2, NUM_SAMPLED], and the parameters.
+
+    Raises:
+        ValueError: it does other work.
+    """
+    import jax
+    from jax.flatten_util import ravel_pytree
+
+    shards = [(np.repeat(x[:1], len(x), 0), np.repeat(y[:1], len(y))) for x, y in unequal_shards()]
+    drawn, params = two_rounds(shards)
+    first, second = (set(map(int, workers)) for workers in drawn)
+    if not len(first) == len(second) == NUM_SAMPLED or first == second:
+        raise ValueError(f"the rounds have the workers {first} and {second}; each must draw {NUM_SAMPLED} anew")
+    start, as_tree = ravel_pytree(SAMPLED.params())
+    step = jax.jit(lambda x, batch: x - STEP_SIZE * jax.grad(lambda x: loss_of_pixels(as_tree(x), batch))(x))
+    server = start
+    for workers in (first, second):
+        sent = []
+        for pixels, labels in (shards[worker] for worker in workers):
+            own = server
+            for _ in range(LOCAL_STEPS):
+                own = step(own, (pixels[:BATCH_SIZE], labels[:BATCH_SIZE]))
+            sent.append(own)
+        server = np.average(sent, 0, [len(shards[worker][1]) for worker in workers]).astype(np.float32)
+    error = np.linalg.norm(ravel_pytree(params)[0] - server) / np.linalg.norm(server - start)
+    if not error < 1e-4:
+        raise ValueError(f"two rounds differ from federated averaging by {error:.2g} of the distance covered")
+
+
 DIMENSION = 10
 
 
@@ -81,19 +143,26 @@ ROUND_SECONDS = 0.3
 """Target duration of the computation for one answer."""
 
 
-def serve(compute: Callable[[int], object]) -> None:
-    """Answer each line on stdin with the seconds for one unit of work; `compute(length)` does `length` units."""
+def serve(*ways: Callable[[int], object]) -> None:
+    """Answer each line on stdin with the seconds for one unit of work, by the fastest of the ways to do it.
 
-    def seconds(length: int) -> float:
+    Args:
+        *ways: `compute(length)` does `length` units.
+    """
+
+    def seconds(compute: Callable[[int], object], length: int) -> float:
         start = time.perf_counter()
         compute(length)
         return (time.perf_counter() - start) / length
 
-    compute(1)  # compiles
-    length = 1
-    while (unit_seconds := seconds(length)) * length < ROUND_SECONDS / 4:
-        length *= 4
-    length = max(1, round(ROUND_SECONDS / unit_seconds))
+    def fitting_length(compute: Callable[[int], object]) -> int:
+        compute(1)  # compiles
+        length = 1
+        while (unit_seconds := seconds(compute, length)) * length < ROUND_SECONDS / 4:
+            length *= 4
+        return max(1, round(ROUND_SECONDS / unit_seconds))
+
+    lengths = list(map(fitting_length, ways))
     print("ready", flush=True)
     for _ in sys.stdin:
-        print(seconds(length), flush=True)
+        print(min(map(seconds, ways, lengths)), flush=True)
