@@ -85,7 +85,9 @@ def run(
         share_schedule: give all seeds the same schedule (which workers, when, how late), but their own samples.
         seed_strategy: "vmap" computes all seeds in one step; "loop" runs them separately with one program, and on the
             CPU small ones in parallel, up to one per core. "auto" is "loop" with a mesh, with keys of `rbg` (from which
-            JAX draws other numbers under "vmap"), and on the CPU if the step has convolutions; otherwise "vmap".
+            JAX draws other numbers under "vmap"), if a condition that depends on the seed guards much work (under
+            "vmap" both branches run), and on the CPU if the step has convolutions or a large state; otherwise "vmap".
+            A stored run keeps the strategy with which it began.
         metrics: {name: metric}, of `metrics`.
         chunk: number of steps before the host gets control again, >= 1; None: as many as take about 0.3 s.
         check: when losses are checked. "every_step" stops at the first non-finite one. "chunks" costs nothing, as no

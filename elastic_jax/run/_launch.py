@@ -18,10 +18,10 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacked
-from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
+from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program
+from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program, _seeds
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._footprint import share
@@ -34,9 +34,9 @@ from elastic_jax.run._program import (
     check_metrics,
     separately_evaluated,
     shapes,
-    traced_once,
 )
 from elastic_jax.run._results import Result, record_divergence
+from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 
 INIT = 2**31 - 1
 """The step number from which the key of `init` is derived; no step has it."""
@@ -46,8 +46,6 @@ SETTINGS = {
     "threefry_partitionable": "jax_threefry_partitionable",
 }
 """JAX settings that affect results: {name in a record: name in `jax.config`}."""
-NOT_BATCHED = ("rbg", "unsafe_rbg")
-"""Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
 LANE_BYTES = 1024
 """Bytes that are counted for the keys, measurements and Python objects of a lane, whatever its state."""
 MOST_STACKED = 256
@@ -94,6 +92,8 @@ class Layout(NamedTuple):
     """"vmap" or "loop"; None for a run without seeds."""
     folder: Path | None
     """None if this process does not save the run."""
+    shared: _program.Shared | None = None
+    """What the lanes of "vmap" have in common."""
 
 
 def launch(
@@ -121,7 +121,7 @@ def launch(
         _old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
     _gathering.announce(described or ruled, params, layout.program.mesh)
     if (recorder := dry_run.recorder()) is not None:
-        program, feed, key, state, given, num_lanes, strategy, _ = layout
+        program, feed, key, state, given, num_lanes, strategy, *_ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
         sizes |= {"described": described, "point": points[0] if points else None}
         sizes["keeps_params"] = not options.donate_params
@@ -130,6 +130,8 @@ def launch(
         loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
+            if layout.shared is not None and loop.done and not _seeds.holds(layout.shared, loop.cores()[0].state):
+                loop.program = loop.program._replace(shared=None)
         if donated:
             jax.block_until_ready(loop.cores())
         for leaf in donated:
@@ -187,7 +189,8 @@ def _lay_out(
 ) -> Layout:
     """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
     key, mesh, folder, check = keys.unrolled(options.key), options.mesh, options.run_dir, options.check
-    state = jax.eval_shape(algorithm.init, _init_key(key), (points[0], params) if points else params)
+    start = (points[0], params) if points else params
+    state = jax.eval_shape(algorithm.init, _init_key(key), start)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
     if mesh is None and options.seed_strategy != "vmap" and not is_small:  # small steps cost less than communication
         mesh = processes.get_default_mesh(algorithm.num_workers)
@@ -205,14 +208,13 @@ def _lay_out(
     lanes = num_lanes or 1
     state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
     check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
-    strategy = None if num_lanes is None else options.seed_strategy
-    if strategy == "auto" and (mesh is not None or _stored_strategy(folder) == "loop"):  # e.g. begun on a mesh
-        strategy = "loop"
-    elif strategy == "auto" and jax.random.key_impl(key) in NOT_BATCHED:
-        strategy = _stored_strategy(folder) or "loop"
-    elif strategy == "auto":  # under `vmap` convolutions become grouped convolutions, which are slow on the CPU
-        step, is_cpu = traced_once(algorithm), jax.default_backend() == "cpu"
-        strategy = "loop" if is_cpu and convolutions.has_convolution(step, key, state, feed.data) else "vmap"
+    strategy, shared = None if num_lanes is None else options.seed_strategy, None
+    if strategy == "auto":  # checkpoints of the two strategies differ
+        strategy = "loop" if mesh is not None else _stored_strategy(folder) or "auto"
+    if strategy in ("auto", "vmap"):
+        sizes: dict[str, Any] = {"seeds": options.seeds, "share_schedule": options.share_schedule}
+        best, shared = _seeds.plan(algorithm, key, start, feed.data, num_points=len(points), **sizes)
+        strategy = best if strategy == "auto" else strategy
 
     is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
     measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
@@ -221,7 +223,7 @@ def _lay_out(
     gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
     num_devices = 1 if mesh is None else mesh.size
     check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
-    return Layout(program, feed, key, state, given, num_lanes, strategy, folder)
+    return Layout(program, feed, key, state, given, num_lanes, strategy, folder, shared if strategy == "vmap" else None)
 
 
 def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
@@ -302,7 +304,7 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
     single, key, feed, is_batched = layout.program, layout.key, layout.feed, layout.strategy == "vmap"
     is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
     apart = separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
-    program = single._replace(is_batched=is_batched, apart=apart)
+    program = single._replace(is_batched=is_batched, apart=apart, shared=layout.shared)
 
     lane_shapes, num_seeds = layout.shapes, options.seeds or 1
     if is_batched and num_seeds > MOST_STACKED:
@@ -378,4 +380,5 @@ def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
 def _stored_strategy(folder: Path | None) -> str | None:
     """Return how the seeds of the run in a folder were computed; None without a run with seeds."""
     earlier = None if folder is None else _folder.read_config(folder / _folder.CONFIG)
-    return None if earlier is None else earlier.get("run", {}).get("seed_strategy")
+    strategy = None if earlier is None else earlier.get("run", {}).get("seed_strategy")
+    return strategy if strategy in ("vmap", "loop") else None

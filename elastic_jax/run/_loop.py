@@ -488,7 +488,7 @@ def _first_state(program: Program, axes: Any, keys: Array, init_keys: Array, par
     if keys.ndim == program.is_batched:
         return state
     # one key for the schedule, from which that of `init` comes, and one for samples
-    return jax.vmap(_with_own_keys)(state, keys[:, 1]) if program.is_batched else _with_own_keys(state, keys[1])
+    return jax.vmap(with_sample_keys)(state, keys[:, 1]) if program.is_batched else with_sample_keys(state, keys[1])
 
 
 @lru_cache(maxsize=32)
@@ -513,7 +513,7 @@ def _zeros_on(mesh: Mesh, shapes: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=everywhere), shapes)
 
 
-def _with_own_keys(state: PyTree, key: Array) -> PyTree:
+def with_sample_keys(state: PyTree, key: Array) -> PyTree:
     """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
     parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
     return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else with_own_keys(part, key) for part in parts])

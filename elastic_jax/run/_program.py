@@ -14,7 +14,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Wrapped
 
 from elastic_jax import base, devices, stacked
-from elastic_jax._core import arguments, arrays, limits
+from elastic_jax._core import arguments, arrays, lanes, limits
 from elastic_jax._core.jax_internals import Var, in_place, jit_fast_compile, pruned
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax.base import Algorithm, Info, Params, PyTree
@@ -24,6 +24,18 @@ SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
 APART = 8
 """Metrics of cheap steps that are due at most once in so many steps are evaluated separately."""
+
+
+class Shared(NamedTuple):
+    """What is equal in all seeds of a batch at every step. It is computed once, so conditions on it stay conditions."""
+
+    key: bool
+    schedule: bool
+    """True if only the first of two keys is equal."""
+    state: tuple[bool, ...]
+    """For each leaf of the state."""
+    info: tuple[bool, ...]
+    """For each leaf of a step's `Info`."""
 
 
 class Program(NamedTuple):
@@ -38,6 +50,8 @@ class Program(NamedTuple):
     mesh: Mesh | None
     apart: tuple[str, ...] = ()
     """Names of the metrics that are measured separately, see `separately_evaluated`."""
+    shared: Shared | None = None
+    """Of a batched program, from `_seeds.plan`; None: nothing is known to be equal."""
 
 
 def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
@@ -55,9 +69,23 @@ def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
 def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: PyTree) -> tuple[PyTree, Info]:
     """Take step number `num_steps` of one run, or of all seeds."""
     keys, one_step = _step_keys(program, keys, num_steps), traced_once(program.algorithm)
-    if program.is_batched:
+    if not program.is_batched:
+        return one_step(keys, state, data)
+    if (shared := program.shared) is None:
         return jax.vmap(one_step, (0, 0, None))(keys, state, data)
-    return one_step(keys, state, data)
+    given, is_shared = [keys], [shared.key]
+    if shared.schedule:
+        one_step, given, is_shared = lanes.with_schedule_apart(one_step), [keys, keys], [True, False]
+    return lanes.vmap(lambda *own: one_step(*own, data), [*is_shared, *shared.state])(*given, state)
+
+
+def _of_all_seeds(program: Program, measure: Callable[..., PyTree], carried: PyTree = ()) -> Callable[..., PyTree]:
+    """Return `measure([carried,] key, state, new_state, info)` for one run or for all seeds."""
+    shared = program.shared
+    if not program.is_batched or shared is None:
+        return jax.vmap(measure) if program.is_batched else measure
+    own = [False] * len(jax.tree.leaves(carried))
+    return lanes.vmap(measure, [*own, shared.key, *shared.state, *shared.state, *shared.info])
 
 
 class Shapes(NamedTuple):
@@ -163,7 +191,7 @@ def update_running(
         return arguments.like("update(carried, moment)", new, carried, "start()")
 
     keys = _step_keys(program, keys, num_steps)
-    return (jax.vmap(update_one) if program.is_batched else update_one)(carried, keys, state, new_state, info)
+    return _of_all_seeds(program, update_one, carried)(carried, keys, state, new_state, info)
 
 
 def _carried_and_added(total: Total, carried: PyTree, moment: Moment) -> tuple[PyTree, Array]:
@@ -253,7 +281,7 @@ def _value(
     """Return what a metric measures at one step, of one run or of all seeds."""
     measure_one = partial(_value_of_one, program.algorithm, metric, num_steps, data)
     keys = _step_keys(program, keys, num_steps)
-    return (jax.vmap(measure_one) if program.is_batched else measure_one)(keys, state, new_state, info)
+    return _of_all_seeds(program, measure_one)(keys, state, new_state, info)
 
 
 def _value_of_one(

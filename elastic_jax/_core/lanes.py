@@ -1,0 +1,124 @@
+"""Runs under `vmap`, called lanes: which of their values are equal, and a `vmap` that computes these once.
+
+`vmap` replaces a condition on a batched value by both branches and a selection. So a step counter must stay unbatched,
+or what is due once in a period is computed in every step. Equal values are found from the traced program alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax import Array
+
+from elastic_jax._core.jax_internals import (
+    Jaxpr,
+    JaxprEqn,
+    Var,
+    called_program,
+    eval_jaxpr,
+    parts_of_scan,
+)
+
+
+class Flow(NamedTuple):
+    """What follows from the arguments of a program that differ between lanes."""
+
+    differs: list[bool]
+    """For each result, whether it may differ."""
+    choices: list[JaxprEqn]
+    """The conditions and loops, at any depth, in which lanes may take different ways."""
+
+
+def follow(program: Jaxpr, differs: Sequence[bool]) -> Flow:
+    """Return what may differ between lanes, given for each argument whether it does."""
+    differing = {variable for variable, is_own in zip(program.invars, differs, strict=True) if is_own}
+    choices = []
+    for equation in program.eqns:
+        flow = _of_equation(equation, [isinstance(each, Var) and each in differing for each in equation.invars])
+        differing.update(variable for variable, is_own in zip(equation.outvars, flow.differs, strict=True) if is_own)
+        choices += flow.choices
+    return Flow([isinstance(each, Var) and each in differing for each in program.outvars], choices)
+
+
+def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
+    """Like `follow`, for all passes of a loop whose first results are the arguments `carry` of the next pass.
+
+    A carried value counts as different if it is in any pass, or before the first.
+    """
+    differs = list(differs)
+    while True:
+        flow, before = follow(body, differs), differs[carry]
+        differs[carry] = after = [old or new for old, new in zip(before, flow.differs, strict=False)]
+        if after == before:
+            return Flow(after + flow.differs[len(after) :], flow.choices)
+
+
+def _of_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
+    name, params, num_results = equation.primitive.name, equation.params, len(equation.outvars)
+    if name == "cond" and not differs[0]:
+        flows = [follow(branch.jaxpr, differs[1:]) for branch in params["branches"]]
+        results = zip(*(flow.differs for flow in flows), strict=True)
+        return Flow(list(map(any, results)), [each for flow in flows for each in flow.choices])
+    if name == "scan":
+        return follow_loop(params["jaxpr"].jaxpr, differs, parts_of_scan(equation)[1])
+    if name == "while":
+        first = params["cond_nconsts"]
+        flow = follow_loop(params["body_jaxpr"].jaxpr, differs[first:], slice(params["body_nconsts"], None))
+        if not follow(params["cond_jaxpr"].jaxpr, differs[:first] + flow.differs).differs[0]:
+            return flow
+    if name in ("cond", "while"):
+        return Flow([True] * num_results, [equation])
+    if name == "optimization_barrier":
+        return Flow(differs, [])
+    if (called := called_program(equation)) is not None:
+        return follow(getattr(called, "jaxpr", called), differs)
+    # the host may answer each call differently
+    return Flow([any(differs) or bool(equation.effects) or "callback" in name] * num_results, [])
+
+
+def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..., Any]:
+    """Return `jax.vmap(function)`, which gets the first lane's value of each leaf that `is_shared`, without a batch.
+
+    Arguments and results are [S, ...]. `is_shared` has an entry for each leaf of the arguments.
+    """
+
+    def call(*given: Any) -> Any:
+        leaves, treedef = jax.tree.flatten(given)
+        own = [leaf[0] if is_one else leaf for leaf, is_one in zip(leaves, is_shared, strict=True)]
+        axes = [None if is_one else 0 for is_one in is_shared]
+        return jax.vmap(lambda flat: function(*treedef.unflatten(flat)), (axes,), axis_size=len(leaves[0]))(own)
+
+    return call
+
+
+def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Return `step(keys, ...)` as `step(schedule, keys, ...)`, which reads `schedule[0]` instead of `keys[0]`.
+
+    Both are key[2]. `vmap` batches an array as a whole, so a shared key of the schedule needs an array of its own.
+    """
+
+    def call(*given: Array) -> Any:
+        closed, shapes = jax.make_jaxpr(lambda _, *others: step(*others), return_shape=True)(*given)
+        schedule, keys = closed.jaxpr.invars[:2]
+        equations = [new for old in closed.jaxpr.eqns for new in _redirected(old, keys, schedule)]
+        results = eval_jaxpr(closed.jaxpr.replace(eqns=equations), closed.consts, *jax.tree.leaves(given))
+        return jax.tree.structure(shapes).unflatten(results)
+
+    return call
+
+
+def _redirected(equation: JaxprEqn, keys: Var, schedule: Var) -> list[JaxprEqn]:
+    """Return the equations that compute the same, but take the first of two `keys` from `schedule`."""
+    if not equation.invars or equation.invars[0] is not keys:
+        return [equation]
+    if equation.primitive.name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
+        return [equation.replace(invars=[schedule])]
+    if equation.primitive.name == "unstack":  # `first, second = keys`, in newer versions of JAX
+        first, second = equation.outvars
+        return [
+            equation.replace(invars=[schedule], outvars=[first, Var(second.aval)]),
+            equation.replace(outvars=[Var(first.aval), second]),
+        ]
+    return [equation]

@@ -1,0 +1,112 @@
+"""How the lanes of a run, its seeds or the points of a sweep, are computed: in one batch or in a loop."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax import Array
+
+from elastic_jax import costs, stacked
+from elastic_jax._core import lanes
+from elastic_jax._core.jax_internals import (
+    ClosedJaxpr,
+    JaxprEqn,
+    conv_general_dilated_p,
+    equations,
+    jaxprs_in_params,
+)
+from elastic_jax._core.tracing import traced_once
+from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.run._loop import with_sample_keys
+from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
+
+NOT_BATCHED = ("rbg", "unsafe_rbg")
+"""Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
+LOOP_BYTES = 2**12
+"""Bytes of work for each lane that a loop must save in each of them; it starts, measures and saves them one by one."""
+ACCELERATOR_BYTES = 2**26
+"""Bytes that an accelerator is assumed to move in the time in which it starts the operations of a step."""
+
+
+class Plan(NamedTuple):
+    """The way in which lanes are computed."""
+
+    strategy: str
+    """"vmap" or "loop": what "auto" means for a new run without a mesh."""
+    shared: Shared
+    """For `Program.shared`, under "vmap"."""
+
+
+def plan(
+    algorithm: Algorithm,
+    key: Array,
+    start: PyTree,
+    data: PyTree,
+    *,
+    seeds: int | None,
+    share_schedule: bool = False,
+    num_points: int = 0,
+) -> Plan:
+    """Return the strategy for the lanes of a run, and what they have in common; nothing is compiled.
+
+    Args:
+        algorithm: of one lane.
+        key: of the run, key[] or key[2], in the form that steps get.
+        start: what `algorithm.init` gets after its key, or its shapes.
+        data: the data that each step gets, or their shapes.
+        seeds: S, at each point; None: one run without a seed axis.
+        share_schedule: as in `run.run`.
+        num_points: of a sweep; 0 for a run.
+    """
+    is_batchable = jax.random.key_impl(key) not in NOT_BATCHED
+    one_key = (seeds or 1) == 1 and is_batchable
+    one_schedule = share_schedule and seeds is not None
+    keys = jax.ShapeDtypeStruct((2,) if one_schedule else key.shape, key.dtype)
+    one_schedule = one_schedule and is_batchable and not one_key
+
+    def init(init_key: Array, keys: Array, start: PyTree) -> PyTree:
+        state = algorithm.init(init_key, start)
+        return with_sample_keys(state, keys[1]) if keys.ndim else state
+
+    # Parameters count as different, and so do large leaves: a shared leaf is copied to all lanes in every step.
+    begun, state = jax.make_jaxpr(init, return_shape=True)(jax.ShapeDtypeStruct((), key.dtype), keys, start)
+    given = [not (one_key or one_schedule), not one_key, *[True] * len(jax.tree.leaves(start))]
+    leaves = zip(lanes.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
+    at_first = [differs or stacked.num_bytes(leaf) > SMALL_STATE_BYTES for differs, leaf in leaves]
+
+    step, of_keys = traced_once(algorithm), [not one_key]
+    if one_schedule:
+        step, of_keys = lanes.with_schedule_apart(step), [False, True]
+    program = jax.make_jaxpr(step)(*[keys] * len(of_keys), state, data).jaxpr
+    given = [*of_keys, *at_first, *[False] * len(jax.tree.leaves(data))]
+    flow = lanes.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))
+    is_equal = tuple(not differs for differs in flow.differs)
+    shared = Shared(one_key, one_schedule, is_equal[: len(at_first)], is_equal[len(at_first) :])
+
+    wasted = sum(map(_bytes_of_all_ways, flow.choices))
+    if jax.default_backend() == "cpu":
+        # Batches save only the overhead of small operations, and make convolutions grouped ones, which are slow.
+        most = max(SMALL_STATE_BYTES, LOOP_BYTES * (seeds or 1) * (num_points or 1))
+        convolves = any(equation.primitive is conv_general_dilated_p for equation in equations(program))
+        is_slow = convolves or max(wasted, stacked.num_bytes(state)) > most
+    else:
+        is_slow = wasted > ACCELERATOR_BYTES
+    return Plan("loop" if is_slow or not is_batchable else "vmap", shared)
+
+
+def _bytes_of_all_ways(choice: JaxprEqn) -> float:
+    """Return the bytes that a batched condition or loop moves for a lane: it copies its operands and runs all parts."""
+    parts = (ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params))
+    return stacked.num_bytes([each.aval for each in choice.invars]) + sum(costs.of(part).num_bytes for part in parts)
+
+
+def holds(shared: Shared, state: PyTree) -> bool:
+    """Return whether the shared leaves of a state [S, ...] are equal; other code may have stored it."""
+    leaves = (leaf for leaf, is_one in zip(jax.tree.leaves(state), shared.state, strict=True) if is_one)
+    return all(len({row.tobytes() for row in _numbers(leaf)}) == 1 for leaf in leaves)
+
+
+def _numbers(leaf: Any) -> np.ndarray:
+    return np.asarray(jax.random.key_data(leaf) if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key) else leaf)
