@@ -25,7 +25,7 @@ class Instruction(NamedTuple):
 
     def operands(self) -> list[str]:
         """Return the names of the instructions that this one reads."""
-        return re.findall(r"%([\w.\-]+)", re.split(r"\), \w+=", self.rest, maxsplit=1)[0])
+        return re.findall(r"%([\w.\-]+)", re.split(r"\), [\w-]+=", self.rest, maxsplit=1)[0])
 
     def called(self, which: str) -> list[str]:
         """Return the names of the computations in the attributes that match `which`."""
