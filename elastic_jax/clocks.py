@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import arguments, descriptions, limits, traces
+from elastic_jax._core import arguments, arrays, descriptions, limits, traces
 
 # The type of clocks.
 
@@ -722,7 +722,7 @@ _MOST_UNROLLED = 64
 def _draw_in_a_row(key: Array, workers: Array, numbers: Array, *, clock: Clock, number: int | tuple[int, ...]) -> Array:
     """Draw the sum of H times for each job, or of H_i."""
     is_same = isinstance(number, int)
-    own: Any = number if is_same else jnp.asarray(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
+    own: Any = number if is_same else arrays.of_numbers(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
     keys = jax.random.split(key, int(np.max(number)))
 
     def add(place: int | Array, total: Array) -> Array:

@@ -473,7 +473,8 @@ def _start_noise_cosine(algorithm: Algorithm, params: Params) -> tuple[rounds.Ro
 def _add_round(carried: tuple[rounds.Round, noise.Pairs], moment: Moment) -> tuple[rounds.Round, noise.Pairs]:
     old, pairs = carried
     new, is_finished = rounds.add(old, moment.info)
-    return new, pairs if stacked.num_rows(old.moves) < 2 else noise.add_rows(pairs, old.moves, is_finished)
+    are_compared = len(moment.info.workers) == stacked.num_rows(old.moves) > 1
+    return new, noise.add_rows(pairs, old.moves, is_finished) if are_compared else pairs
 
 
 def _noise_cosine(carried: tuple[rounds.Round, noise.Pairs]) -> Array:

@@ -24,7 +24,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked, topologies
-from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
+from elastic_jax._core import arguments, descriptions, limits, nonzeros, products, shuffles
 from elastic_jax.base import PyTree
 
 # The type of mixings, and the checks of their matrices.
@@ -576,10 +576,14 @@ def draw_sample(key: Array, *, num_workers: int, num_sampled: int) -> Array:
 
 
 def draw_participants(key: Array, *, num_workers: int, num_sampled: int) -> Array:
-    """Return int32[c]: the numbers of a uniformly random sample of the workers, ascending."""
+    """Return int32[c]: the numbers of a uniformly random sample of the workers, ascending.
+
+    They are the first c of `jax.random.permutation(key, n)`. Finding them takes a few passes over n integers, so draw
+    inside the `lax.cond` that ends a round.
+    """
     if num_sampled == num_workers:  # so that the traced program shows that nothing is random
         return jnp.arange(num_workers, dtype=jnp.int32)
-    return jnp.sort(jax.random.permutation(key, jnp.arange(num_workers, dtype=jnp.int32))[:num_sampled])
+    return jnp.sort(shuffles.first(key, num_workers, num_sampled))
 
 
 def _mix_sample(key: Array, num_mixings: Array, rows: PyTree, *, draw: Any, num_sampled: int) -> PyTree:

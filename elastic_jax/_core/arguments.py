@@ -205,7 +205,8 @@ def weights(name: str, value: Any, *, number: int) -> tuple[float, ...]:
     if not isinstance(given, Sequence) or isinstance(given, str) or len(given) != number:
         raise ValueError(f"{name} = {value!r} is not {number} numbers; it must be one number > 0 for each worker")
     checked = [real(f"{name}[{place}]", item, above=0.0) for place, item in enumerate(given)]
-    return tuple(item / math.fsum(checked) for item in checked)
+    total = math.fsum(checked)
+    return tuple(item / total for item in checked)
 
 
 def mapping(name: str, value: Any, hint: str) -> dict[str, Any]:

@@ -42,6 +42,14 @@ def zeros(shape: tuple[int, ...], dtype: Any) -> Array:
     return jax.device_put(np.zeros(shape, dtype))
 
 
+def of_numbers(numbers: float | Sequence[float], dtype: Any = None) -> Array:
+    """Return Python numbers, such as one for each worker, as an array.
+
+    `jnp.asarray` inspects each of them in Python, which takes seconds for a run with thousands of clients.
+    """
+    return jnp.asarray(np.asarray(numbers, dtype))
+
+
 def in_memory(tree: Any, num_copies: int = 1) -> Any:
     """Return a small tree of JAX arrays as NumPy arrays, without copying them; None if that is not possible.
 

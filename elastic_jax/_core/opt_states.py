@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax._core import fixed_values, products
+from elastic_jax._core import arguments, fixed_values, products
 
 PyTree: TypeAlias = Any
 LABEL = 0x6F70
@@ -32,20 +32,33 @@ LONGEST = 100_000
 """Largest number of gradients that `optax.MultiSteps` may accumulate for one update."""
 
 
-def init_optimizers(optimizer: optax.GradientTransformation, local_params: PyTree, key: Array | None = None) -> PyTree:
+def init_optimizers(
+    optimizer: optax.GradientTransformation,
+    local_params: PyTree,
+    key: Array | None = None,
+    *,
+    num_workers: int | None = None,
+) -> PyTree:
     """Return one optimiser state for each worker, with a leading worker axis: [n, ...] -> [n, ...].
 
     Args:
         optimizer: an optax optimiser.
-        local_params: [n, ...].
+        local_params: [n, ...]; with `num_workers`, one set [...] from which all workers start.
         key: key[], of `init` or of a step; optimisers that draw random numbers then draw different ones for each worker
             and key. None: every worker has the state that `optimizer.init` returns.
+        num_workers: n >= 1, for a variant that has no row of parameters for each worker; none is then allocated.
 
     Raises:
+        ValueError: `num_workers` is out of range.
         TypeError: the optimiser needs more than gradients, parameters and losses; the message names its state's type.
     """
-    check(optimizer, jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), local_params))
-    states = jax.vmap(optimizer.init)(local_params)
+    if num_workers is None:
+        check(optimizer, jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), local_params))
+        states = jax.vmap(optimizer.init)(local_params)
+    else:
+        num_workers = arguments.integer("num_workers", num_workers, low=1)
+        check(optimizer, local_params)
+        states = jax.vmap(optimizer.init, in_axes=None, axis_size=num_workers)(local_params)
     return states if key is None else with_own_keys(states, key)
 
 

@@ -56,7 +56,7 @@ class Pairs(NamedTuple):
 def start(algorithm: Algorithm, params: Params, *, has_means: bool = False) -> Pairs:
     """Return the sums before the first step; `has_means` is needed for `signal_and_noise`."""
     return Pairs(
-        deviations=stacked.zeros(stacked.broadcast(params, algorithm.num_workers)),
+        deviations=stacked.broadcast(stacked.zeros(params), algorithm.num_workers),
         has_deviations=jnp.zeros((), bool),
         sums=jnp.zeros((2 * NUM_BLOCKS, 3 if has_means else 2)),
         num_pairs=jnp.int32(0),

@@ -39,7 +39,7 @@ class Ratio(NamedTuple):
 
 def start(algorithm: Algorithm, params: Params) -> Round:
     """Return the state before the first round."""
-    return Round(stacked.zeros(stacked.broadcast(params, algorithm.num_workers)), jnp.zeros((), bool))
+    return Round(stacked.broadcast(stacked.zeros(params), algorithm.num_workers), jnp.zeros((), bool))
 
 
 def add(current: Round, info: Info) -> tuple[Round, Array]:

@@ -53,7 +53,7 @@ def init(
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         history=stacked.broadcast(params, max_delay + 1),
-        opt_states=stacked.init_optimizers(optimizer, stacked.broadcast(params, num_workers), key),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
     )
 
 

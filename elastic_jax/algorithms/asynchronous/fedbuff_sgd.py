@@ -39,7 +39,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, clocks, links, schedules, stacked
-from elastic_jax._core import arguments, limits
+from elastic_jax._core import arguments, arrays, limits
 from elastic_jax._methods import bounds, frozen, options
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
@@ -172,7 +172,7 @@ def _take_steps(
     local_step: Callable[..., Any], local_steps: int | tuple[int, ...], done: Any, starts: PyTree, opt_states: PyTree
 ) -> _Jobs:
     """Repeat `local_step(slots, views, opt_states) -> (losses, grads, updates, opt_states)` H times for K workers."""
-    lengths = None if isinstance(local_steps, int) else jnp.asarray(local_steps, jnp.int32)[done.workers]
+    lengths = None if isinstance(local_steps, int) else arrays.of_numbers(local_steps, jnp.int32)[done.workers]
     most = local_steps if isinstance(local_steps, int) else max(local_steps)
 
     def advance(job: tuple[PyTree, PyTree, PyTree], number: Array) -> tuple[tuple[PyTree, PyTree, PyTree], PyTree]:

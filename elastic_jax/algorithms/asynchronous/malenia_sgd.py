@@ -83,7 +83,7 @@ def init(
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
         mean_grad=stacked.zeros(params),
-        grad_means=stacked.zeros(stacked.broadcast(params, num_workers)),
+        grad_means=stacked.broadcast(stacked.zeros(params), num_workers),
         num_grads=jnp.zeros(num_workers, jnp.int32),
         jobs=schedules.start(key, clock, num_workers, message_seconds=seconds),
     )

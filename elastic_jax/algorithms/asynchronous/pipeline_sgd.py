@@ -79,7 +79,7 @@ def init(
         num_steps=jnp.zeros((), jnp.int32),
         history=jax.tree.map(lambda leaf, delay: stacked.broadcast(leaf, delay + 1), params, leaf_delays(params)),
         older_params=jax.tree.map(jnp.array, params) if _is_on(prediction) else (),
-        opt_states=stacked.init_optimizers(optimizer, stacked.broadcast(params, num_workers), key),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
     )
 
 

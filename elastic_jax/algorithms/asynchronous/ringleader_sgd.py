@@ -105,7 +105,7 @@ def init(
         opt_state=stacked.init_optimizer(optimizer, params, key),
         mean_grad=stacked.zeros(params),
         next_mean_grad=stacked.zeros(params),
-        grad_means=stacked.zeros(stacked.broadcast(params, num_workers)),
+        grad_means=stacked.broadcast(stacked.zeros(params), num_workers),
         num_grads=jnp.zeros(num_workers, jnp.int32),
         has_read=jnp.zeros(num_workers, bool),
         snapshots=stacked.broadcast(params, num_workers),

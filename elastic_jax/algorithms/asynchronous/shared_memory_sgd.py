@@ -74,13 +74,12 @@ def init(
     """Initial state: the memory is `params` [...], and nothing has been written or held back."""
     params = arguments.float_params("params", params)
     read_models.check_fits(reads, params)
-    local_params = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
         writes=stacked.broadcast(stacked.zeros(params, is_wide=False), max_delay) if max_delay else (),
-        opt_states=stacked.init_optimizers(optimizer, local_params, key),
-        memories=stacked.zeros(local_params) if error_feedback else (),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
+        memories=stacked.broadcast(stacked.zeros(params), num_workers) if error_feedback else (),
     )
 
 

@@ -39,7 +39,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import bounds, frozen, options, servers, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
@@ -88,7 +88,7 @@ def init(
         num_steps=jnp.zeros((), jnp.int32),
         participants=mixings.draw_participants(key, num_sampled=num_sampled, num_workers=num_workers),
         local_params=stacked.broadcast(params, num_sampled),
-        opt_states=stacked.init_optimizers(optimizer, stacked.broadcast(params, num_workers), key),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
         server_params=params if has_server else (),
         server_opt_state=() if server_optimizer is None else stacked.init_optimizer(server_optimizer, params, key),
     )
@@ -131,13 +131,16 @@ def step(
     y = stacked.add(views, updates)
 
     # communicate, every H steps: x^i = Σ_S q_j y^j, for the participants of the next round
-    x = lax.cond(is_due, lambda: stacked.broadcast(servers.average(weights, y, state), num_sampled), lambda: y)
-    drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
+    def serve() -> tuple[Array, PyTree]:
+        drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
+        return drawn, stacked.broadcast(servers.average(weights, y, state), num_sampled)
+
+    participants, x = lax.cond(is_due, serve, lambda: (workers, y))
     bits = jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)), 0.0)
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
-    return State(t + 1, jnp.where(is_due, drawn, workers), x, opt_states), base.info(
+    return State(t + 1, participants, x, opt_states), base.info(
         workers=workers, views=views, losses=losses, grads=grads, updates=updates, weights=weights, bits_sent=bits
     )
 
@@ -256,5 +259,5 @@ def build(
 
 def _shares(participants: Array, worker_weights: tuple[float, ...]) -> Array:
     """Return float[c]: q_i of the participants."""
-    weights = jnp.asarray(worker_weights)[participants]
+    weights = arrays.of_numbers(worker_weights)[participants]
     return weights / jnp.sum(weights)

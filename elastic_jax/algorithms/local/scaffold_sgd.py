@@ -76,15 +76,14 @@ def init(
 ) -> State:
     """Initial state: the first participants start from `params` [...], and all controls are 0."""
     params = arguments.float_params("params", params)
-    rows = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         participants=mixings.draw_participants(key, num_sampled=num_sampled, num_workers=num_workers),
         local_params=stacked.broadcast(params, num_sampled),
         round_start=params,
-        controls=stacked.zeros(rows),
+        controls=stacked.broadcast(stacked.zeros(params), num_workers),
         mean_control=stacked.zeros(params),
-        opt_states=stacked.init_optimizers(optimizer, rows, key),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
     )
 
 
@@ -128,15 +127,15 @@ def step(
         new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
         moved = stacked.worker_mean(stacked.subtract(new, own_controls))
         mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, moved))
-        return stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
+        drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
+        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
 
-    unserved = stepped_params, state.round_start, state.controls, state.mean_control
-    x, z, controls, mean_control = lax.cond(is_due, serve, lambda: unserved)
+    unserved = workers, stepped_params, state.round_start, state.controls, state.mean_control
+    participants, x, z, controls, mean_control = lax.cond(is_due, serve, lambda: unserved)
 
-    # apply, and draw the participants of the next round
-    drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
+    # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
-    new_state = State(state.num_steps + 1, jnp.where(is_due, drawn, workers), x, z, controls, mean_control, opt_states)
+    new_state = State(state.num_steps + 1, participants, x, z, controls, mean_control, opt_states)
     change = stacked.subtract(stacked.worker_mean(x), stacked.worker_mean(views))
     return new_state, base.info(
         workers=workers,

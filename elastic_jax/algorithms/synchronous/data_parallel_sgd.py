@@ -74,7 +74,7 @@ def init(
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
         factors=hooks.start(key, params, compressor),
-        grad_memories=stacked.zeros(stacked.broadcast(params, num_workers)) if error_feedback else (),
+        grad_memories=stacked.broadcast(stacked.zeros(params), num_workers) if error_feedback else (),
     )
 
 

@@ -70,7 +70,7 @@ def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation,
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
-        momenta=stacked.zeros(stacked.broadcast(params, num_workers)),
+        momenta=stacked.broadcast(stacked.zeros(params), num_workers),
     )
 
 

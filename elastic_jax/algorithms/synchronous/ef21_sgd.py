@@ -72,7 +72,7 @@ def init(
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
         grad_estimates=nothing,
-        mean_grads=stacked.zeros(stacked.broadcast(params, num_workers)) if momentum > 0 else (),
+        mean_grads=stacked.broadcast(stacked.zeros(params), num_workers) if momentum > 0 else (),
     )
 
 

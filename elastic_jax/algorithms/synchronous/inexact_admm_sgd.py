@@ -40,7 +40,7 @@ import optax
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import frozen
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
@@ -65,13 +65,12 @@ class State(NamedTuple):
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, rho: float, num_workers: int) -> State:
     """Initial state: the server stores `params` [...], and all duals are 0."""
     params = arguments.float_params("params", params)
-    local_params = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
-        opt_states=stacked.init_optimizers(optimizer, local_params, key),
-        duals=stacked.zeros(local_params),
-        second_moments=stacked.zeros(local_params) if rho > 0 else (),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
+        duals=stacked.broadcast(stacked.zeros(params), num_workers),
+        second_moments=stacked.broadcast(stacked.zeros(params), num_workers) if rho > 0 else (),
     )
 
 
@@ -94,7 +93,7 @@ def step(
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     key_samples = base.split_key(key).samples
-    workers, weights = jnp.arange(num_workers, dtype=jnp.int32), jnp.asarray(worker_weights)
+    workers, weights = jnp.arange(num_workers, dtype=jnp.int32), arrays.of_numbers(worker_weights)
     sigma, new_sigma = (_penalty(t, step_size, penalty) for t in (state.num_steps, state.num_steps + 1))
 
     # read: v^i = x

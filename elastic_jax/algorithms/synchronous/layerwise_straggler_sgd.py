@@ -84,7 +84,7 @@ def init(
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
-        opt_states=stacked.init_optimizers(optimizer, stacked.broadcast(params, num_workers), key),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
     )
 
 

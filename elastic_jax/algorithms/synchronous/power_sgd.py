@@ -64,13 +64,12 @@ class State(NamedTuple):
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, rank: int, num_workers: int) -> State:
     """Initial state: every machine starts from `params` [...], with empty memories and Gaussian factors."""
     params = arguments.float_params("params", params)
-    local_params = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
         factors=low_rank.first_factors(key, params, rank=rank),
-        opt_states=stacked.init_optimizers(optimizer, local_params, key),
-        memories=stacked.zeros(local_params),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
+        memories=stacked.broadcast(stacked.zeros(params), num_workers),
     )
 
 

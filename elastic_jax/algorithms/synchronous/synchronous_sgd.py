@@ -62,12 +62,11 @@ def init(
 ) -> State:
     """Initial state: every machine starts from `params` [...], with empty memories."""
     params = arguments.float_params("params", params)
-    local_params = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
-        opt_states=stacked.init_optimizers(optimizer, local_params, key),
-        memories=stacked.zeros(local_params) if error_feedback else (),
+        opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
+        memories=stacked.broadcast(stacked.zeros(params), num_workers) if error_feedback else (),
     )
 
 

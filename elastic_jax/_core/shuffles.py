@@ -1,0 +1,63 @@
+"""The first entries of `jax.random.permutation`, without sorting all of them.
+
+JAX shuffles n entries by ⌈3 ln n / ln(2³² - 1)⌉ stable sorts, each by n new random numbers of 32 bits. So entry j of
+the result is s_1[s_2[... s_R[j]]], where s_r is the `argsort` of the numbers of round r, and k entries need only k
+places of each `argsort`. On a CPU, finding them takes a small part of the time of a sort.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+SORTED = 256
+"""Largest n that is shuffled by sorting, which is quicker to compile."""
+
+
+@partial(jax.jit, static_argnums=(1, 2), inline=True)  # outside of a program, it compiles one instead of dozens
+def first(key: Array, size: int, number: int) -> Array:
+    """Return `jax.random.permutation(key, size)[:number]` as int32[number], for every key and generator."""
+    if size <= SORTED:
+        return jax.random.permutation(key, jnp.arange(size, dtype=jnp.int32))[:number]
+    of_rounds = []
+    for _ in range(math.ceil(3 * math.log(size) / math.log(2**32 - 1))):
+        key, of_round = jax.random.split(key)
+        of_rounds.append(of_round)
+
+    def undo(places: Array, key: Array) -> tuple[Array, None]:
+        return argsort_at(jax.random.bits(key, (size,), jnp.uint32), places), None
+
+    return lax.scan(undo, jnp.arange(number, dtype=jnp.int32), jnp.stack(of_rounds), reverse=True)[0]
+
+
+def argsort_at(numbers: Array, places: Array) -> Array:
+    """Return `jnp.argsort(numbers, stable=True)[places]`: uint32[n] with n >= 2, and int32[k] -> int32[k].
+
+    The first L = ⌈log₂ n⌉ bits of a number are its bucket. Its code is its other bits, followed by the L bits of its
+    index. Codes in a bucket are distinct, and (bucket, code) has the order of (number, index), like a stable sort.
+    The sizes of the buckets tell in which one a place is, and after how many of its codes. Each pass over the numbers
+    finds the next code of every bucket. Any numbers give the right result; uniform ones need few passes.
+    """
+    width = (len(numbers) - 1).bit_length()
+    buckets = (numbers >> np.uint32(32 - width)).astype(jnp.int32)
+    codes = (numbers << np.uint32(width)) | jnp.arange(len(numbers), dtype=jnp.uint32)
+    sizes = jnp.zeros(2**width, jnp.int32).at[buckets].add(1, mode="promise_in_bounds")
+    ends = jnp.cumsum(sizes, dtype=jnp.int32)
+    own = jnp.searchsorted(ends, places, side="right")
+    num_before = places - (ends[own] - sizes[own])
+    largest = np.uint32(2**32 - 1)
+
+    def find_next(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+        num_passes, last, found = carry
+        remaining = jnp.where((num_passes == 0) | (codes > last[buckets]), codes, largest)
+        last = jnp.full_like(last, largest).at[buckets].min(remaining, mode="promise_in_bounds")
+        return num_passes + 1, last, jnp.where(num_before == num_passes, last[own], found)
+
+    start = jnp.int32(0), jnp.zeros(2**width, jnp.uint32), jnp.zeros(len(places), jnp.uint32)
+    found = lax.while_loop(lambda carry: carry[0] <= jnp.max(num_before), find_next, start)[2]
+    return (found & np.uint32(2**width - 1)).astype(jnp.int32)
