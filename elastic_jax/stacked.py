@@ -26,6 +26,7 @@ from jax import Array, lax
 from jax.sharding import PartitionSpec
 
 from elastic_jax._core import arguments, arrays, layouts, limits, pooling, products
+from elastic_jax._core.jax_internals import Tracer
 from elastic_jax._core.opt_states import at_step as at_step
 from elastic_jax._core.opt_states import init_optimizer as init_optimizer
 from elastic_jax._core.opt_states import init_optimizers as init_optimizers
@@ -33,6 +34,9 @@ from elastic_jax._core.opt_states import update_optimizer as update_optimizer
 from elastic_jax._core.products import like as like
 
 PyTree = Any
+
+_LARGE_TABLE_BYTES = 2**15
+"""Size from which a copy of all rows costs more than a branch."""
 
 
 def add(first: PyTree, second: PyTree) -> PyTree:
@@ -177,17 +181,17 @@ def take_rows(rows: PyTree, indices: Array | None) -> PyTree:
     # a pair costs little either way, and may be read from a pooled field
     if jnp.ndim(indices) == 1 and len(indices) > 2 and pooling.pays(rows, len(indices), instead_of=2 * len(indices)):
         return pooling.combine(_take, rows, indices)
-    return jax.tree.map(lambda leaf: _take(leaf, indices), rows)
+    return _read(rows, indices)
 
 
 def take_slots(ring: PyTree, slots: Array) -> PyTree:
     """Return ring[slots] like `take_rows`, for rows that do not belong to workers, so that every device has them."""
-    return jax.tree.map(lambda leaf: _take(leaf, slots), ring)
+    return _read(ring, slots)
 
 
 def take_row(rows: PyTree, index: Array) -> PyTree:
     """Return rows[index]: [r, ...] and int32[] -> [...]. A row out of range is NaN (0 for integers)."""
-    return jax.tree.map(lambda leaf: _take(leaf, index), rows)
+    return _read(rows, index)
 
 
 def pool(rows: PyTree) -> PyTree:
@@ -219,7 +223,8 @@ def put_rows(rows: PyTree, indices: Array | None, new_rows: PyTree) -> PyTree:
         is_put = jnp.arange(num_rows(rows), dtype=indices.dtype)[:, None] == indices[None]
         moved = pooling.combine(_take, like(new_rows, rows), jnp.argmax(is_put, axis=1))
         return where_rows(jnp.any(is_put, axis=1), moved, rows)
-    return lax.fori_loop(0, indices.shape[0], put, rows)
+    # XLA cannot order a loop after other readers of the rows, and would copy them
+    return lax.fori_loop(0, len(indices), put, rows, unroll=len(indices) == 2)
 
 
 def put_row(rows: PyTree, index: Array, row: PyTree) -> PyTree:
@@ -391,6 +396,19 @@ def _rounded_once(operation: Callable[[Array, Array], Array], first: Array, seco
     """Apply `operation` in the dtype of `first`, or in float32 if that is narrower; then round to that dtype."""
     numbers = products.wide(jnp.asarray(first))
     return operation(numbers, jnp.asarray(second).astype(numbers.dtype)).astype(first.dtype)
+
+
+def _read(rows: PyTree, indices: Array) -> PyTree:
+    """Return rows[indices]. A few rows of a large table are read once, before anything uses them.
+
+    XLA would read the table again in each kernel that uses a row. If one of these runs after the table is written, the
+    old table must survive, and is copied in every step. A branch that is never taken prevents this; a barrier does not.
+    """
+    taken = jax.tree.map(lambda leaf: _take(leaf, indices), rows)
+    is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(taken))
+    if not is_traced or num_bytes(rows) < max(_LARGE_TABLE_BYTES, 2 * num_bytes(taken)):
+        return taken
+    return lax.cond(lax.optimization_barrier(False), partial(jax.tree.map, jnp.zeros_like), lambda same: same, taken)
 
 
 def _take(leaf: Array, indices: Array) -> Array:

@@ -6,19 +6,37 @@ step s is at slot s mod (τ + 1), and a lost one is due in step -1. All rows of 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
+import jax
 import jax.numpy as jnp
-from jax import Array
+from jax import Array, lax
 
 from elastic_jax import stacked
+from elastic_jax._core import layouts
 from elastic_jax.base import PyTree
 from elastic_jax.drops import DropModel
 
+FEW_SLOTS, FEW_ENTRIES = 6, 512
+"""Up to so many slots, or entries of a message, a product with all slots costs less than a loop."""
 
-def total(state: Any, is_chosen: Array) -> PyTree:
-    """Return (1/n) Σ_{(s,j) chosen} m_s^j for every receiver: bool[slot, receiver, sender] -> [n, ...]."""
-    weights = jnp.where(is_chosen.transpose(1, 0, 2), 1.0 / is_chosen.shape[1], 0.0)
+
+def due(state: Any) -> PyTree:
+    """Return (1/n) Σ_{(s,j) due} m_s^j for every receiver: [n, ...].
+
+    About n² messages are due, however many slots there are. With many slots, a CPU therefore adds these one by one. An
+    accelerator would wait for the host after each, and a mesh might send each to all devices.
+    """
+    is_due, messages = state.due_steps == state.num_steps, state.messages
+    is_large = len(is_due) > FEW_SLOTS and stacked.num_elements(state.received_params) > FEW_ENTRIES * len(is_due[0])
+    is_on_one_cpu = jax.default_backend() == "cpu" and layouts.mesh_of(messages) is None
+    return _one_by_one(is_due, messages) if is_large and is_on_one_cpu else _by_product(is_due, messages)
+
+
+def missing(state: Any) -> PyTree:
+    """Return (1/n) Σ_{(s,j) due now or later} m_s^j for receiver 0: [...]."""
+    weights = jnp.where(state.due_steps[:, 0] >= state.num_steps, 1.0 / state.due_steps.shape[1], 0.0)
     return stacked.pooled_sum(weights, state.messages, num_axes=2)
 
 
@@ -62,3 +80,34 @@ def lose(key: Array, state: Any, messages: PyTree, *, drops: DropModel, max_lost
         received_params=received,
         num_lost=state.num_lost + jnp.sum(is_lost, axis=1, dtype=jnp.int32),
     )
+
+
+def _by_product(is_due: Array, messages: PyTree) -> PyTree:
+    weights = jnp.where(is_due.transpose(1, 0, 2), 1.0 / is_due.shape[1], 0.0)
+    return stacked.pooled_sum(weights, messages, num_axes=2)
+
+
+@jax.custom_jvp
+def _one_by_one(is_due: Array, messages: PyTree) -> PyTree:
+    number, (slots, receivers, senders) = jnp.sum(is_due), jnp.nonzero(is_due, size=is_due.size)
+
+    def add(k: Array, sums: Array, ring: Array) -> Array:
+        message = jnp.where(k < number, ring[slots[k], senders[k]], 0).astype(sums.dtype)
+        return lax.dynamic_update_index_in_dim(sums, sums[receivers[k]] + message, receivers[k], 0)
+
+    sums = stacked.zeros(stacked.first(messages))
+    sums = lax.fori_loop(0, _of_all_seeds(number), lambda k, sums: jax.tree.map(partial(add, k), sums, messages), sums)
+    return stacked.like(stacked.scale(1.0 / is_due.shape[1], sums), messages)
+
+
+# JAX cannot differentiate a loop of unknown length in reverse mode
+_one_by_one.defjvp(lambda given, tangents: (_one_by_one(*given), _by_product(given[0], tangents[1])))
+
+
+@jax.custom_batching.custom_vmap
+def _of_all_seeds(number: Array) -> Array:
+    """Return `number`, or its maximum under `vmap`, where a loop whose length varies copies its carry in each pass."""
+    return number
+
+
+_of_all_seeds.def_vmap(lambda _size, _is_batched, numbers: (_of_all_seeds(jnp.max(numbers)), False))

@@ -9,11 +9,9 @@ When a worker reads new parameters, b^i becomes 0, and its old mean no longer co
 
 from __future__ import annotations
 
-from functools import partial
-
 import jax
 import jax.numpy as jnp
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import links, stacked
 from elastic_jax.base import Params, PyTree, Stacked
@@ -31,21 +29,16 @@ def add_grad(means: Stacked[PyTree], worker: Array, grad: PyTree, count: Array) 
     Returns:
         The new means [n, ...], and the change of m^i [...], counted from 0 if the old mean is dropped.
     """
-    grad, difference = subtract_old(grad, means, worker, has_old=count > 1)
+    difference = subtract_old(grad, means, worker, has_old=count > 1)
     share = 1.0 / count.astype(float)
     new_mean = stacked.subtract(stacked.wide(grad), stacked.scale(1.0 - share, difference))
     return stacked.put_row(means, worker, new_mean), stacked.scale(share, difference)
 
 
-def subtract_old(grad: PyTree, rows: Stacked[PyTree], worker: Array, *, has_old: Array) -> tuple[PyTree, PyTree]:
-    """Return `grad` [...] as it is, and its difference from the row of its worker, or from 0 without `has_old` bool[].
-
-    Use the returned gradient from here on. Both pass through a branch, so that XLA reads the row, and the view of the
-    gradient, before either is overwritten; otherwise it copies the rows of all workers in every step.
-    """
+def subtract_old(grad: PyTree, rows: Stacked[PyTree], worker: Array, *, has_old: Array) -> PyTree:
+    """Return `grad` [...] minus the row of its worker, or minus 0 without `has_old` bool[]."""
     old = jax.tree.map(lambda leaf: jnp.where(has_old, leaf, jnp.zeros_like(leaf)), stacked.take_row(rows, worker))
-    both = grad, stacked.subtract(stacked.wide(grad), old)
-    return lax.cond(worker >= 0, lambda both: both, partial(stacked.scale, jnp.nan), both)
+    return stacked.subtract(stacked.wide(grad), old)
 
 
 def message_seconds(link: links.Link, params: Params, reads: Array) -> Array | float:

@@ -254,9 +254,8 @@ def build(
 def _replace_entry(tables: PyTree, place: Array, grad: PyTree, is_there: Array) -> tuple[PyTree, PyTree, PyTree]:
     """Return g, g - a^ij and the tables with a^ij = g, for `place` = i q + j; g is NaN unless `is_there`."""
     entries = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), tables)
-    both = grad, stacked.subtract(grad, stacked.take_row(entries, place))
-    # a branch makes XLA read the entry before the new one is written; otherwise it copies the tables in every step
-    grad, change = jax.lax.cond(is_there, lambda both: both, partial(stacked.scale, jnp.nan), both)
+    grad = stacked.where(is_there, grad, stacked.scale(jnp.nan, grad))
+    change = stacked.subtract(grad, stacked.take_row(entries, place))
     entries = stacked.put_row(entries, place, grad)
     return grad, change, jax.tree.map(lambda leaf, old: leaf.reshape(old.shape), entries, tables)
 

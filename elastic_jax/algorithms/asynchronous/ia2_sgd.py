@@ -123,7 +123,8 @@ def step(
 
     # communicate: ḡ = ḡ + (g - g^i)/n, g^i = g
     has_old = state.jobs.numbers > 1
-    grad, change = mean_grads.subtract_old(stacked.first(grads), state.old_grads, worker, has_old=has_old[worker])
+    grad = stacked.first(grads)
+    change = mean_grads.subtract_old(grad, state.old_grads, worker, has_old=has_old[worker])
     mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / num_workers, change))
     old_grads = stacked.put_row(state.old_grads, worker, grad)
 

@@ -30,7 +30,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import optax
 from jax import Array
@@ -151,7 +150,7 @@ def step(
     # read again: s^i = x, b^i = 0; if all have read, the next round begins
     is_reader = reads & (jnp.arange(num_workers, dtype=jnp.int32) == worker)
     all_read = jnp.all(state.has_read | is_reader)
-    held = jax.lax.cond(reads, lambda: taken.params, lambda: stacked.take_row(state.snapshots, worker))
+    held = stacked.where(reads, taken.params, stacked.first(views))
     new_state = State(
         num_steps=state.num_steps + 1,
         params=taken.params,
