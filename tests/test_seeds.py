@@ -13,10 +13,10 @@ from jax import lax
 from quick import some
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, run
-from elastic_jax._core import lanes
+from elastic_jax._core import lanes, limits
 from elastic_jax._core.jax_internals import equations
 from elastic_jax.algorithms import adasync_sgd, ia2_sgd, local_sgd, outer_optimizer_sgd, scaffnew_sgd, synchronous_sgd
-from elastic_jax.run import _launch, _program, _seeds
+from elastic_jax.run import _launch, _loop, _program, _seeds
 
 N = 4
 KEY = jax.random.key(3)
@@ -248,6 +248,19 @@ def test_a_small_state_is_looped_if_its_condition_reads_many_data():
     oracle = oracles.from_loss(lambda params, rows: jnp.mean((rows @ params) ** 2))
     algorithm = adasync_sgd.build(oracle, num_workers=N)
     assert start(algorithm, data=jnp.ones((N, 5000, 3)), seeds=4).seed_strategy == "loop"
+
+
+def test_chunks_of_many_looped_seeds_grow_although_the_first_is_mostly_overhead():
+    loop = _loop.Loop(None, [None] * 200, None, None, num_steps=1000, done=1, chunk=None)
+    loop.last_length, loop.seconds_per_step = 1, 0.2
+    assert loop._next_length() >= 8
+
+
+def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
+    monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(2**30, "this test"))
+    monkeypatch.setattr(_launch, "_begin", pytest.fail)
+    with pytest.raises(ValueError, match=r"seeds = 10000.*the state and the measurements"):
+        start(build(local_sgd), seeds=10_000, seed_strategy="loop", metrics={"loss": metrics.loss(1)})
 
 
 @pytest.mark.slow

@@ -223,6 +223,9 @@ def _lay_out(
     gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
     num_devices = 1 if mesh is None else mesh.size
     check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
+    if strategy == "loop":  # each lane has buffers of the size that a batch has for all
+        buffers = jax.eval_shape(partial(_program.make, program.metrics, given.values))
+        check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
     return Layout(program, feed, key, state, given, num_lanes, strategy, folder, shared if strategy == "vmap" else None)
 
 

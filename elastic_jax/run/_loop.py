@@ -164,6 +164,8 @@ def is_host_fed(data: Any) -> bool:
 
 CHUNK_SECONDS = 0.3
 """Target duration of a chunk: short enough to interrupt the run, long enough to make the host's overhead negligible."""
+LANE_SECONDS = 0.01
+"""Target duration of a chunk for each lane, if that is longer; the host needs about a millisecond to handle one."""
 MAX_GROWTH = 16
 """Largest ratio between the lengths of two consecutive chunks."""
 SIDE_BY_SIDE_BYTES = 2**30
@@ -301,7 +303,7 @@ class Loop:
             return self.chunk
         if not self.last_length:
             return 1
-        affordable = int(CHUNK_SECONDS / max(self.seconds_per_step, 1e-9))
+        affordable = int(max(CHUNK_SECONDS, LANE_SECONDS * len(self.lanes)) / max(self.seconds_per_step, 1e-9))
         return max(1, min(affordable, MAX_GROWTH * self.last_length))
 
     def _last_step_with_room(self) -> int:

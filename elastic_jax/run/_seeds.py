@@ -24,8 +24,8 @@ from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
 
 NOT_BATCHED = ("rbg", "unsafe_rbg")
 """Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
-LOOP_BYTES = 2**12
-"""Bytes of work for each lane that a loop must save in each of them; it starts, measures and saves them one by one."""
+LOOP_BYTES = 2**13
+"""On the CPU, L lanes are looped only above L times so many bytes each: a loop starts and saves them one by one."""
 ACCELERATOR_BYTES = 2**26
 """Bytes that an accelerator is assumed to move in the time in which it starts the operations of a step."""
 
