@@ -138,7 +138,7 @@ def ours(monkeypatch):
         ({"worker_weights": None}, "differ from federated averaging"),
         ({"step_size": 0.0099}, "differ from federated averaging"),
         ({"period": 5}, "differ from federated averaging"),
-        ({"num_sampled": 9}, "each must draw 10 anew"),
+        ({"num_sampled": 9}, "each must draw its own 10"),
     ],
 )
 def test_sampled_rounds_are_timed_only_if_they_do_the_agreed_work(ours, monkeypatch, bug, message):

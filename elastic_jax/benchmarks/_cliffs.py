@@ -47,7 +47,7 @@ class Job(NamedTuple):
     num_workers: int = 8
     widths: tuple[int, ...] = DEEP
     arguments: Mapping[str, Any] = {}
-    """Of the variant's `build`."""
+    """Arguments of the variant's `build`."""
     mixing: Callable[[int], mixings.Mixing] | None = None
     """Makes one more argument, from the number of workers."""
     chunk: int = 200
@@ -58,7 +58,7 @@ class Job(NamedTuple):
     is_host_fed: bool = False
     batch_size: int = 32
     num_examples: int | None = None
-    """Of all workers; by default a batch for each, and at least 2,048."""
+    """Examples of all workers; by default a batch for each, and at least 2,048."""
     alpha: float | None = None
     """Concentration of a Dirichlet split; None for equal shards."""
 
@@ -149,7 +149,7 @@ def _classifier(job: Job) -> tuple[base.Problem, Any]:
 
 
 def _runner(job: Job) -> Callable[..., run.Result]:
-    """Return `run.run` for a job, which still needs `num_steps`; each call starts anew."""
+    """Return `run.run` for a job, which still needs `num_steps`; each call is a new run."""
     n, key = job.num_workers, jax.random.key(0)
     if len(job.widths) == 1:  # not `problems.quadratic`, whose loss the compiler does not fuse with the read of a view
         oracle = oracles.from_loss(lambda x, batch: 0.5 * jnp.sum((x - batch) ** 2))

@@ -14,7 +14,7 @@ import work
 NUM_DEVICES = min(os.cpu_count() or 1, work.NUM_SAMPLED)
 """For the backend "pmap", which gives a client to each device."""
 os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} --xla_force_host_platform_device_count={NUM_DEVICES}"
-jax.config.update("jax_pmap_no_rank_reduction", False)  # FedJAX expects the shards of `pmap` to have no device axis
+jax.config.update("jax_pmap_no_rank_reduction", False)  # FedJAX expects shards of `pmap` without a device axis
 BACKENDS = ("jit", "pmap")
 
 

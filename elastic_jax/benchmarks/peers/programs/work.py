@@ -107,10 +107,10 @@ def check_rounds(two_rounds: Callable[[list[Shard]], tuple[Any, Any]]) -> None:
     drawn, params = two_rounds(shards)
     first, second = (set(map(int, workers)) for workers in drawn)
     if not len(first) == len(second) == NUM_SAMPLED or first == second:
-        raise ValueError(f"the rounds have the workers {first} and {second}; each must draw {NUM_SAMPLED} anew")
+        raise ValueError(f"the rounds have the workers {first} and {second}; each must draw its own {NUM_SAMPLED}")
     start, as_tree = ravel_pytree(SAMPLED.params())
     step = jax.jit(lambda x, batch: x - STEP_SIZE * jax.grad(lambda x: loss_of_pixels(as_tree(x), batch))(x))
-    server = start
+    server: Any = start
     for workers in (first, second):
         sent = []
         for pixels, labels in (shards[worker] for worker in workers):
