@@ -10,6 +10,7 @@ from typing import Any
 import fedjax
 import jax
 import work
+from fedjax.core.client_samplers import UniformGetClientSampler
 
 NUM_DEVICES = min(os.cpu_count() or 1, work.NUM_SAMPLED)
 """For the backend "pmap", which gives a client to each device."""
@@ -32,7 +33,7 @@ def rounds(backend: str, shards: list[work.Shard]) -> Callable[[int], tuple[Any,
             grad, fedjax.optimizers.sgd(work.STEP_SIZE), fedjax.optimizers.sgd(1.0), batches
         )
     clients = fedjax.InMemoryFederatedData({b"%d" % number: {"x": x, "y": y} for number, (x, y) in enumerate(shards)})
-    sampler = fedjax.client_samplers.UniformGetClientSampler(clients, work.NUM_SAMPLED, seed=0)
+    sampler = UniformGetClientSampler(clients, work.NUM_SAMPLED, seed=0)
     start = algorithm.init(jax.device_put(work.SAMPLED.params()))
 
     def compute(length: int) -> tuple[Any, Any]:
