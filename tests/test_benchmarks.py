@@ -8,6 +8,7 @@ import os
 import stat
 import sys
 import time
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -241,3 +242,9 @@ def test_a_part_of_a_page_is_replaced_in_place(tmp_path):
     words = page.read_text().split()
     assert [word for word in words if word in ("1", "2", "3", "4", "More.")] == ["3", "4", "More."]
     assert list(_benchmarks.read_parts(page)) == ["a", "b"]
+
+
+def test_a_device_is_written_but_not_read(monkeypatch):
+    """Reading /dev/zero or /dev/full would fill the memory."""
+    monkeypatch.setattr(Path, "read_text", lambda *_, **__: pytest.fail("it is read"))
+    _benchmarks.write_part(Path(os.devnull), "a", "make it", ["1"])

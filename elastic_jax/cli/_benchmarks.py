@@ -257,7 +257,7 @@ def markdown_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> lis
 
 def read_parts(file: Path) -> dict[str, str]:
     """Return {name: text with its marks} of the parts of a page, in order; {} where the file does not exist."""
-    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    text = file.read_text(encoding="utf-8") if file.is_file() else ""  # a device such as /dev/zero never ends
     return {part[1]: part[0] for part in PART.finditer(text)}
 
 
@@ -276,6 +276,6 @@ def write_part(file: Path, name: str, command: str, lines: Iterable[str]) -> Non
         lines: of the section.
     """
     part = "\n".join(["", f"<!-- {name}: begin (made by `{command}`) -->", *lines, f"<!-- {name}: end -->", ""])
-    text = file.read_text(encoding="utf-8") if file.exists() else "# Benchmarks\n"
+    text = file.read_text(encoding="utf-8") if file.is_file() else "# Benchmarks\n"
     old = read_parts(file).get(name)
     file.write_text(text + part if old is None else text.replace(old, part), encoding="utf-8")
