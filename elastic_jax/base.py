@@ -324,7 +324,7 @@ class Shards(NamedTuple):
     """An on-device data set, split over workers."""
 
     examples: PyTree
-    """[n, m, ...]: the examples of each worker in order, padded to the longest shard."""
+    """[n, m, ...]: the examples of each worker in order, padded to the longest shard, maybe on demand."""
     sizes: Array
     """int32[n]: the number of real examples of each worker, at most m."""
 
@@ -336,7 +336,7 @@ class Problem(NamedTuple):
     init: Callable[[Array], Params]
     """`init(key) -> params`: a starting point."""
     data: PyTree
-    """The `data` argument of `step`; leaves have a leading worker axis."""
+    """The `data` argument of `step`; leaves have a leading worker axis, but see `data.shard` for unequal shards."""
     objective: Callable[[Params, PyTree], Array]
     """`objective(params, data) -> float[]`: the exact value of f on all training data."""
     evaluate: Callable[[Params], dict[str, Array]]

@@ -36,6 +36,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from elastic_jax import base
 from elastic_jax._core import arguments, layouts, limits, pooling
 from elastic_jax._core.jax_internals import compile_collectives_again, process_allgather
+from elastic_jax._methods import packing
 from elastic_jax.base import Pooled, PyTree, Stacked, StackedSlots
 
 AXIS = layouts.AXIS
@@ -198,13 +199,15 @@ def place(state: PyTree, mesh: Mesh) -> PyTree:
 def place_data(data: PyTree, mesh: Mesh) -> PyTree:
     """Split data whose leaves are [n, ...] (as in `base.Shards`) over the devices of a mesh by worker.
 
-    Devices that share a worker each hold all of its data.
+    Devices that share a worker each hold all of its data. Shards are padded to the longest, so that each device has the
+    examples of its own workers.
 
     Raises:
         TypeError, ValueError: a leaf is not an array of numbers, or the size of its first axis is not a multiple of the
             number of devices; the message names it.
     """
     check_mesh("mesh", mesh)
+    data = packing.padded(data)
     _check_rows(arguments.arrays("data", data), mesh, "data")
     return jax.tree.map(partial(_put, sharding=NamedSharding(mesh, PartitionSpec(AXIS))), data)
 

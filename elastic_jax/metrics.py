@@ -26,7 +26,7 @@ from jax import Array
 from elastic_jax import clocks, links, optimizers, stacked
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._methods import curvature as curvatures
-from elastic_jax._methods import noise, outer_momentum, rounds, timing
+from elastic_jax._methods import noise, outer_momentum, packing, rounds, timing
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -582,7 +582,7 @@ def _training_data(moment: Moment, problem: Problem) -> PyTree:
 
     An argument of the step can be sharded, and is not copied into the program as a constant would be.
     """
-    given, known = (jax.tree.map(jnp.shape, data) for data in (moment.data, problem.data))
+    given, known = (jax.tree.map(jnp.shape, packing.shapes(data)) for data in (moment.data, problem.data))
     return moment.data if given == known else problem.data
 
 

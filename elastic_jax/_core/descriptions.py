@@ -108,7 +108,7 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
         return record(value.func) | {name: record(item) for name, item in given.items()}
     if hasattr(value, "_asdict"):
         left_out = UNRECORDED.get(type(value).__name__, ())
-        return {name: record(item) for name, item in value._asdict().items() if name not in left_out}
+        return {name: record(item) for name, item in _fields(value).items() if name not in left_out}
     if isinstance(value, Mapping):
         return {str(name): record(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):
@@ -120,6 +120,12 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
     if callable(value):
         return _function(value)
     return type(value).__name__
+
+
+def _fields(value: Any) -> Mapping[str, Any]:
+    """Return the fields of a named tuple; one that computes them on demand has a cheaper stand-in for records."""
+    fields: Mapping[str, Any] = getattr(type(value), "_as_recorded", type(value)._asdict)(value)
+    return fields
 
 
 def _function(function: Any) -> dict[str, Any]:
@@ -193,7 +199,7 @@ def as_data(part: Any) -> Any:
         bound = {name: as_data(value) for name, value in part.keywords.items()}
         return {"function": part.func.__qualname__, **bound}
     if hasattr(part, "_asdict"):
-        return {name: as_data(value) for name, value in part._asdict().items()}
+        return {name: as_data(value) for name, value in _fields(part).items()}
     if isinstance(part, dict):
         return {str(name): as_data(value) for name, value in part.items()}
     if isinstance(part, (list, tuple)):

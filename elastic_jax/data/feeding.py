@@ -10,13 +10,14 @@ import math
 import operator
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import jax
 import numpy as np
 
 from elastic_jax._core import arguments
+from elastic_jax._core.arrays import native
 from elastic_jax.base import PyTree
 from elastic_jax.data.dataset import Dataset
 from elastic_jax.data.splits import count, partition
@@ -49,6 +50,7 @@ def batches(
     Returns:
         An iterator over pytrees of NumPy arrays [n, b, ...], with the dtypes of `examples`. It has `get_state` and
         `set_state`, with which `run.run` gives a resumed run the same batches as an uninterrupted one, for any `start`.
+        If few workers are active in a step, `run.run` reads and transfers only their rows of each batch.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range, before the first batch.
@@ -66,7 +68,7 @@ def batches(
     batch_size = arguments.integer("batch_size", batch_size, low=1)
     start = arguments.integer("start", start, low=0, high=math.inf)
     parts = partition(count(examples), num_workers=num_workers, split=split, labels=labels, alpha=alpha, seed=seed)
-    return _Batches(jax.tree.map(np.asarray, examples), parts, batch_size, seed, start)
+    return Batches(jax.tree.map(np.asarray, examples), parts, batch_size, seed, start)
 
 
 def grain_batches(
@@ -235,22 +237,71 @@ def _stack(trees: Any) -> PyTree:
     return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
 
 
-class _Batches(Iterator[PyTree]):
+class Batches(Iterator[PyTree]):
     """The iterator of `batches`."""
 
     def __init__(self, examples: PyTree, parts: list[np.ndarray], batch_size: int, seed: int, start: int) -> None:
+        """Take NumPy arrays [m, ...], the indices of each worker's examples, and the checked arguments of `batches`."""
         self._examples, self._batch_size, self._seed, self._next = examples, batch_size, seed, start
         self._order = np.concatenate(parts)
         self._sizes = np.array([len(part) for part in parts])[:, None]
         self._firsts = np.cumsum(self._sizes)[:, None] - self._sizes
 
     def __next__(self) -> PyTree:
-        # The last 1 is needed because NumPy treats the seeds [seed, 0] and seed alike, and seed has drawn the
-        # partition.
-        rng = np.random.default_rng([self._seed, self._next, 1])
-        drawn = rng.integers(0, self._sizes, (len(self._sizes), self._batch_size))
+        drawn = self._draw_all(self._next)
         self._next += 1
         return jax.tree.map(operator.itemgetter(self._order[self._firsts + drawn]), self._examples)
+
+    def rows(self, first: int, workers: list[np.ndarray], length: int) -> list[np.ndarray]:
+        """Return some rows of the batches `first`, `first` + 1, ...; the position of the iterator stays.
+
+        Args:
+            first: >= 0, index of the first batch.
+            workers: for each leaf of the examples, int[s, k]: the rows of each of s batches.
+            length: >= s.
+
+        Returns:
+            For each leaf [length, k, b, ...], of which only the first s entries have a meaning.
+        """
+        wanted = np.concatenate(workers, axis=1)
+        chosen = np.zeros((length, wanted.shape[1], self._batch_size), np.int64)
+        for number, own in enumerate(wanted):
+            chosen[number] = self._draw(first + number, own)
+        chosen[: len(wanted)] += self._firsts[wanted]
+        by_leaf = np.split(self._order[chosen], np.cumsum([each.shape[1] for each in workers[:-1]], dtype=int), axis=1)
+        return [native(leaf[places]) for leaf, places in zip(jax.tree.leaves(self._examples), by_leaf, strict=True)]
+
+    def _generator(self, index: int) -> np.random.PCG64:
+        # The last 1 is needed because NumPy treats the seeds [seed, 0] and seed alike, and seed has drawn the
+        # partition.
+        return np.random.PCG64([self._seed, index, 1])
+
+    def _draw_all(self, index: int) -> np.ndarray:
+        """Return the places of a batch's examples in their shards, int64[n, b]."""
+        random = np.random.Generator(self._generator(index))
+        return random.integers(0, self._sizes, (len(self._sizes), self._batch_size))
+
+    def _draw(self, index: int, workers: np.ndarray) -> np.ndarray:
+        """Return `_draw_all(index)[workers]` several times as fast.
+
+        NumPy turns 32 random bits r into ⌊r · size / 2³²⌋, unless r · size mod 2³² < 2³² mod size: then it draws again,
+        which moves all later draws. So the bits of earlier workers are needed only to see that this does not happen.
+        """
+        row_of, sizes, limits = self._drawing
+        rows = row_of[workers]
+        num = (int(rows.max()) + 1) * self._batch_size
+        bits = self._generator(index).random_raw((num + 1) // 2).astype("<u8", copy=False).view("<u4")[:num]
+        if (bits * sizes[:num] < limits[:num]).any():
+            return self._draw_all(index)[workers]
+        places: np.ndarray = bits.reshape(-1, self._batch_size)[rows] * self._sizes[workers] >> 32
+        return places
+
+    @cached_property
+    def _drawing(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """The row of each worker among the random bits, and size and 2³² mod size for each of their numbers."""
+        draws = self._sizes[:, 0] > 1  # a shard of one example takes no bits, and any give it the place 0
+        sizes = np.repeat([*self._sizes[draws, 0], 1], self._batch_size)
+        return np.cumsum(draws) - draws, sizes.astype(np.uint32), (2**32 % sizes).astype(np.uint32)
 
     def get_state(self) -> dict[str, int]:
         """Return the current position, in the format of grain's iterators."""

@@ -10,9 +10,15 @@ import numpy as np
 
 from elastic_jax._core import arguments
 from elastic_jax._core.arrays import native
+from elastic_jax._methods import packing
 from elastic_jax.base import PyTree, Shards
 
 SPLITS = ("iid", "by_label", "dirichlet")
+MOST_PADDING = 1 / 3
+"""Padding, as a fraction of the examples, above which shards are stored without it."""
+FEW_WORKERS = 16
+SMALL_PADDING_BYTES = 2**26
+"""The shards of up to `FEW_WORKERS` workers are also padded if that takes at most so many bytes."""
 
 
 def shard(
@@ -37,8 +43,10 @@ def shard(
         min_size: see `partition`.
 
     Returns:
-        A `Shards` with leaves [n, longest, ...], padded by repeating each shard from its start. It needs the memory of
-        n · longest examples, which can be many times m for a Dirichlet split with small alpha.
+        A `Shards` whose `examples` are [n, longest, ...], padded by repeating each shard from its start. If padding
+        would add more than a third, as in most Dirichlet splits, it is not stored, unless n <= 16 and it takes at most
+        64 MiB. Oracles and objectives then read the m examples alone, and the padded ones are made when you ask for
+        `examples`. Not all leaves of such shards are [n, ...]: to `jax.vmap` over workers, take `Shards(*shards)`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -62,13 +70,20 @@ def shard(
         seed=seed,
         min_size=min_size,
     )
-    longest = max(map(len, parts))
-    rows = np.stack([np.resize(part, longest) for part in parts])
-    return Shards(
+    examples, sizes = jax.tree.map(np.asarray, examples), np.array([len(part) for part in parts], np.int32)
+    n, longest = len(parts), int(sizes.max())
+
+    def on_device(rows: np.ndarray) -> PyTree:
         # unlike `jnp.asarray`, this compiles nothing; it may use the memory of the given array, which is a new one
-        examples=jax.tree.map(lambda leaf: jax.device_put(native(np.asarray(leaf)[rows])), examples),
-        sizes=jax.device_put(np.array([len(part) for part in parts], np.int32)),
-    )
+        return jax.tree.map(lambda leaf: jax.device_put(native(leaf[rows])), examples)
+
+    padding = n * longest / num_examples - 1
+    padding_bytes = padding * sum(leaf.nbytes for leaf in jax.tree.leaves(examples))
+    if padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES):
+        return Shards(on_device(np.stack([np.resize(part, longest) for part in parts])), jax.device_put(sizes))
+    firsts, owners = np.cumsum(sizes, dtype=np.int32) - sizes, np.repeat(np.arange(n, dtype=np.int32), sizes)
+    sizes, firsts, owners = jax.device_put((sizes, firsts, owners))
+    return packing.Packed(sizes, firsts, owners, on_device(np.concatenate(parts)), (n, num_examples, longest))
 
 
 def partition(

@@ -24,6 +24,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import devices, stacked
 from elastic_jax._core import arguments, descriptions, layouts
+from elastic_jax._methods import packing
 from elastic_jax.base import Oracle, Params, PyTree
 from elastic_jax.oracles import batches, forward_pass, microbatches, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
@@ -213,6 +214,7 @@ def _batch(oracle: Any, data: PyTree) -> PyTree:
     known, size = oracle.keywords["value_and_grad"].batch, oracle.keywords["batch_size"]
     if known is not None:
         return known
+    data = packing.shapes(data)
     rows, first, leading = (data, 1, ()) if size is None else (getattr(data, "examples", ()), 2, (size,))
     return jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct((*leading, *jnp.shape(leaf)[first:]), jnp.result_type(leaf)), rows

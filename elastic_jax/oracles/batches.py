@@ -13,6 +13,7 @@ from jax import Array
 
 from elastic_jax._core import arguments
 from elastic_jax._core.jax_internals import Tracer
+from elastic_jax._methods import packing
 from elastic_jax.base import PyTree, Shards
 
 
@@ -34,6 +35,7 @@ def draw(
     if workers is not None and workers.shape[0] == count_workers(data):
         workers = None
     if batch_size is None:
+        data = packing.padded(data) if workers is None else data
         batches = data if workers is None else jax.tree.map(lambda leaf: _rows(leaf, workers), data)
         return (batches, keys) if takes_key else (batches,)
     shards = _check_shards(data, batch_size)
@@ -43,7 +45,13 @@ def draw(
     chosen = jax.vmap(lambda key, size: jax.random.randint(key, (batch_size,), 0, size, dtype=jnp.int32))(
         keys_batch, sizes
     )
-    batches = jax.tree.map(lambda leaf: _examples(leaf, workers, chosen), shards.examples)
+    if isinstance(shards, packing.Packed):
+        firsts = shards.firsts
+        if workers is not None:  # one that is out of range begins after the end
+            firsts = jnp.asarray(firsts).at[workers].get(mode="fill", fill_value=shards.shape[1])
+        batches = jax.tree.map(lambda leaf: _rows(jnp.asarray(leaf), firsts[:, None] + chosen), shards.pool)
+    else:
+        batches = jax.tree.map(lambda leaf: _examples(leaf, workers, chosen), shards.examples)
     return (batches,) if key_pairs is None else (batches, key_pairs[:, 1])
 
 
@@ -67,7 +75,8 @@ def count_workers(data: PyTree) -> int | None:
     Raises:
         ValueError: if leaves have different numbers of rows, or are scalars.
     """
-    rows = {jnp.shape(leaf)[:1] for leaf in jax.tree.leaves(arguments.arrays("data", data))}
+    data = packing.shapes(arguments.arrays("data", data))
+    rows = {jnp.shape(leaf)[:1] for leaf in jax.tree.leaves(data)}
     if len(rows) > 1 or () in rows:
         shapes = jax.tree.map(jnp.shape, data)
         raise ValueError(f"data has leaves of shapes {shapes}; every leaf must have the worker axis first, [n, ...]")
@@ -94,7 +103,7 @@ def _check_shards(data: PyTree, batch_size: int) -> Shards:
             f"data is a {type(data).__name__}; with a batch_size the oracle draws from {kind}. For "
             "batches from the host, build the problem, or the oracle, with batch_size=None"
         )
-    lengths = {jnp.shape(leaf)[1:2] for leaf in jax.tree.leaves(data.examples)}
+    lengths = {jnp.shape(leaf)[1:2] for leaf in jax.tree.leaves(packing.shapes(data).examples)}
     is_counted = jnp.ndim(data.sizes) == 1 and jnp.issubdtype(data.sizes.dtype, jnp.integer)
     if len(lengths) != 1 or () in lengths or not is_counted:
         raise ValueError(f"data = {arguments.describe(data)}; it must be {kind}, every leaf with the same m")

@@ -18,6 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import stacked
 from elastic_jax._core import layouts
+from elastic_jax._methods import packing
 from elastic_jax.base import PyTree
 from elastic_jax.oracles import batches
 
@@ -51,7 +52,7 @@ def spread(
     )
     if layouts.devices_per_worker(mesh) > 1:
         evaluate = partial(_together, evaluate, mesh, (layouts.MODEL_AXIS,))
-    if batches.count_workers(data) in (None, k):
+    if batches.count_workers(data) in (None, k) and not packing.is_in(data):
         # all workers are active: each group has the data of its own workers, and draws only from them
         return by_group(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
     # replicate these few numbers, because every leaf of the views needs them

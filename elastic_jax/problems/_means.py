@@ -19,6 +19,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import jax_internals
+from elastic_jax._methods.packing import Packed
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import Weighted, forward_pass
 
@@ -42,6 +43,18 @@ def of_values(values: Array | Weighted, is_real: Array | bool = True) -> Weighte
     total = jnp.sum(weight, axis=-1)
     weighted = weight * jnp.where(weight != 0, value.astype(dtype), 0)
     return Weighted(jnp.sum(weighted, axis=-1) / jnp.where(total != 0, total, 1), total)
+
+
+def of_workers(values: Array | Weighted, shards: Packed) -> Array:
+    """Return the mean over workers of the mean of their values, float[m]; workers of weight 0 are left out."""
+    n = shards.shape[0]
+    if not isinstance(values, Weighted):
+        dtype = jnp.float64 if values.dtype == jnp.float64 else jnp.float32
+        return (jnp.sum(values.astype(dtype) / shards.sizes.astype(dtype)[shards.owners]) / n).astype(values.dtype)
+    value, weight = of_values(jax.tree.map(lambda leaf: leaf[:, None], values))
+    totals = jax.ops.segment_sum(weight, shards.owners, n, indices_are_sorted=True)
+    shares = weight / jnp.where(totals != 0, totals, 1)[shards.owners]
+    return jnp.sum(shares * value) / jnp.sum(totals != 0, dtype=value.dtype)
 
 
 def fault(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -18,10 +19,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import data
+from elastic_jax import data, stacked
 from elastic_jax._core import arguments, limits, products
+from elastic_jax._methods.packing import Packed
 from elastic_jax.base import Params, Problem, PyTree, Shards
 from elastic_jax.keys import unrolled
+from elastic_jax.problems import _means
 
 Loss = Callable[[Params, PyTree], Array]
 """`loss(params, batch) -> float[]`: the mean over the batch, leaves [b, ...], plus terms that do not depend on the
@@ -51,18 +54,25 @@ class Moments(NamedTuple):
 
 def enumerate_grads(problem: Problem, params: Params) -> Params:
     """Return the gradient of every example of every worker at `params` [...]: [n, m, ...]; padding repeats examples."""
+    return jax.vmap(partial(_grads, problem, params))(problem.data.examples)
+
+
+def _grads(problem: Problem, params: Params, examples: PyTree) -> Params:
+    """Return the gradient of each of the examples [m, ...]."""
     value_and_grad = problem.oracle.keywords["value_and_grad"]  # type: ignore[attr-defined]  # of oracles.from_loss
 
     def of_example(example: PyTree) -> Params:
         return value_and_grad(params, jax.tree.map(lambda leaf: leaf[None], example), num_microbatches=1)[1]
 
-    return jax.vmap(jax.vmap(of_example))(problem.data.examples)
+    return jax.vmap(of_example)(examples)
 
 
 def moments(problem: Problem, params: Params) -> Moments:
     """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
-    grads, sizes = enumerate_grads(problem, params), problem.data.sizes
     batch_size = problem.oracle.keywords["batch_size"]  # type: ignore[attr-defined]  # of oracles.from_loss
+    if isinstance(problem.data, Packed):
+        return _moments_of_pool(_grads(problem, params, problem.data.pool), problem.data, batch_size)
+    grads, sizes = enumerate_grads(problem, params), problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
     flat = jnp.concatenate([leaf.reshape(n, longest, -1) for leaf in jax.tree.leaves(grads)], axis=2)
     is_real = jnp.arange(longest, dtype=jnp.int32)[None] < sizes[:, None]
@@ -75,12 +85,27 @@ def moments(problem: Problem, params: Params) -> Moments:
     return Moments(mean, variance, variance + jnp.sum(flat_mean**2, axis=1))
 
 
+def _moments_of_pool(grads: Params, shards: Packed, batch_size: int) -> Moments:
+    """Return the moments from the gradients [m, ...] of all examples."""
+
+    def by_worker(values: Array) -> Array:
+        totals = jax.ops.segment_sum(values, shards.owners, shards.shape[0], indices_are_sorted=True)
+        return jax.vmap(jnp.divide)(totals, shards.sizes.astype(totals.dtype))
+
+    mean, norms_sq = jax.tree.map(by_worker, grads), jax.vmap(stacked.norm_sq)
+    offsets = jax.tree.map(lambda leaf, centre: leaf - centre[shards.owners], grads, mean)
+    variance = by_worker(norms_sq(offsets)) / batch_size
+    return Moments(mean, variance, variance + norms_sq(mean))
+
+
 def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
     """Return the exact f(params), float[]: the mean over workers of the mean loss over their examples."""
 
     def of_example(example: PyTree) -> Array:
         return loss(params, jax.tree.map(lambda leaf: leaf[None], example))
 
+    if isinstance(shards, Packed):
+        return _means.of_workers(jax.vmap(of_example)(shards.pool), shards)
     losses = jax.vmap(jax.vmap(of_example))(shards.examples)
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
@@ -221,6 +246,8 @@ def with_ones(found: Examples) -> Examples:
 
 def shard_features(shards: Shards) -> list[np.ndarray]:
     """Return the features of every worker without padding, float64[m_i, d]; they are the first leaf of the examples."""
+    if isinstance(shards, Packed):
+        return np.split(np.asarray(jax.tree.leaves(shards.pool)[0], np.float64), np.asarray(shards.firsts)[1:])
     features = np.asarray(jax.tree.leaves(shards.examples)[0], np.float64)
     return [rows[:size] for rows, size in zip(features, np.asarray(shards.sizes), strict=True)]
 

@@ -28,6 +28,7 @@ from jax.sharding import AbstractMesh, Mesh
 from elastic_jax import base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
 from elastic_jax._core.jax_internals import Tracer
+from elastic_jax._methods import packing
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
 from elastic_jax.oracles import Weighted, forward_pass, on_mesh
@@ -240,7 +241,8 @@ def build(
         mesh=mesh,
     )
     size = batch_size or 2
-    batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), shards.examples)
+    rows = packing.shapes(shards).examples
+    batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), rows)
     oracle.keywords["value_and_grad"].batch = batch
     if not descriptions.is_ours(loss):  # the library's own are plain means, and keep no state
         _check(init, loss, batch, examples, takes_key=takes_key, measure=own_measure, is_prepared=prepare is not None)
@@ -365,7 +367,13 @@ def _objective(
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
     measure = partial(_differentiable, measure=measure)
-    losses = _values(prepared, shards.examples, layouts.mesh_of(params), measure=measure, block_size=block_size)["loss"]
+    values = partial(_values, prepared, mesh=layouts.mesh_of(params), measure=measure)
+    if isinstance(shards, packing.Packed):
+        # blocks as large as those of padded shards, which have at least one example of each worker
+        block_size = max(block_size, shards.shape[0])
+        of_pool = values(jax.tree.map(lambda leaf: leaf[None], shards.pool), block_size=block_size)
+        return _means.of_workers(jax.tree.map(lambda leaf: leaf[0], of_pool["loss"]), shards)
+    losses = values(shards.examples, block_size=block_size)["loss"]
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
         of_workers = _means.of_values(losses, is_real)

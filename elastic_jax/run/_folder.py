@@ -41,6 +41,7 @@ from elastic_jax import base, processes
 from elastic_jax._core import captured, checksums, descriptions, moved
 from elastic_jax._core.descriptions import as_record, checksum
 from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal, jit_fast_compile
+from elastic_jax._methods import packing
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric
@@ -256,10 +257,12 @@ def _rounds_alike(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 def fingerprint(tree: PyTree) -> list[str]:
     """Return, for each leaf, its path and checksum, so that a change of values is noticed.
 
-    It does not depend on where the leaves are. If they are split over processes, all of them must call this.
+    It does not depend on where the leaves are, nor on whether the padding of shards is stored. If leaves are split over
+    processes, all of them must call this.
     """
-    leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
-    return [f"{jax.tree_util.keystr(path)} {checksums.of_copies(leaf)[0]}".strip() for path, leaf in leaves]
+    leaves = jax.tree_util.tree_flatten_with_path(packing.mapped(packing.Packed.checksums, tree))[0]
+    sums = [(path, leaf if isinstance(leaf, str) else checksums.of_copies(leaf)[0]) for path, leaf in leaves]
+    return [f"{jax.tree_util.keystr(path)} {text}".strip() for path, text in sums]
 
 
 def write_atomically(path: Path, text: str) -> None:

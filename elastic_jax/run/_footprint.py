@@ -14,6 +14,7 @@ from jax.stages import Compiled
 from elastic_jax import base, devices, keys, oracles, stacked
 from elastic_jax._core import arguments, collectives, layouts, units
 from elastic_jax._core.jax_internals import for_large_arrays
+from elastic_jax._methods import packing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
@@ -113,6 +114,7 @@ def compile_loop(
 ) -> Compiled:
     """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter."""
     key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
+    data = data if mesh is None else packing.shapes(data)
     state = jax.eval_shape(algorithm.init, key, params)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
     program = _program.Program(algorithm, tuple((metrics or {}).items()), False, not is_small, mesh)

@@ -21,7 +21,7 @@ from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacke
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program, _seeds
+from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program, _reading, _seeds
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._footprint import share
@@ -196,6 +196,8 @@ def _lay_out(
         mesh = processes.get_default_mesh(algorithm.num_workers)
     if mesh is None and not processes.writes(processes.get_default_mesh()):
         folder = None  # every process computes the whole run, and only the first one saves it
+    if mesh is None:
+        data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
     feed = Feed(data, None if dry_run.recorder() else mesh)  # a dry run needs no copy on each device
     if check == "chunks" and feed.is_host_fed:
         raise ValueError(

@@ -2,7 +2,7 @@
 
 Data stay on the device, or come as one batch for each step. If the iterator of the batches has `get_state` and
 `set_state`, as those of `data.batches` and grain do, a resumed run restores its position from the checkpoint. For other
-iterators it skips the batches that were already used.
+iterators it skips the batches that were already used. Of `data.batches`, only some rows may be needed: see `_reading`.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ from elastic_jax._core import arguments, arrays, checksums, layouts
 from elastic_jax._core.opt_states import with_own_keys
 from elastic_jax._reports import console
 from elastic_jax.base import Params, PyTree
+from elastic_jax.data.feeding import Batches
 from elastic_jax.metrics import Running
-from elastic_jax.run import _program, _side_by_side
+from elastic_jax.run import _program, _reading, _side_by_side
 from elastic_jax.run._checkpoints import Checkpoints, Deferred
 from elastic_jax.run._history import History
 from elastic_jax.run._program import Core, Program, Shapes
@@ -58,6 +59,8 @@ class Feed:
         self._num_given = 0
         has_state = all(callable(getattr(self._batches, name, None)) for name in ("get_state", "set_state"))
         self._stateful: Any = self._batches if has_state else None
+        self.has_rows = type(self._batches) is Batches
+        """True if single rows of any batch can be read."""
         self._state_before: Any = None
         """State of the iterator before it returned the batch in `data`."""
         self.data: PyTree = None
@@ -98,6 +101,17 @@ class Feed:
             self.data = place(batch, self._mesh)
             if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
                 _check_shared_rows(name, self.data)
+
+    def rows(self, step: int, workers: list[np.ndarray], length: int) -> list[np.ndarray]:
+        """Return `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""
+        batches: Batches = self._stateful
+        return batches.rows(batches.get_state()["next_index"] - self._num_given + step, workers, length)
+
+    def pass_to(self, step: int) -> None:
+        """Move the iterator as if it had given the batches up to that of `step`; only if the feed `has_rows`."""
+        index = self._stateful.get_state()["next_index"] - self._num_given + step
+        self._state_before, self._num_given = {"next_index": index}, step + 1
+        self._stateful.set_state({"next_index": index + 1})
 
     def state_at(self, num_steps: int) -> Any:
         """Return the iterator state before the batch of step `num_steps`, which must be that in `data` or the next one.
@@ -170,8 +184,6 @@ MAX_GROWTH = 16
 """Largest ratio between the lengths of two consecutive chunks."""
 SIDE_BY_SIDE_BYTES = 2**30
 """Memory for intermediate results that all concurrently running lanes may use together."""
-NUM_AHEAD = 2
-"""Number of host-fed steps in flight: one is running, and the next one has its batch."""
 GATHERED_BYTES = 2**20
 """Size up to which every process gets the final parameters whole, although the devices of a worker share them."""
 
@@ -209,6 +221,8 @@ class Loop:
     _run: Compiled | _side_by_side.OneOfSeveral | None = field(default=None, init=False)
     """The compiled program, if several threads or runs share it."""
     _num_threads: int = field(default=1, init=False)
+    _window: int | None = field(default=None, init=False)
+    """Number of steps whose rows are sent at once, if only some rows of the host's batches are read."""
 
     def __post_init__(self) -> None:
         self.drained = self.done
@@ -219,6 +233,11 @@ class Loop:
         Reading the parameters compiles small programs, which would otherwise take time from other runs at the end.
         """
         given = self._arguments(self.lanes[0], self.done)
+        if self.feed.has_rows:
+            self._window = _reading.window_length(self.program, _reading.Given(*given))
+        if self._window is not None:
+            self.feed.data = jax.tree.map(arrays.copied, self.feed.data)  # NumPy's memory cannot be written in place
+            return
         meanwhile = partial(_final, self, strategy) if _is_small(self.cores()) else lambda: None
         self._run = _side_by_side.compiled(self.program, given, meanwhile=meanwhile)
 
@@ -230,12 +249,13 @@ class Loop:
         """
         start = time.perf_counter()
         if meanwhile is not None:
-            if self._run is None:  # JAX caches the result
+            if self._run is None and self._window is None:  # JAX caches the result
                 _program.compiled(self.program).lower(*self._arguments(self.lanes[0], self.done))
             meanwhile()
         for lane in self.lanes:
             jax.block_until_ready(self._advance(lane, self.done))
-        if len(self.lanes) > 1 and self.program.mesh is None and jax.default_backend() == "cpu":
+        is_on_cpu = self.program.mesh is None and jax.default_backend() == "cpu"
+        if len(self.lanes) > 1 and is_on_cpu and not self.feed.is_host_fed:
             self._start_threads_if_small()
         if self.may_stop and not self.program.is_checked:
             self._next_non_finite(self.lanes[0])
@@ -259,7 +279,10 @@ class Loop:
         end = int(processes.exchange(self.program.mesh, (end,))[0, 0])  # timings, and so lengths, differ by process
         start = time.perf_counter()
         begin, self.last_length = self.done, end - self.done
-        if self.feed.is_host_fed:
+        if self._window is not None:
+            self._advance_all(end)
+            self.feed.pass_to(min(end, self.num_steps - 1))
+        elif self.feed.is_host_fed:
             self._feed_to(end)
         elif self.program.is_checked or not self.may_stop:
             self._advance_all(end)
@@ -347,6 +370,12 @@ class Loop:
 
     def _advance(self, lane: Lane, end: int) -> Array:
         """Start the steps of one lane up to `end`; return an array to wait for."""
+        if self._window is not None:
+            given = _reading.Given(*self._arguments(lane, end))
+            lane.core, lane.buffers, _, self.feed.data, *_ = _reading.advance(
+                self.program, given, self.feed.rows, self._window
+            )
+            return lane.core.num_steps
         run = self._run or _program.compiled(self.program)
         lane.core, lane.buffers, num_steps = run(*self._arguments(lane, end))
         return num_steps
@@ -375,7 +404,7 @@ class Loop:
                 except BaseException:
                     self.done = step + 1  # so that the steps taken can be saved
                     raise
-            if len(in_flight) > NUM_AHEAD:
+            if len(in_flight) > _reading.NUM_AHEAD:
                 jax.block_until_ready(in_flight.popleft())
         jax.block_until_ready(list(in_flight))
 

@@ -1,0 +1,82 @@
+"""Find which rows of some arrays a traced program reads, without having these arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax._core import jax_internals
+from elastic_jax._core.jax_internals import ClosedJaxpr, JaxprEqn, Literal
+
+
+class UnknownRowsError(Exception):
+    """An array is read as a whole, or at rows that depend on its entries or on the pass of a loop."""
+
+
+class Table(NamedTuple):
+    """Stands for an array [n, ...]."""
+
+    rows: list[Array]
+    """int32[...] each: the rows that are read, in [0, n)."""
+
+
+def follow(closed: ClosedJaxpr, operands: Sequence[Any]) -> list[Any]:
+    """Evaluate a program as far as it does not depend on the entries of `Table`s, and add the rows read to these.
+
+    Operands and results are arrays, `Table`s, or None if they are unknown. All branches of a condition count.
+
+    Raises:
+        UnknownRowsError: see there.
+    """
+    values = dict(zip((*closed.jaxpr.constvars, *closed.jaxpr.invars), (*closed.consts, *operands), strict=True))
+
+    def value(variable: Any) -> Any:
+        return variable.val if isinstance(variable, Literal) else values[variable]
+
+    for equation in closed.jaxpr.eqns:
+        results = _results(equation, [value(variable) for variable in equation.invars])
+        values.update(zip(equation.outvars, results or [None] * len(equation.outvars), strict=True))
+    return [value(variable) for variable in closed.jaxpr.outvars]
+
+
+def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
+    """Return the results of an equation; None if all are unknown."""
+    name, params = equation.primitive.name, equation.params
+    if not any(each is None or isinstance(each, Table) for each in operands):
+        return jax_internals.bind(equation, operands)
+    if (inner := jax_internals.called_program(equation)) is not None:
+        return follow(inner, operands)
+    if not _has_table(operands):
+        return None
+    if name == "cond":
+        if any(_has_table(follow(branch, operands[1:])) for branch in params["branches"]):
+            raise UnknownRowsError(name)
+    elif name == "scan":
+        constants = operands[jax_internals.parts_of_scan(equation)[0]]
+        changing = operands[len(constants) :]
+        if _has_table(changing) or _has_table(follow(params["jaxpr"], constants + [None] * len(changing))):
+            raise UnknownRowsError(name)
+    elif (rows := _first_index(equation, operands)) is None or _has_table(operands[1:]):
+        raise UnknownRowsError(name)
+    else:
+        length = equation.invars[0].aval.shape[0]  # type: ignore[attr-defined]  # an array
+        operands[0].rows.append(jnp.clip(jnp.asarray(rows).astype(jnp.int32), 0, length - 1))
+    return None
+
+
+def _first_index(equation: JaxprEqn, operands: list[Any]) -> Any:
+    """Return the indices along the first axis if an equation reads single rows at known places; else None."""
+    name, params = equation.primitive.name, equation.params
+    if name not in ("dynamic_slice", "gather") or params["slice_sizes"][0] != 1 or not isinstance(operands[0], Table):
+        return None
+    if name == "dynamic_slice" or operands[1] is None:
+        return operands[1]
+    axes = params["dimension_numbers"].start_index_map
+    return operands[1][..., axes.index(0)] if 0 in axes else None
+
+
+def _has_table(values: Sequence[Any]) -> bool:
+    return any(isinstance(value, Table) for value in values)

@@ -1,0 +1,197 @@
+"""Give a run only the data that it reads: shards without padding, and of `data.batches` the rows of active workers.
+
+Steps and metrics always get a batch [n, b, ...] from `data.batches`. If they read few of its rows, it stays on the
+device as a table, and only these rows are renewed:
+
+1. `_foresee` finds the rows that the next steps read. It takes these steps without all that depends on the data.
+2. The host draws these rows for a window of several steps.
+3. `_advance` takes the steps of the window. Before each, it writes the rows into the table.
+
+Two programs may round differently, so that another worker arrives first than was foreseen. So `_advance` finds the rows
+again, from the true state, and stops if they differ. The host then starts anew from that step.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax import processes
+from elastic_jax._core import jax_internals, rows_read
+from elastic_jax._methods import packing
+from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.metrics import Metric
+from elastic_jax.run import _program
+from elastic_jax.run._program import Core, Program
+
+FEW_WORKERS = 8
+"""Up to so many workers get whole batches, since looking ahead takes time to compile."""
+HORIZON = 256
+"""Largest number of steps that are foreseen at once."""
+WINDOW_BYTES = 2**21
+"""Size of the rows of a window, unless those of one step are larger."""
+LONGEST_WINDOW = 64
+NUM_AHEAD = 2
+"""Number of host-fed programs in flight: one is running, and the next one has its data."""
+
+Draw = Callable[[int, list[np.ndarray], int], list[np.ndarray]]
+"""`draw(first step, workers, length)`, as `rows` of `data.batches`."""
+
+
+def padded_if_read_so(
+    algorithm: Algorithm, metrics: Mapping[str, Metric], key: Array, state: PyTree, data: PyTree
+) -> PyTree:
+    """Return the data, with all shards padded if a user's oracle, step or metric needs them so; else as they are."""
+    if not packing.is_in(data):
+        return data
+    program = Program(algorithm, tuple(metrics.items()), False, True, None)
+    try:
+        traced = jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data)
+    except Exception:  # such as `vmap` over the workers; any other error will come again
+        return packing.padded(data)
+    return packing.padded(data) if packing.are_padded_in(traced.jaxpr, data) else data
+
+
+class Given(NamedTuple):
+    """The arguments of `_program.advance` after the program."""
+
+    core: Core
+    buffers: dict[str, PyTree]
+    keys: Array
+    data: PyTree
+    begin: Any
+    end: Any
+    last: Any
+    may_stop: Any
+
+
+def window_length(program: Program, given: Given) -> int | None:
+    """Return the number of steps in a window; None if steps need whole batches."""
+    n = program.algorithm.num_workers
+    if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1:
+        return None
+    try:
+        foreseen = _foresee.eval_shape(program, given)
+    except rows_read.UnknownRowsError:
+        return None
+    if not 0 < max(workers.shape[1] for workers in foreseen) <= n // 2:
+        return None
+    pairs = zip(foreseen, jax.tree.leaves(given.data), strict=True)
+    num_bytes = sum(workers.shape[1] * leaf.nbytes // len(leaf) for workers, leaf in pairs)
+    return int(max(1, min(WINDOW_BYTES // max(1, num_bytes), LONGEST_WINDOW, foreseen[0].shape[0])))
+
+
+def advance(program: Program, given: Given, draw: Draw, length: int) -> Given:
+    """Take the steps of `_program.advance` in windows of `length` steps; core, buffers and data are donated."""
+    done, end = int(given.core.num_steps), int(given.end)
+    while True:
+        foreseen = jax.device_get(_foresee(program, given))
+        start, stop = done, min(end, done + len(foreseen[0]))
+        in_flight: deque[tuple[Array, int]] = deque()
+        for first in range(start, max(stop, start + 1), length):  # a window without steps compiles the program
+            until = min(stop, first + length)
+            workers = [each[first - start : until - start] for each in foreseen]
+            rows = draw(first, workers, length)
+            workers = [np.resize(each, (length, each.shape[1])) for each in workers]
+            window = _Window(np.int32(first), np.int32(start), workers, rows)
+            core, buffers, table, reached = _compiled(program)(*given._replace(end=np.int32(until)), window)
+            given = given._replace(core=core, buffers=buffers, data=table)
+            in_flight.append((reached, until))
+            if len(in_flight) > NUM_AHEAD and np.less(*in_flight.popleft()):
+                break
+        done = int(reached)
+        if done in (start, end):  # no step is taken after a non-finite loss
+            return given
+
+
+class _Window(NamedTuple):
+    """The rows of several steps; the lists have an entry for each leaf of the data."""
+
+    first: Any
+    """int32[]: the first step."""
+    certain: Any
+    """int32[]: the step whose rows were found from its true state."""
+    workers: list[Any]
+    """int32[length, k]."""
+    rows: list[Any]
+    """[length, k, b, ...]."""
+
+
+def _next_core(program: Program, given: Given) -> tuple[Core, dict[str, PyTree]]:
+    """Take one step with all measurements, and no loop around it."""
+    core, buffers, keys, data, begin, _, last, _ = given
+    return _program._step(program._replace(apart=()), keys, data, begin, last, (core, buffers))
+
+
+@partial(jax.jit, static_argnums=0, inline=True)
+def _workers(program: Program, given: Given) -> list[Array]:
+    """Return the rows that the next step and its measurements read, int32[k] for each leaf of the data."""
+    traced = jax_internals.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(given))
+    if traced.effects:  # they would happen twice
+        raise rows_read.UnknownRowsError("effects")
+    tables = [rows_read.Table([]) for _ in jax.tree.leaves(given.data)]
+    before, after = jax.tree.leaves(given[:3]), jax.tree.leaves(given[4:])
+    if any(isinstance(each, rows_read.Table) for each in rows_read.follow(traced, [*before, *tables, *after])):
+        raise rows_read.UnknownRowsError("the state keeps the batch")
+    return [jnp.concatenate([np.zeros(0, np.int32), *map(jnp.ravel, table.rows)]) for table in tables]
+
+
+@partial(jax.jit, static_argnums=0)
+def _foresee(program: Program, given: Given) -> list[Array]:
+    """Return `_workers` of the steps up to `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
+    first, now = given.core.num_steps, _workers(program, given)
+
+    def take_step(found: list[Array], core: Core, data: PyTree) -> tuple[list[Array], Core]:
+        own = given._replace(core=core, data=data)
+        write = partial(lax.dynamic_update_index_in_dim, index=core.num_steps - first, axis=0)
+        return jax.tree.map(write, found, _workers(program, own)), _next_core(program, own)[0]
+
+    carry = [jnp.zeros((HORIZON, len(workers)), jnp.int32) for workers in now], given.core
+    step, is_needed, is_read = jax_internals.needed_part(jax.make_jaxpr(take_step)(*carry, given.data), len(now))
+    if any(is_read):
+        return [workers[None] for workers in now]
+    needed = [leaf for leaf, is_in in zip(jax.tree.leaves(carry), is_needed, strict=True) if is_in]
+    one_pass = partial(jax_internals.eval_jaxpr, step.jaxpr, step.consts)
+    found: list[Array] = lax.fori_loop(0, jnp.minimum(given.end - first, HORIZON), lambda _, x: one_pass(*x), needed)
+    return found[: len(now)]
+
+
+@lru_cache(maxsize=32)
+def _compiled(program: Program) -> Callable[..., Any]:
+    return jax.jit(partial(_advance, program), donate_argnums=(0, 1, 3), compiler_options=jax_internals.in_place())
+
+
+def _advance(program: Program, *arguments: Any) -> tuple[Core, dict[str, PyTree], PyTree, Array]:
+    """Take the steps of a window while they read the foreseen rows; return core, buffers, table and steps taken."""
+    given, window = Given(*arguments[:-1]), arguments[-1]
+
+    def of_step(core: Core, tree: PyTree) -> PyTree:
+        place = core.num_steps - window.first
+        return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, place, keepdims=False), tree)
+
+    def should_continue(carry: tuple[Core, PyTree, PyTree]) -> Array:
+        core, t = carry[0], carry[0].num_steps
+        found = _workers(program, given._replace(core=core))
+        is_foreseen = jnp.all(jnp.concatenate(found) == jnp.concatenate(of_step(core, window.workers)))
+        has_rows = (t >= window.first) & (is_foreseen | (t == window.certain))
+        return has_rows & _program._should_continue(program, given.end, given.may_stop, carry[:2])
+
+    def take_step(carry: tuple[Core, PyTree, PyTree]) -> tuple[Core, PyTree, PyTree]:
+        core, buffers, table = carry
+        leaves, treedef = jax.tree.flatten(table)
+        workers, rows = of_step(core, (window.workers, window.rows))
+        written = jax.tree.map(lambda leaf, at, new: leaf.at[at].set(new, mode="clip"), leaves, workers, rows)
+        table = jax.tree.unflatten(treedef, written)
+        own = given._replace(core=core, buffers=buffers, data=table, end=core.num_steps + 1)
+        return *_program.advance(program, *own)[:2], table
+
+    start = given.core, given.buffers, given.data
+    core, buffers, table = lax.while_loop(jax_internals.pruned(should_continue), take_step, start)
+    return core, buffers, table, jnp.copy(core.num_steps)

@@ -1,0 +1,192 @@
+"""Very unequal shards cost what their examples cost, and give the results of padded shards."""
+
+import json
+import pickle
+import tracemalloc
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from elastic_jax import base, costs, data, devices, metrics, oracles, problems, run, stacked
+from elastic_jax._methods.packing import Packed
+from elastic_jax.algorithms import federated_averaging_sgd, synchronous_sgd
+from elastic_jax.data import splits
+from elastic_jax.problems import finite_sum, supervised
+from elastic_jax.run import _folder
+
+N, M = 40, 400
+RANDOM = np.random.default_rng(0)
+EXAMPLES = {"x": RANDOM.normal(size=(M, 6)), "y": np.arange(M, dtype=np.int32) % 4}
+SPLIT = {"num_workers": N, "split": "dirichlet", "alpha": 0.05, "labels": EXAMPLES["y"]}
+X = jnp.asarray(RANDOM.normal(size=6))
+KEY = jax.random.key(0)
+
+
+def loss(params, batch):
+    return jnp.mean((jnp.tanh(batch["x"] @ params) - batch["y"].astype(params.dtype)) ** 2)
+
+
+def masked_loss(params, batch):
+    """Only the labels 2 and 3 count, so some workers have the weight 0."""
+    weights = jnp.maximum(batch["y"] - 1, 0).astype(params.dtype)
+    return oracles.Weighted(jnp.sum(weights * (batch["x"] @ params) ** 2) / weights.sum(), weights.sum())
+
+
+def build(loss=loss, **more):
+    return supervised.build(init=lambda _: X, loss=loss, examples=EXAMPLES, batch_size=2, **SPLIT, **more)
+
+
+def with_padding(make):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(splits, "MOST_PADDING", np.inf)
+        return make()
+
+
+@pytest.fixture(scope="module")
+def pair():
+    """The same problem without and with padding."""
+    packed, padded = build(), with_padding(build)
+    assert (type(packed.data), type(padded.data)) == (Packed, base.Shards)
+    return packed, padded
+
+
+def assert_same(found, expected, rtol=0.0):
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=rtol, strict=True), found, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("alpha", [0.5, 0.1, 0.01])
+def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha):
+    examples, labels = np.ones((5000, 500), np.float32), np.arange(5000) % 10
+    tracemalloc.start()
+    shards = data.shard(examples, num_workers=500, split="dirichlet", labels=labels, alpha=alpha)
+    _folder.fingerprint(shards)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert examples.nbytes <= stacked.num_bytes(shards) <= 1.01 * examples.nbytes
+    assert peak <= 1.5 * examples.nbytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["log_cosh", "logistic", "mlp", "nonconvex_logistic"])
+def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name, monkeypatch):
+    monkeypatch.setattr(finite_sum, "LARGEST_SOLVED", 0)
+    digits = data.load("digits")
+    dataset = (digits.train_inputs, digits.train_targets % 2) if name == "nonconvex_logistic" else digits
+    make = partial(problems.problem(name).build, num_workers=100, batch_size=2, dataset=dataset)
+    unequal = partial(make, split="dirichlet", alpha=0.05)
+    equal, packed, padded = make(), unequal(), with_padding(unequal)
+    shapes = jax.eval_shape(equal.init, KEY)
+
+    def flops(problem):
+        return costs.of(jax.make_jaxpr(jax.value_and_grad(problem.objective))(shapes, problem.data)).flops
+
+    assert flops(packed) <= 1.2 * flops(equal) < flops(padded) / 2
+    assert packed.constants == padded.constants
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", [loss, masked_loss])
+def test_the_objective_and_its_gradient_are_those_of_padded_shards(own):
+    both = build(own), with_padding(partial(build, own))
+    assert_same(*(jax.value_and_grad(problem.objective)(X, problem.data) for problem in both), rtol=1e-12)
+
+
+@pytest.mark.slow
+def test_finite_sums_are_those_of_padded_shards(pair):
+    def exact(problem):
+        value = finite_sum.objective(X, problem.data, loss=loss)
+        return value, finite_sum.moments(problem, X), finite_sum.enumerate_grads(problem, X)
+
+    assert_same(*(jax.jit(partial(exact, problem))() for problem in pair), rtol=1e-11)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [range(N), [7, 39, 7], [-1, N]])
+@pytest.mark.parametrize("batch_size", [2, None])
+def test_a_key_draws_the_same_batches(pair, workers, batch_size):
+    """Also for a worker that is out of range; without a batch size, each gets its padded row."""
+    workers = jnp.asarray(workers, jnp.int32)
+    draw = jax.jit(partial(oracles.batches.draw, batch_size=batch_size, takes_key=False))
+    found, expected = (draw(jax.random.split(KEY, len(workers)), problem.data, workers) for problem in pair)
+    if batch_size is None and N in workers:
+        found, expected = jax.tree.map(lambda leaf: leaf[0], (found, expected))
+    assert_same(found, expected)
+
+
+USES = {
+    "examples": lambda shards: shards.examples["x"][3, : shards.sizes[3]],
+    "unpacked": lambda shards: (*shards, shards[0], shards[-1], shards._asdict()),
+    "replaced": lambda shards: shards._replace(sizes=shards.sizes - 1),
+    "one worker": lambda shards: jax.tree.map(lambda leaf: leaf[5], shards),
+    "some workers": lambda shards: jax.tree.map(lambda leaf: leaf[2:5], shards),
+    "shuffled": lambda shards: jax.tree.map(lambda leaf: leaf[np.arange(N)[::-1]], shards),
+    "traced worker": lambda shards: jax.jit(lambda own, i: jax.tree.map(lambda leaf: leaf[i], own))(shards, 4),
+    "converted": lambda shards: jax.tree.map(lambda leaf: leaf * 2 if leaf.dtype == float else leaf, shards).examples,
+    "stacked": lambda shards: jax.tree.map(lambda *leaves: jnp.stack(leaves), shards, shards).examples,
+    "as an argument": lambda shards: jax.jit(lambda own: own.examples)(shards),
+    "as a constant": lambda shards: (jax.jit(lambda: shards.examples)(), shards.examples),
+    "on the host": lambda shards: jax.device_get(shards).examples,
+    "pickled": lambda shards: tuple(pickle.loads(pickle.dumps(shards))),
+    "placed": lambda shards: devices.place_data(shards, devices.make_mesh(4)),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("use", USES)
+def test_programs_see_padded_shards(use):
+    make = partial(data.shard, EXAMPLES, **SPLIT)
+    assert isinstance(make(), Packed)
+    assert_same(USES[use](make()), USES[use](with_padding(make)))
+
+
+def mapped_oracle(keys, views, shards, workers):
+    return jax.vmap(lambda view, own: jax.value_and_grad(loss)(view, own.examples))(views, shards)
+
+
+def indexing_oracle(keys, views, shards, workers):
+    return jax.vmap(jax.value_and_grad(loss))(views, jax.tree.map(lambda leaf: leaf[workers, :2], shards.examples))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("oracle", [mapped_oracle, indexing_oracle, None])
+def test_a_run_pads_shards_once_if_an_oracle_reads_them_so(pair, oracle):
+    """Otherwise every step would pad them, or fail."""
+    measured = {"is_packed": metrics.metric(lambda moment: isinstance(moment.data, Packed), 1)}
+    algorithm = synchronous_sgd.build(oracle or (lambda *given: pair[0].oracle(*given)), num_workers=N)
+    start = partial(run.run, algorithm, X, num_steps=3, key=KEY, metrics=measured, progress=False)
+    found, expected = (start(problem.data) for problem in pair)
+    assert_same(found.params, expected.params, rtol=1e-13)
+    assert found.history["is_packed"][1].all() == (oracle is None)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_run_resumes_with_or_without_padding_and_a_mesh(pair, tmp_path):
+    packed, padded = build(), pair[1]
+
+    def start(problem, num_steps, **more):
+        algorithm = federated_averaging_sgd.build(problem.oracle, num_workers=N, num_sampled=4, period=2)
+        measured = {"f": metrics.objective(problem, 1)}
+        return run.run(
+            algorithm, X, problem.data, num_steps=num_steps, key=KEY, metrics=measured, progress=False, **more
+        )
+
+    def recorded():
+        record = json.loads((tmp_path / "config.json").read_text())["run"]
+        return [record[name] for name in ("data", "measures", "metrics")]
+
+    start(padded, 3, run_dir=tmp_path)
+    with_padded = recorded()
+    start(packed, 6, run_dir=tmp_path)
+    assert recorded() == with_padded
+    with pytest.warns(UserWarning, match="1 -> 4 devices"):
+        start(packed, 9, run_dir=tmp_path, mesh=devices.make_mesh(4))
+    with pytest.warns(UserWarning, match="4 -> 1 devices"):
+        found = start(packed, 12, run_dir=tmp_path)
+    expected = start(padded, 12)
+    assert_same((found.params, found.history["f"][1]), (expected.params, expected.history["f"][1]), rtol=1e-12)
+    assert "_examples" not in vars(packed.data), "the padding was made"
