@@ -89,9 +89,10 @@ def test_a_batch_keeps_every_condition_or_the_loss_is_noticed(name):
     assert batched == alone or strategy == "loop"
 
 
-@pytest.mark.parametrize("module", some([scaffnew_sgd, ia2_sgd]))
-def test_a_shared_schedule_keeps_the_conditions_that_depend_on_it(module):
-    algorithm = build(module)
+@pytest.mark.parametrize("wrap", [lambda step: step, jax.jit])
+def test_a_shared_schedule_keeps_the_conditions_that_depend_on_it(wrap):
+    algorithm = build(scaffnew_sgd)
+    algorithm = algorithm._replace(step=wrap(algorithm.step))
     alone, batched = conditions_in_a_batch(algorithm, jax.random.split(KEY), seeds=3, share_schedule=True)
     assert batched == alone > 0
 
@@ -235,7 +236,7 @@ def test_large_states_are_looped_and_many_small_ones_batched():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("module", [ia2_sgd, adasync_sgd])
+@pytest.mark.parametrize("module", [scaffnew_sgd, adasync_sgd])
 def test_conditions_that_depend_on_the_seed_are_looped_if_they_guard_much(module, monkeypatch):
     assert strategy(module, 20, seeds=1000) == "vmap"
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")

@@ -12,14 +12,7 @@ from typing import Any, NamedTuple
 import jax
 from jax import Array
 
-from elastic_jax._core.jax_internals import (
-    Jaxpr,
-    JaxprEqn,
-    Var,
-    called_program,
-    eval_jaxpr,
-    parts_of_scan,
-)
+from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Var, bind, called_program, parts_of_scan
 
 
 class Flow(NamedTuple):
@@ -99,26 +92,32 @@ def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
     Both are key[2]. `vmap` batches an array as a whole, so a shared key of the schedule needs an array of its own.
     """
 
-    def call(*given: Array) -> Any:
-        closed, shapes = jax.make_jaxpr(lambda _, *others: step(*others), return_shape=True)(*given)
-        schedule, keys = closed.jaxpr.invars[:2]
-        equations = [new for old in closed.jaxpr.eqns for new in _redirected(old, keys, schedule)]
-        results = eval_jaxpr(closed.jaxpr.replace(eqns=equations), closed.consts, *jax.tree.leaves(given))
+    def call(schedule: Array, keys: Array, *others: Any) -> Any:
+        program, shapes = jax.make_jaxpr(step, return_shape=True)(keys, *others)
+        results = _evaluate(program, jax.tree.leaves((keys, others)), keys, schedule)
         return jax.tree.structure(shapes).unflatten(results)
 
     return call
 
 
-def _redirected(equation: JaxprEqn, keys: Var, schedule: Var) -> list[JaxprEqn]:
-    """Return the equations that compute the same, but take the first of two `keys` from `schedule`."""
-    if not equation.invars or equation.invars[0] is not keys:
-        return [equation]
-    if equation.primitive.name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
-        return [equation.replace(invars=[schedule])]
-    if equation.primitive.name == "unstack":  # `first, second = keys`, in newer versions of JAX
-        first, second = equation.outvars
-        return [
-            equation.replace(invars=[schedule], outvars=[first, Var(second.aval)]),
-            equation.replace(outvars=[Var(first.aval), second]),
-        ]
-    return [equation]
+def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
+    """Evaluate a closed jaxpr, but take the first of the two `keys` from `schedule`, also in nested calls."""
+    jaxpr = program.jaxpr
+    known = dict(zip((*jaxpr.constvars, *jaxpr.invars), (*program.consts, *arguments), strict=True))
+
+    def read(atoms: Sequence[Any]) -> list[Any]:
+        return [known[each] if isinstance(each, Var) else each.val for each in atoms]
+
+    for equation in jaxpr.eqns:
+        name, operands = equation.primitive.name, read(equation.invars)
+        has_keys = any(each is keys for each in operands)
+        if has_keys and name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
+            results = bind(equation, [schedule])
+        elif has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX
+            results = [schedule[0], keys[1]]
+        elif has_keys and (called := called_program(equation)) is not None:
+            results = _evaluate(called, operands, keys, schedule)
+        else:
+            results = bind(equation, operands)
+        known.update(zip(equation.outvars, results, strict=True))
+    return read(jaxpr.outvars)
