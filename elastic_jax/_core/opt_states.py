@@ -46,7 +46,7 @@ def init_optimizers(
         local_params: [n, ...]; with `num_workers`, one set [...] from which all workers start.
         key: key[], of `init` or of a step; optimisers that draw random numbers then draw different ones for each worker
             and key. None: every worker has the state that `optimizer.init` returns.
-        num_workers: n >= 1, for a variant that has no row of parameters for each worker; none is then allocated.
+        num_workers: n >= 1, to start all workers without allocating n copies of the parameters.
 
     Raises:
         ValueError: `num_workers` is out of range.
