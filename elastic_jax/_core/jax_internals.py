@@ -81,7 +81,9 @@ def in_place() -> dict[str, Any]:
     By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
     or a metric is enough to break. With these options it orders the write after the reads. Results do not change.
     """
-    return known_options({f"xla_{jax.default_backend()}_copy_insertion_use_region_analysis": True})
+    ordered = known_options({f"xla_{jax.default_backend()}_copy_insertion_use_region_analysis": True})
+    # A later pass turns small loops into calls and forgets their order: such a loop could read a new value for the old.
+    return ordered and {**ordered, "xla_disable_hlo_passes": "small-while-loop-hoisting"}
 
 
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
