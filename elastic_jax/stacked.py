@@ -234,6 +234,11 @@ def put_row(rows: PyTree, index: Array, row: PyTree) -> PyTree:
     )
 
 
+def fill_rows(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
+    """Replace each of the rows [n, ...] where `is_filled` bool[n] is True by `row` [...]; the others cost nothing."""
+    return (_fill_all if num_bytes(rows) < _LARGE_TABLE_BYTES else _fill_one_by_one)(rows, is_filled, row)
+
+
 def where(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
     """Choose the tree `first` if `is_first` bool[] is True, otherwise `second`; both are computed."""
     return jax.tree.map(partial(jnp.where, is_first), first, second)
@@ -409,6 +414,27 @@ def _read(rows: PyTree, indices: Array) -> PyTree:
     if not is_traced or num_bytes(rows) < max(_LARGE_TABLE_BYTES, 2 * num_bytes(taken)):
         return taken
     return lax.cond(lax.optimization_barrier(False), partial(jax.tree.map, jnp.zeros_like), lambda same: same, taken)
+
+
+def _fill_all(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
+    return where_rows(is_filled, broadcast(like(row, rows), len(is_filled)), rows)
+
+
+@jax.custom_jvp
+def _fill_one_by_one(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
+    places = jnp.arange(len(is_filled), dtype=jnp.int32)
+
+    def put_next(_: Array, carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
+        place = jnp.min(jnp.where(is_filled & (places > carry[1]), places, len(places)))
+        return put_row(carry[0], place, row), place
+
+    return lax.fori_loop(0, jnp.sum(is_filled), put_next, (rows, jnp.int32(-1)))[0]
+
+
+@_fill_one_by_one.defjvp
+def _fill_tangents(given: tuple[Any, ...], tangents: tuple[Any, ...]) -> tuple[PyTree, PyTree]:
+    """Select the tangents, since JAX cannot differentiate a loop of unknown length in reverse mode."""
+    return _fill_one_by_one(*given), _fill_all(tangents[0], given[1], tangents[2])
 
 
 def _take(leaf: Array, indices: Array) -> Array:

@@ -98,3 +98,13 @@ def test_messages_that_are_added_one_by_one_can_be_differentiated(monkeypatch):
     one_by_one = gradient()
     monkeypatch.setattr(channels, "FEW_SLOTS", 100)
     np.testing.assert_allclose(one_by_one, gradient(), rtol=1e-12)
+
+
+@pytest.mark.parametrize("num_filled", [0, 1, 7, N])
+def test_filled_rows_of_a_large_table_and_their_gradient(num_filled):
+    random = np.random.default_rng(num_filled)
+    rows, row, is_filled = random.normal(size=(N, D)), random.normal(size=D), random.permutation(N) < num_filled
+    np.testing.assert_array_equal(stacked.fill_rows(rows, is_filled, row), np.where(is_filled[:, None], row, rows))
+    of_rows, of_row = jax.grad(lambda rows, row: jnp.sum(stacked.fill_rows(rows, is_filled, row)), (0, 1))(rows, row)
+    np.testing.assert_array_equal(of_rows, np.broadcast_to(~is_filled[:, None], rows.shape))
+    np.testing.assert_array_equal(of_row, np.full(D, num_filled))

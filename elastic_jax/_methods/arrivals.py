@@ -58,11 +58,12 @@ class Arrival(NamedTuple):
     def read_again(self, key: Array, state: Any, clock: Clock, link: links.Link, is_begun: Any = None) -> Any:
         """End the step: the worker, or all in `is_begun` bool[n], read x_{t+1} of `state` and begin a gradient."""
         num_steps = state.num_steps + 1
-        old, new = (state.snapshots, state.read_steps), (state.params, num_steps)
         if is_begun is None:
+            old, new = (state.snapshots, state.read_steps), (state.params, num_steps)
             snapshots, read_steps = stacked.put_row(old, self.worker, new)
         else:
-            snapshots, read_steps = stacked.where_rows(is_begun, stacked.broadcast(new, len(is_begun)), old)
+            snapshots = stacked.fill_rows(state.snapshots, is_begun, state.params)
+            read_steps = jnp.where(is_begun, num_steps, state.read_steps)
         jobs = self.restart(key, state.jobs, clock, links.round_trip_seconds(link, state.params), is_begun)
         return state._replace(num_steps=num_steps, snapshots=snapshots, read_steps=read_steps, jobs=jobs)
 

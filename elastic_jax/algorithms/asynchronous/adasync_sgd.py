@@ -186,22 +186,10 @@ def _read_again(
         is_begun, jobs = is_full & resting, lax.cond(is_full, all_begin, lambda: jobs)
     return state._replace(
         num_steps=state.num_steps + 1,
-        snapshots=_read(state.snapshots, is_begun, state.params) if waiting.endswith("_async") else (),
+        snapshots=stacked.fill_rows(state.snapshots, is_begun, state.params) if waiting.endswith("_async") else (),
         read_steps=jnp.where(is_begun, state.num_steps + 1, state.read_steps),
         jobs=jobs,
     )
-
-
-def _read(snapshots: PyTree, is_begun: Array, params: Params) -> PyTree:
-    """Write `params` into the rows of workers that start again, one by one: other rows cost nothing."""
-    number = jnp.sum(is_begun.astype(jnp.int32))
-    first = jnp.argmax(is_begun)[None].astype(jnp.int32)
-    order = lax.cond(
-        number > 1,
-        lambda: jnp.argsort(~is_begun, stable=True).astype(jnp.int32),
-        lambda: jnp.broadcast_to(first, is_begun.shape),
-    )
-    return lax.fori_loop(0, number, lambda place, rows: stacked.put_row(rows, order[place], params), snapshots)
 
 
 def _loss(oracle: Oracle, params: Params, data: PyTree, num_workers: int) -> Array:
