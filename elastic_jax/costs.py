@@ -64,7 +64,7 @@ class Cost(NamedTuple):
     memory: float = 0.0
     """Peak memory in bytes, without the arguments."""
     is_complete: bool = True
-    """False if a loop was counted once, because its number of iterations depends on computed values."""
+    """False if a loop that gets more than integers was counted once, because its length depends on computed values."""
 
     def times(self, number: float) -> Cost:
         """Return the cost of repeating the program, which needs no more memory."""
@@ -236,7 +236,11 @@ def _of_while(equation: JaxprEqn, known: Known) -> Cost:
         num_iterations = None if begin is None or end is None else max(0.0, end - begin)
     own = [*equation.invars[num_condition : num_condition + num_body], *[None] * len(carry)]
     iteration = _of_jaxpr(body, _known_inputs(body, own, known))
-    return iteration._replace(is_complete=False) if num_iterations is None else iteration.times(num_iterations)
+    if num_iterations is not None:
+        return iteration.times(num_iterations)
+    # a search among integers, as for the participants of a round, does not compute with the model
+    kinds = {getattr(getattr(each.aval, "dtype", None), "kind", None) for each in equation.invars}
+    return iteration if kinds <= {"i", "u"} else iteration._replace(is_complete=False)
 
 
 def _of_operation(equation: JaxprEqn, *, is_written: bool) -> Cost:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from jax import lax
 
-from elastic_jax import costs, devices
+from elastic_jax import costs, devices, mixings
 
 
 def cost(function, *args):
@@ -65,6 +65,12 @@ def test_a_loop_of_unknown_length_counts_once_and_is_reported():
     found = cost(lambda x: lax.while_loop(lambda x: jnp.sum(x) < 1e9, lambda x: x @ x, x), jnp.ones((64, 64)))
     assert not found.is_complete
     assert found.flops == pytest.approx(2 * 64**3, rel=0.05)
+
+
+def test_the_search_for_participants_does_not_make_the_estimate_a_lower_bound():
+    assert cost(
+        lambda key: mixings.draw_participants(key, num_workers=999, num_sampled=3), jax.random.key(0)
+    ).is_complete
 
 
 def test_a_branch_counts_as_often_as_it_is_taken():
