@@ -94,6 +94,12 @@ def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = Fals
     return base.Communication(waits=waits, is_sent_first=is_sent_first, cycle=period * mixing.block)
 
 
+def _messages_until_mixed(moment: Any, *, mixing: Mixing, period: int) -> nonzeros.Entries | None:
+    found = nonzeros.listed(mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period)
+    return found and found._replace(values=jnp.where(found.values != 0, 0, -1))
+
+
+@nonzeros.listed_by(_messages_until_mixed)
 def _until_mixed(moment: Any, *, mixing: Mixing, period: int) -> Array:
     matrix = mixing.matrix(base.split_key(moment.key).schedule, moment.num_steps // period)
     return jnp.where(matrix != 0, 0, -1)
@@ -353,13 +359,17 @@ def cycle(matrices: Sequence[Any]) -> Mixing:
     """
     table = arguments.matrices("matrices", matrices, _doubly_stochastic)
     # a block may begin at any position in the cycle
-    products = [reduce(lambda done, matrix: matrix @ done, np.roll(table, -first, 0)) for first in range(len(table))]
+    factors = [nonzeros.as_factor(matrix) for matrix in table]
+    blocks = (
+        reduce(lambda done, factor: factor @ done, factors[first + 1 :] + factors[:first], table[first])
+        for first in range(len(table))
+    )
     return Mixing(
         partial(_mix_cycle, matrices=table),
         partial(_cycle_matrix, matrices=table),
         partial(_cycle_messages, counts=np.stack([_num_others(matrix) for matrix in table])),
         table.shape[1],
-        1.0 - max(_lost_energy(product.T @ product) for product in products),
+        1.0 - max(_lost_energy(block.T @ block) for block in blocks),
         block=len(table),
         constant_matrix=table[0] if len(table) == 1 else None,
     )
@@ -447,11 +457,17 @@ def _mix_cycle(key: Array, num_mixings: Array, rows: PyTree, *, matrices: np.nda
     return lax.switch(num_mixings % len(matrices), branches, rows) if len(branches) > 1 else branches[0](rows)
 
 
+def _constant_entries(key: Array, num_mixings: Array, *, matrix: np.ndarray) -> nonzeros.Entries | None:
+    return products.entries_in_turn(key, num_mixings, matrices=np.asarray(matrix)[None])
+
+
+@nonzeros.listed_by(_constant_entries)
 def _constant_matrix(key: Array, num_mixings: Array, *, matrix: np.ndarray) -> Array:
     del key, num_mixings
     return jnp.asarray(matrix)
 
 
+@nonzeros.listed_by(products.entries_in_turn)
 def _cycle_matrix(key: Array, num_mixings: Array, *, matrices: np.ndarray) -> Array:
     del key
     return jnp.asarray(matrices)[num_mixings % len(matrices)]
@@ -555,10 +571,18 @@ def _draw_partners(key: Array, num_mixings: Array, partners: np.ndarray) -> Arra
 
 
 def _mix_pairs(key: Array, num_mixings: Array, rows: PyTree, *, partners: np.ndarray) -> PyTree:
-    matrix = _pairs_matrix(key, num_mixings, partners=partners)
-    return products.product(matrix, rows)
+    n = partners.shape[1]
+    if nonzeros.is_sparse(2 * n, n * n):
+        return products.paired(rows, _draw_partners(key, num_mixings, partners))
+    return products.product(_pairs_matrix(key, num_mixings, partners=partners), rows)
 
 
+def _pairs_entries(key: Array, num_mixings: Array, *, partners: np.ndarray) -> nonzeros.Entries:
+    n = partners.shape[1]
+    return nonzeros.Entries(np.arange(n), _draw_partners(key, num_mixings, partners), np.full(n, 0.5))
+
+
+@nonzeros.listed_by(_pairs_entries)
 def _pairs_matrix(key: Array, num_mixings: Array, *, partners: np.ndarray) -> Array:
     drawn = _draw_partners(key, num_mixings, partners)
     own = jnp.eye(partners.shape[1])
@@ -728,7 +752,7 @@ def _best_rates(laplacians: np.ndarray, budget: float) -> np.ndarray:
 def _lost(step: float, *, laplacians: np.ndarray, rates: np.ndarray) -> float:
     """Return 1 - p, from E[WᵀW] = (I - a L̄)² + a² Σ_l p_l (1 - p_l) L_l²."""
     mean = np.tensordot(rates, laplacians, 1)
-    spread = np.tensordot(rates * (1 - rates), laplacians @ laplacians, 1)
+    spread = 2 * np.tensordot(rates * (1 - rates), laplacians, 1)  # L² = 2 L for a matching
     whole = np.eye(len(mean)) - step * mean
     return _lost_energy(whole @ whole + step**2 * spread)
 
@@ -745,6 +769,17 @@ def _draw(key: Array, rates: np.ndarray) -> Array:
     return jax.random.bernoulli(key, jnp.asarray(rates))
 
 
+def _entries(
+    key: Array, num_mixings: Array, *, step: float, laplacians: np.ndarray, rates: np.ndarray
+) -> nonzeros.Entries | None:
+    del num_mixings
+    if (edges := nonzeros.of_all(laplacians)) is None:  # it has the diagonal, since every worker has a neighbour
+        return None
+    total = products.tensordot(_draw(key, rates).astype(float), jnp.asarray(edges.values), 1)
+    return edges._replace(values=jnp.asarray(edges.rows == edges.columns, float) - step * total)
+
+
+@nonzeros.listed_by(_entries)
 def _matrix(key: Array, num_mixings: Array, *, step: float, laplacians: np.ndarray, rates: np.ndarray) -> Array:
     del num_mixings
     total = products.tensordot(_draw(key, rates).astype(float), jnp.asarray(laplacians), 1)
@@ -754,8 +789,10 @@ def _matrix(key: Array, num_mixings: Array, *, step: float, laplacians: np.ndarr
 def _mix(
     key: Array, num_mixings: Array, rows: PyTree, *, step: float, laplacians: np.ndarray, rates: np.ndarray
 ) -> PyTree:
-    matrix = _matrix(key, num_mixings, step=step, laplacians=laplacians, rates=rates)
-    return products.product(matrix, rows)
+    matrix = partial(_matrix, step=step, laplacians=laplacians, rates=rates)
+    if len(laplacians[0]) > 1 and (weights := nonzeros.listed(matrix, key, num_mixings)):
+        return products.sparse_product(weights, rows)
+    return products.product(matrix(key, num_mixings), rows)
 
 
 def _num_messages(key: Array, num_mixings: Array, *, laplacians: np.ndarray, rates: np.ndarray) -> Array:

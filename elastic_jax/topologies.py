@@ -497,9 +497,9 @@ def mix(topology: Topology, rows: PyTree) -> PyTree:
     """Return W X, leaf by leaf: [n, ...] -> [n, ...].
 
     If all workers of a grid have the same relative neighbours (rings, tori) and these are few, W is applied by rolls.
-    They cost O(n d), and only neighbours communicate if workers are spread over devices. With more than 2,048 workers
-    and at most 128 neighbours each, only the rows of neighbours are read. Any other W is applied by a matrix product in
-    full precision.
+    They cost O(n d), and only neighbours communicate if workers are spread over devices. Otherwise, if less than one
+    entry of W in 16 is not zero, only the rows of neighbours are read, at a cost of O(d) for each edge. Any other W is
+    applied by a matrix product in full precision.
     """
     return products.product_or_rolls(topology.mixing_matrix, topology.grid, rows)
 

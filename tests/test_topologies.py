@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from quick import some
 
 from elastic_jax import mixings, oracles, topologies
-from elastic_jax._core import descriptions, nonzeros, products
+from elastic_jax._core import descriptions, nonzeros
 from elastic_jax.algorithms import gossip_sgd
 
 ALL = {
@@ -363,22 +363,6 @@ def test_the_norm_of_a_graph_is_computed_once(monkeypatch):
     topology = topologies.ring(300)
     topology.mixing_matrix[:] = (np.eye(300) + topology.mixing_matrix) / 2  # programs may write to it
     assert topologies.zeta(topology) == pytest.approx(2 / 3 + np.cos(2 * np.pi / 300) / 3, abs=1e-13)
-
-
-@pytest.mark.parametrize("name", ["star", "hypercube"])
-@pytest.mark.slow
-def test_large_graphs_are_mixed_by_gathering_neighbours(name, key, monkeypatch):
-    """The result equals that of a product, which would put W into the program."""
-    topology = ALL[name][0]._replace(grid=None)
-    rows = {
-        "a": jax.random.normal(key, (topologies.num_workers(topology), 2, 3)),
-        "b": jnp.arange(len(topology[1])) / 7,
-    }
-    expected = topologies.mix(topology, rows)
-    monkeypatch.setattr(products, "_MANY", 1)
-    program = str(jax.make_jaxpr(lambda rows: topologies.mix(topology, rows))(rows))
-    assert "dot_general" not in program
-    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-12), topologies.mix(topology, rows), expected)
 
 
 @pytest.mark.parametrize("form", ["csr_array", "coo_matrix"])

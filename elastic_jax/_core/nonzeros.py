@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from elastic_jax._core import limits
 
+Function = TypeVar("Function", bound=Callable[..., Any])
+
 WHOLE = 256
 """Largest number of workers for which matrices are decomposed densely, which takes milliseconds."""
 MOST_WORKERS = 1 << 15
 """Largest number of workers in a graph: W is a dense array of n² numbers, here 8 GiB."""
+SPARSE = 16
+"""A matrix is used by its non-zeros if it has more than so many entries for each; products are faster per entry."""
 _RESTARTS = 150
 """Restarts of Lanczos' method with 20 vectors; the products with W take about a second for 10,000 workers."""
 _BEYOND = 1e-6
@@ -27,13 +32,13 @@ _NORMS: dict[bytes, float] = {}
 
 
 class Entries(NamedTuple):
-    """The non-zeros of a matrix [n, n], row by row."""
+    """The non-zeros of a matrix [n, n], row by row; those that change from step to step are traced."""
 
-    rows: np.ndarray
-    """int64[m]."""
-    columns: np.ndarray
-    """int64[m]."""
-    values: np.ndarray
+    rows: Any
+    """int[m]."""
+    columns: Any
+    """int[m]."""
+    values: Any
     """[m]."""
 
 
@@ -41,6 +46,51 @@ def entries(matrix: np.ndarray) -> Entries:
     """Return the non-zeros of a matrix, including entries that are not finite."""
     places = np.flatnonzero(matrix != 0)  # on booleans it is three times as fast
     return Entries(*np.divmod(places, matrix.shape[1]), matrix.reshape(-1)[places])
+
+
+def is_sparse(num_nonzeros: int, num_entries: int) -> bool:
+    """Return whether a matrix is best used by its non-zeros; never for up to 32 workers with a neighbour each."""
+    return SPARSE * num_nonzeros < num_entries
+
+
+def as_factor(matrix: np.ndarray) -> Any:
+    """Return a matrix [n, n] in the form in which `@` with a dense one is fastest."""
+    is_large = len(matrix) > WHOLE and is_sparse(4 * int(np.count_nonzero(matrix)), matrix.size)
+    return _sparse(entries(matrix), len(matrix)) if is_large else matrix
+
+
+def of_all(matrices: np.ndarray) -> Entries | None:
+    """Return the places where any of the matrices [c, n, n] is not zero, with values [c, m]; None if they are many."""
+    is_used = np.asarray(matrices.any(axis=0))
+    if not is_sparse(int(np.count_nonzero(is_used)), is_used.size):
+        return None
+    rows, columns, _ = entries(is_used)
+    return Entries(rows, columns, matrices[:, rows, columns])
+
+
+def listed_by(listing: Callable[..., Entries | None]) -> Callable[[Function], Function]:
+    """Decorate a function that returns a matrix with one that lists its entries, given the same arguments.
+
+    The list has all that matter off the diagonal, in any order; it may be None if they are many. Since it belongs to
+    the function, a part whose function is replaced does not keep a list that no longer fits.
+    """
+
+    def decorate(function: Function) -> Function:
+        vars(function)["listing"] = listing
+        return function
+
+    return decorate
+
+
+def listed(function: Callable[..., Any], *given: Any) -> Entries | None:
+    """Return the entries of `function(*given)` without making that matrix; None if it cannot list them."""
+    bound = function if isinstance(function, partial) else partial(function)
+    listing = getattr(bound.func, "listing", None)
+    # `functools.wraps` copies the attribute to a function that may return something else
+    if listing is None or hasattr(bound.func, "__wrapped__"):
+        return None
+    found: Entries | None = listing(*bound.args, *given, **bound.keywords)
+    return found
 
 
 def empty(num_workers: int, dtype: Any) -> np.ndarray:
@@ -92,15 +142,15 @@ def asymmetry(matrix: np.ndarray, nonzero: Entries) -> float:
 
 def zeta(matrix: np.ndarray, nonzero: Entries) -> float:
     """Return ‖W - J‖₂ of a symmetric matrix whose rows sum to 1, given its non-zeros; results are cached."""
-    n, is_sparse = len(matrix), 8 * len(nonzero.rows) < matrix.size
-    content = hashlib.blake2b(f"{n} {is_sparse}".encode(), digest_size=16)
-    for part in nonzero if is_sparse else [matrix]:
+    n, are_few = len(matrix), 8 * len(nonzero.rows) < matrix.size
+    content = hashlib.blake2b(f"{n} {are_few}".encode(), digest_size=16)
+    for part in nonzero if are_few else [matrix]:
         content.update(np.ascontiguousarray(part).data)
     key = content.digest()
     if key not in _NORMS:
         # limited to the time of a dense decomposition
         restarts = min(_RESTARTS, 5 + n**3 // (400 * max(1, len(nonzero.rows))))
-        _NORMS[key] = _largest(_sparse(nonzero, n) if is_sparse else matrix, restarts)
+        _NORMS[key] = _largest(_sparse(nonzero, n) if are_few else matrix, restarts)
     return _NORMS[key]
 
 

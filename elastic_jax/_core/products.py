@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import nonzeros, pooling
+from elastic_jax._core import layouts, nonzeros, pooling
 
 PyTree = Any
 
@@ -46,9 +46,8 @@ def like(tree: PyTree, other: PyTree) -> PyTree:
 
 FEW = 5
 """Number of neighbours, including the worker itself, up to which rows are always rolled; enough for a torus."""
-_MANY, _MOST_NEIGHBOURS = 2048, 128
-"""With more workers than the first and at most so many neighbours as the second, only neighbours are read; otherwise W
-is a constant of the program."""
+_AT_ONCE = 32
+"""Number of neighbours whose rows are added in one pass over the result; more take longer to compile."""
 
 
 def product_or_rolls(
@@ -60,17 +59,34 @@ def product_or_rolls(
     shifts = _shifts(matrix, weights, grid)
     if shifts is not None:
         return jax.tree.map(lambda leaf: _by_rolls(leaf, matrix[0], shifts, grid, is_relative=is_relative), rows)
-    max_neighbours = int(np.bincount(weights.rows).max(initial=0))
-    if len(matrix) > _MANY and max_neighbours <= _MOST_NEIGHBOURS:
-        return _by_neighbours(rows, weights, max_neighbours, is_relative=is_relative)
+    n = len(matrix)
+    is_new = np.append(True, np.any(matrix[1:] != matrix[:-1], axis=1))  # a group that averages has equal rows
+    if is_grouped := n > 2 * nonzeros.SPARSE and 2 * is_new.sum() <= n:
+        weights = nonzeros.entries(matrix[is_new])
+    is_sparse = is_grouped or nonzeros.is_sparse(len(weights.rows), n * n)
+
+    def mixed(leaf: Array) -> Array:
+        if not is_sparse:
+            return _by_product(leaf, matrix)
+        if not is_grouped:
+            return _by_entries(leaf, weights, n)
+        # in a real loop, or XLA would compute the sum of a group again for each of its workers
+        return _rows(_by_entries(leaf, weights, int(is_new.sum()), unroll=1), np.cumsum(is_new) - 1)
 
     def of_leaf(leaf: Array) -> Array:
         if not is_relative:
-            return _by_product(leaf, matrix)
+            return mixed(leaf)
         apart = leaf - leaf[:1]
-        return _by_product(apart, matrix) - apart
+        return mixed(apart) - apart
 
-    return _mixed(of_leaf, rows, len(matrix))
+    return _mixed(of_leaf, rows, n, is_sparse=is_sparse)
+
+
+def entries_in_turn(key: Array, number: Array, *, matrices: np.ndarray) -> nonzeros.Entries | None:
+    """List the entries of one of the matrices [c, n, n], which are used in turn; see `nonzeros.listed_by`."""
+    del key
+    found = nonzeros.of_all(matrices)
+    return found and found._replace(values=jnp.asarray(found.values)[number % len(matrices)])
 
 
 def product(matrix: Array, rows: PyTree) -> PyTree:
@@ -78,14 +94,55 @@ def product(matrix: Array, rows: PyTree) -> PyTree:
     return _mixed(_by_product, rows, len(matrix), matrix)
 
 
+def sparse_product(weights: nonzeros.Entries, rows: PyTree) -> PyTree:
+    """Return W X for the non-zeros of a matrix [n, n], whose values may be traced, and rows [n, ...]."""
+    n = len(jax.tree.leaves(rows)[0])
+
+    def of_leaf(leaf: Array, values: Array) -> Array:
+        return _by_entries(leaf, weights._replace(values=values), n)
+
+    return _mixed(of_leaf, rows, n, jnp.asarray(weights.values), is_sparse=True)
+
+
 def permuted(rows: PyTree, sources: Array) -> PyTree:
     """Return rows[sources] for a permutation int32[n], and rows [n, ...]."""
     return _mixed(partial(jnp.take, axis=0, mode="fill"), rows, len(sources), sources)
 
 
-def _mixed(of_leaf: Callable[..., Array], rows: PyTree, num_rows: int, *given: Array) -> PyTree:
-    """Return `of_leaf(leaf, *given)` for every leaf, each row of which may depend on all rows."""
-    if pooling.pays(rows, num_rows, instead_of=2 * num_rows):
+def paired(rows: PyTree, partners: Array) -> PyTree:
+    """Return the mean of each row [n, ...] and that of its partner, int32[n]."""
+
+    def of_leaf(leaf: Array, partners: Array) -> Array:
+        numbers = wide(leaf)
+        return (numbers / 2 + _rows(numbers, partners) / 2).astype(leaf.dtype)
+
+    return _mixed(of_leaf, rows, len(partners), partners, is_sparse=True)
+
+
+def pushed(rows: PyTree, receivers: Array, share: float) -> PyTree:
+    """Return what each worker gets if row j of [n, ...] sends a share of itself to receivers[j], int32[n]."""
+
+    def of_leaf(leaf: Array, receivers: Array) -> Array:
+        return jax.ops.segment_sum(share * wide(leaf), receivers, len(leaf)).astype(leaf.dtype)
+
+    return _mixed(of_leaf, rows, len(receivers), receivers, is_sparse=True)
+
+
+def group_sums(weights: np.ndarray, leaf: Array) -> Array:
+    """Return the weighted sum of each group of s consecutive rows: float[G, s] and [G s, ...] -> [G, ...]."""
+    numbers = wide(leaf).reshape(*weights.shape, *leaf.shape[1:])
+    return einsum("gs,gs...->g...", jnp.asarray(weights, numbers.dtype), numbers).astype(leaf.dtype)
+
+
+def _mixed(
+    of_leaf: Callable[..., Array], rows: PyTree, num_rows: int, *given: Array, is_sparse: bool = False
+) -> PyTree:
+    """Return `of_leaf(leaf, *given)` for every leaf, each row of which may depend on all rows.
+
+    With `is_sparse`, small rows are pooled, too: XLA would send all of them again for each neighbour.
+    """
+    num_groups = layouts.num_groups(layouts.mesh_of(rows))
+    if pooling.pays(rows, num_rows, 2 * num_rows) or (is_sparse and num_groups > 1 and num_rows % num_groups == 0):
         return pooling.combine(of_leaf, rows, *given)
     return jax.tree.map(lambda leaf: of_leaf(leaf, *given), rows)
 
@@ -100,31 +157,54 @@ def _shifts(matrix: np.ndarray, weights: nonzeros.Entries, grid: tuple[int, ...]
     """Return the columns of row 0's non-zeros, if they are few and all rows are shifted copies of it on the grid."""
     shifts = np.flatnonzero(matrix[0]).tolist()
     n = len(matrix)
-    if math.prod(grid) != n or len(shifts) > max(FEW, n // 16) or len(weights.rows) != n * len(shifts):
+    if math.prod(grid) != n or len(shifts) > max(FEW, n // nonzeros.SPARSE) or len(weights.rows) != n * len(shifts):
         return None
     here, there = (np.stack(np.unravel_index(place, grid)) for place in (weights.rows, weights.columns))
     offsets = np.ravel_multi_index(tuple((there - here) % np.array(grid)[:, None]), grid)
     return shifts if np.array_equal(matrix[0][offsets], weights.values) else None
 
 
-def _by_neighbours(rows: PyTree, nonzero: nonzeros.Entries, most: int, *, is_relative: bool) -> PyTree:
-    """Return Σ_j W_ij x^j, or Σ_j W_ij (x^j - x^i), one neighbour at a time; no worker has more than `most`."""
-    n = 1 + int(nonzero.rows.max())
-    places = np.arange(len(nonzero.rows)) - np.searchsorted(nonzero.rows, nonzero.rows)
-    neighbours, weights = np.zeros((most, n), np.int32), np.zeros((most, n))
-    neighbours[places, nonzero.rows], weights[places, nonzero.rows] = nonzero.columns, nonzero.values
+def _by_entries(leaf: Array, weights: nonzeros.Entries, num_results: int, *, unroll: int = _AT_ONCE) -> Array:
+    """Return W X for one leaf [n, ...] and the m non-zeros of W [k, n], row by row, at a cost of O(m) rows.
 
-    def of_leaf(leaf: Array) -> Array:
-        numbers = wide(jnp.asarray(leaf))
-        by_place = jnp.asarray(weights, numbers.dtype).reshape(most, n, *[1] * (leaf.ndim - 1))
+    All rows add their first neighbour, then their second, and so on, up to twice the mean degree. What is left belongs
+    to less than half of them, the hubs, and is a matrix of its own.
+    """
+    rows, columns, values = weights
+    numbers, m = wide(jnp.asarray(leaf)), len(rows)
+    padded = (np if isinstance(values, np.ndarray) else jnp).append(values, np.zeros(1, values.dtype))
+    if not nonzeros.is_sparse(m, num_results * len(leaf)):
+        chosen = np.full((num_results, len(leaf)), m, np.int32)
+        chosen[rows, columns] = np.arange(m)
+        return _by_product(leaf, padded[chosen])
 
-        def add(place: Array, total: Array) -> Array:
-            others = numbers[jnp.asarray(neighbours)[place]]
-            return total + by_place[place] * (others - numbers if is_relative else others)
+    degrees = np.bincount(rows, minlength=num_results)
+    width = int(degrees[degrees * num_results <= 2 * m].max())
+    places = np.arange(m) - np.searchsorted(rows, rows)
+    is_left = places >= width
+    chosen = np.full((width, num_results), m, np.int32)
+    chosen[places[~is_left], rows[~is_left]] = np.flatnonzero(~is_left)
+    # a row with fewer neighbours reads its first one again, with the weight 0, so that it gets no NaN of a stranger
+    first = np.arange(num_results)
+    first[rows[places == 0]] = columns[places == 0]
+    sources = np.where(chosen < m, np.append(columns, 0)[chosen], first).astype(np.int32)
+    factors = jnp.asarray(padded[chosen], numbers.dtype).reshape(*chosen.shape, *[1] * (leaf.ndim - 1))
 
-        return lax.fori_loop(0, most, add, jnp.zeros_like(numbers)).astype(leaf.dtype)
+    def add(total: Array, neighbour: tuple[Array, Any]) -> tuple[Array, None]:
+        return total + neighbour[0] * _rows(numbers, neighbour[1]), None
 
-    return _mixed(of_leaf, rows, n)
+    total = jnp.zeros_like(numbers, shape=(num_results, *leaf.shape[1:]))
+    total = lax.scan(add, total, (factors, sources), unroll=unroll)[0]
+    if is_left.any():
+        hubs, own = np.unique(rows[is_left], return_inverse=True)
+        more = _by_entries(numbers, nonzeros.Entries(own, columns[is_left], values[is_left]), len(hubs))
+        total = total.at[hubs].add(more, indices_are_sorted=True, unique_indices=True)
+    return total.astype(leaf.dtype)
+
+
+def _rows(leaf: Array, indices: np.ndarray | Array) -> Array:
+    """Return leaf[indices] for indices that are known to be in range."""
+    return leaf.at[indices].get(mode="promise_in_bounds", wrap_negative_indices=False)
 
 
 def _by_rolls(

@@ -11,13 +11,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, pooling
+from elastic_jax._core import arguments, nonzeros, pooling, products
 from elastic_jax._methods.options import Step
 from elastic_jax.base import Communication, Info, Oracle, PyTree
 from elastic_jax.members import MemberModel
@@ -72,11 +73,14 @@ def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree
     if size == 1:
         return rows
     groups = np.arange(len(worker_weights), dtype=np.int32) // size
-    weights = np.where(groups == np.unique(groups)[:, None], worker_weights, 0.0)
+    weights = np.reshape(worker_weights, (-1, size))
+    weights = weights / weights.sum(axis=1, keepdims=True)
 
     def means(rows: PyTree) -> PyTree:
-        of_groups = stacked.weighted_sum(jnp.asarray(weights / weights.sum(axis=1, keepdims=True)), rows)
-        return stacked.take_slots(of_groups, jnp.asarray(groups))
+        if nonzeros.is_sparse(len(groups), len(weights) * len(groups)):
+            return jax.tree.map(lambda leaf: jnp.repeat(products.group_sums(weights, leaf), size, axis=0), rows)
+        matrix = np.where(groups == np.unique(groups)[:, None], weights.ravel(), 0.0)
+        return stacked.take_slots(stacked.weighted_sum(jnp.asarray(matrix), rows), jnp.asarray(groups))
 
     return pooling.combine(means, rows) if pooling.pays(rows, len(groups), instead_of=2 * len(weights)) else means(rows)
 

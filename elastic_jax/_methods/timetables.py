@@ -11,7 +11,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._core import arguments, limits
+from elastic_jax._core import arguments, limits, nonzeros
 from elastic_jax.base import Communication
 
 
@@ -48,5 +48,10 @@ def moved(communication: Communication, period: int, first_exchange: int | None)
     return communication._replace(waits=partial(_later, waits=communication.waits, steps=first_exchange - period))
 
 
+def _messages_later(moment: Any, *, waits: Any, steps: int) -> Any:
+    return _later(moment, waits=partial(nonzeros.listed, waits), steps=steps)
+
+
+@nonzeros.listed_by(_messages_later)
 def _later(moment: Any, *, waits: Any, steps: int) -> Any:
     return waits(moment._replace(num_steps=jnp.maximum(moment.num_steps - steps, 0)))

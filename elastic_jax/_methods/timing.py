@@ -29,7 +29,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, nonzeros
 from elastic_jax.base import Algorithm, Communication
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -133,7 +133,7 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     sent = begun if how.is_sent_first else ended
     arrivals, free = times.arrivals, times.free
     if how.waits is not None:
-        arrivals = _one_by_one(arrivals, link, sent, bits, t, how.waits(moment))
+        arrivals = _one_by_one(arrivals, link, sent, bits, t, _messages(how.waits, moment))
     elif how.collective != "none":
         is_reached = jnp.zeros(bits.shape, bool)
         for size, own in _operations(how, moment, bits, is_present):
@@ -226,23 +226,45 @@ def _count(is_counted: Array, dtype: Any) -> Array:
     return jnp.maximum(jnp.sum(is_counted, axis=1, dtype=dtype), 1)
 
 
-def _one_by_one(arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, waits: Array) -> Array:
-    """Let each worker wait for the messages that `waits` int32[n, n] names: a^j + L + q^j/B."""
-    receivers, num_rows = jnp.arange(len(waits), dtype=jnp.int32)[:, None], len(arrivals)
-    is_awaited = (waits >= 0) & (bits > 0)[None, :] & (receivers != receivers.T)
-    arrived = jnp.where(is_awaited, sent[None] + _message_seconds(link, bits, is_awaited), -jnp.inf)
-    if num_rows == 1:  # a maximum is much faster than a scatter
-        return jnp.maximum(arrivals, jnp.max(arrived, axis=1)[None])
-    return arrivals.at[(t + 1 + waits) % num_rows, receivers].max(arrived)
+def _messages(waits: Any, moment: Any) -> nonzeros.Entries:
+    """Return receivers, senders and their entry of `waits`: a list [m] if they are few, else [n, 1], [1, n], [n, n]."""
+    workers = jnp.arange(moment.algorithm.num_workers, dtype=jnp.int32)
+    # with few workers, a maximum over all pairs is faster than a scatter
+    if nonzeros.is_sparse(2 * len(workers), len(workers) ** 2) and (found := nonzeros.listed(waits, moment)):
+        return nonzeros.Entries(*(jnp.asarray(each, jnp.int32) for each in found))
+    return nonzeros.Entries(workers[:, None], workers[None], waits(moment))
 
 
-def _message_seconds(link: Link, bits: Array, is_awaited: Array) -> Any:
-    """Return L + q^j/B, float[1 or n, n]; all messages that leave a group of the link share its uplink."""
+def _one_by_one(arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, messages: nonzeros.Entries) -> Array:
+    """Let each worker wait for the messages that it needs: a^j + L + q^j/B."""
+    (receivers, senders, waits), num_rows = messages, len(arrivals)
+    is_awaited = (waits >= 0) & _at(bits > 0, senders) & (receivers != senders)
+    arrived = jnp.where(is_awaited, _at(sent, senders) + _message_seconds(link, bits, messages, is_awaited), -jnp.inf)
+    if num_rows > 1:
+        return arrivals.at[(t + 1 + waits) % num_rows, receivers].max(arrived)
+    if waits.ndim == 1:
+        return arrivals[0].at[receivers].max(arrived)[None]
+    return jnp.maximum(arrivals, jnp.max(arrived, axis=1)[None])
+
+
+def _message_seconds(link: Link, bits: Array, messages: nonzeros.Entries, is_awaited: Array) -> Any:
+    """Return L + q^j/B of each message; all that leave a group of the link share its uplink."""
+    receivers, senders, _ = messages
     if link.inner is None:
-        return link.exchange_seconds(bits)[None]
-    groups = np.arange(len(bits), dtype=np.int32) // min(link.group_size, len(bits))
-    is_inside = jnp.asarray(groups)[:, None] == jnp.asarray(groups)[None]
-    leaving = bits * jnp.sum(is_awaited & ~is_inside, axis=0, dtype=bits.dtype) / _count(is_awaited.T, bits.dtype)
+        return _at(link.exchange_seconds(bits), senders)
+
+    def count(is_counted: Array) -> Array:  # for each sender
+        ones = is_counted.astype(bits.dtype)
+        return jnp.sum(ones.T, axis=1) if ones.ndim == 2 else jax.ops.segment_sum(ones, senders, len(bits))
+
+    size = min(link.group_size, len(bits))
+    groups, is_inside = np.arange(len(bits), dtype=np.int32) // size, receivers // size == senders // size
+    leaving = bits * count(is_awaited & ~is_inside) / jnp.maximum(count(is_awaited), 1)
     on_uplink = jax.ops.segment_sum(leaving, groups, int(groups[-1]) + 1, indices_are_sorted=True)[groups]
-    inside = _message_seconds(link.inner, bits - leaving, is_awaited & is_inside)
-    return jnp.where(is_inside, inside, link.exchange_seconds(on_uplink)[None])
+    inside = _message_seconds(link.inner, bits - leaving, messages, is_awaited & is_inside)
+    return jnp.where(is_inside, inside, _at(link.exchange_seconds(on_uplink), senders))
+
+
+def _at(values: Any, senders: Array) -> Any:
+    """Return the values [n] of the senders of `_messages`."""
+    return values[None] if senders.ndim == 2 else values[senders]

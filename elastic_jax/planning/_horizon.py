@@ -14,7 +14,7 @@ from elastic_jax.base import Algorithm
 MOST_WORKERS = limits.MOST_PLANNED_WORKERS
 """Largest number of workers in a plan."""
 MOST_IN_GRAPH = 4096
-"""The same for methods whose workers wait for single messages, as in gossip: each step looks at all n² pairs."""
+"""The same for methods whose workers wait for single messages, as in gossip: a step may look at all n² pairs."""
 MOST_PERIOD = limits.MOST_PLANNED_STEPS
 """Largest number of steps of a period, a cycle of several periods, or a warm-up."""
 MOST_WORK = 10**10

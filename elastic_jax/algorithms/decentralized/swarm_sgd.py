@@ -47,7 +47,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, compressors, stacked, topologies
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, nonzeros
 from elastic_jax._methods import bounds, exchanges, frozen, meetings, options
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
@@ -321,8 +321,14 @@ def _merged(key: Array, own: State, average: PyTree, mode: str) -> State:
     return own._replace(local_params=live, base_params=stacked.where_rows(is_committing, live, average))
 
 
-def _waits(moment: Any) -> Array:
+def _messages(moment: Any) -> nonzeros.Entries:
     """Return 0 for the partner of each worker, which sends only when they meet."""
     workers, partners = moment.state.next_workers, moment.state.next_partners
+    return nonzeros.Entries(workers, workers[partners], jnp.zeros_like(workers))
+
+
+@nonzeros.listed_by(_messages)
+def _waits(moment: Any) -> Array:
+    workers, partners, _ = _messages(moment)
     n = stacked.num_rows(moment.state.local_params)
-    return jnp.full((n, n), -1, jnp.int32).at[workers, workers[partners]].set(0)
+    return jnp.full((n, n), -1, jnp.int32).at[workers, partners].set(0)
