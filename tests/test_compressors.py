@@ -330,6 +330,14 @@ def test_selection_by_digits_equals_top_k(dtype):
 
 
 @pytest.mark.slow
+def test_ties_go_to_the_lowest_places_also_if_these_have_several_digits():
+    magnitudes = np.random.default_rng(0).integers(0, 2, (3, 5000)).astype(np.float32)
+    select = jax.jit(jax.vmap(entrywise.by_digits, (0, None)))
+    for k in (1, 476, 1500, 4999, 5000):
+        np.testing.assert_array_equal(select(magnitudes, k), [judge(row, k) for row in magnitudes])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", some([np.float32, np.float64]))
 @pytest.mark.parametrize("d", [entrywise.LARGE, entrywise.LARGE + 1])
 @pytest.mark.parametrize("fraction", [0.004, 0.1])

@@ -14,8 +14,8 @@ from jax.sharding import NamedSharding
 
 from elastic_jax import compressors, devices, oracles, reads, run
 from elastic_jax._core import descriptions, layouts
-from elastic_jax._methods import exchanges, hooks, senders
-from elastic_jax.algorithms import demo_sgd, swarm_sgd, synchronous_sgd
+from elastic_jax._methods import cosines, exchanges, hooks, senders
+from elastic_jax.algorithms import swarm_sgd, synchronous_sgd
 from elastic_jax.compressors.compressor import scoped
 from elastic_jax.run._footprint import compile_loop
 
@@ -151,7 +151,7 @@ def _exchanged(rows):
 
 
 AROUND = {
-    "the transform of DeMo": (2, partial(demo_sgd._in_chunks, jax.scipy.fft.dctn, divisor=None)),
+    "the transform of DeMo": (2, partial(cosines.transform, divisor=None)),
     "the mean over senders": (2, _over_senders),
     "the ring of float16": (2, partial(_hook, compressors.float16(), 1)),
     "the factors of PowerSGD": (2, partial(_hook, compressors.power_sgd(2), 0)),
@@ -176,13 +176,14 @@ def test_means_that_are_not_sums_keep_their_order_on_one_axis(mean, n):
     assert_same(on_mesh(mean, messages(n), 1)[0], jax.jit(mean)(messages(n)))
 
 
-def test_a_run_draws_only_its_share_of_the_random_numbers():
+@pytest.mark.parametrize("num_leaves", [1, 2])
+def test_a_run_draws_only_its_share_of_the_random_numbers(num_leaves):
     """On a CPU, runs have a generator of their own."""
 
     def start(mesh):
-        oracle = oracles.from_loss(lambda params, batch: jnp.sum(params**2) * jnp.sum(batch), mesh=mesh)
+        oracle = oracles.from_loss(lambda params, batch: jnp.sum(sum(params) ** 2) * jnp.sum(batch), mesh=mesh)
         algorithm = synchronous_sgd.build(oracle, num_workers=2, compressor=compressors.qsgd(64))
-        return algorithm, messages(1)["layers"][0], np.ones((2, 2))
+        return algorithm, [messages(1)["layers"][0]] * num_leaves, np.ones((2, 2))
 
     mesh, given = devices.make_mesh(4, devices_per_worker=2), {"key": jax.random.key(0), "progress": False}
     assert largest_array(compile_loop(*start(mesh), mesh=mesh)) < WHOLE

@@ -4,9 +4,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import scipy.fft
 import trajectories
 
 from elastic_jax import compressors, oracles
+from elastic_jax._methods import cosines
 from elastic_jax.algorithms import demo_sgd
 
 GRADS = {"bias": np.linspace(-1.0, 2.0, 210).reshape(3, 70), "matrix": np.random.default_rng(0).normal(size=(3, 70, 5))}
@@ -39,3 +41,18 @@ def test_every_parameter_moves_although_few_frequencies_are_sent():
         np.testing.assert_array_equal(np.abs(moves[name]), 0.25)
         lengths = np.sqrt(np.sum(np.square(momenta[name]).reshape(3, -1), axis=1))
         assert np.all((lengths > 0) & (lengths < 1.5 * np.sqrt(np.sum(np.square(grads).reshape(3, -1), axis=1))))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [(64, 64), (7, 10), (1, 35), (5, 1)])
+def test_the_transform_is_that_of_scipy(shape):
+    rows = np.random.default_rng(0).normal(size=(2, *shape))
+    for ours, theirs in ((cosines.transform, scipy.fft.dctn), (cosines.inverse, scipy.fft.idctn)):
+        expected = theirs(rows, axes=(1, 2), norm="ortho")
+        np.testing.assert_allclose(jax.jit(ours, static_argnums=1)(rows, None), expected, rtol=0, atol=1e-13)
+
+
+@pytest.mark.slow
+def test_a_parameter_at_a_zero_of_the_only_frequency_has_no_sign():
+    """cos(π k (2 j + 1)/20) is 0 for k = 2 and j = 2 or 7."""
+    assert np.flatnonzero(cosines.inverse(np.eye(10)[2:3], None)[0] == 0).tolist() == [2, 7]

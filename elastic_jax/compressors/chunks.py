@@ -84,11 +84,10 @@ def apply(
 
 def _of_leaf(function: Callable[[Any, Array], Array], regions: list[Region], leaf: Array, key: Array | None) -> Array:
     matrix = leaf.reshape(shape(leaf))
-    result = matrix
+    changed: dict[Parts, list[Array]] = {rows: [] for rows, _ in regions}
     for place, (rows, columns) in enumerate(regions):
-        changed = _changed(partial(function, _keys(key, place, rows, columns)), matrix, rows, columns)
-        result = result.at[rows.all, columns.all].set(changed)
-    return result.reshape(leaf.shape)
+        changed[rows].append(_changed(partial(function, _keys(key, place, rows, columns)), matrix, rows, columns))
+    return jnp.block(list(changed.values())).astype(leaf.dtype).reshape(leaf.shape)
 
 
 def _of_band(

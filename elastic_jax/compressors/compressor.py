@@ -12,7 +12,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, kernels
 from elastic_jax._core.descriptions import as_text
 from elastic_jax._core.products import wide as wide
 from elastic_jax.base import PyTree
@@ -185,16 +185,17 @@ def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
     def flattened(key: Array, leaf: Array) -> Array:
         return compress(key, leaf.reshape(-1)).reshape(leaf.shape)
 
+    def of_leaf(place: Any, leaf: Array) -> Array:
+        if split.is_split(leaf):
+            return compress(key_of(place), leaf) if _takes_any_shape(compress) else leaf
+        return split.whole(flattened, key_of(place), leaf) if leaf.size else leaf
+
     leaves, treedef = jax.tree.flatten(message)
-    keys = [key] if len(leaves) == 1 else [jax.random.fold_in(key, index) for index in range(len(leaves))]
-    parts, before = [], None
-    for k, leaf in zip(keys, leaves, strict=True):
-        if not split.is_split(leaf):
-            parts.append(split.whole(flattened, k, leaf) if leaf.size else leaf)
-        elif _takes_any_shape(compress):
-            parts.append(compress(k, leaf))
-        else:
-            parts.append(before := split.after(before, flattened, k, leaf))
+    key_of = (lambda _: key) if len(leaves) == 1 else kernels.leaf_keys(key, len(leaves))
+    parts, before = kernels.map_leaves(of_leaf, leaves), None
+    for place, leaf in enumerate(leaves):
+        if split.is_split(leaf) and not _takes_any_shape(compress):  # these are gathered one after the other
+            parts[place] = before = split.after(before, flattened, key_of(place), leaf)
     return jax.tree.unflatten(treedef, parts)
 
 
@@ -202,12 +203,12 @@ def _encode_chunks(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
     def of_one_size(keys: Array, blocks: Array) -> Array:
         return jax.vmap(compress)(keys, blocks.reshape(len(blocks), -1)).reshape(blocks.shape)
 
+    def of_leaf(place: Any, leaf: Array) -> Array:
+        return chunks.apply(of_one_size, leaf, key=key_of(place)) if leaf.size else leaf
+
     leaves, treedef = jax.tree.flatten(message)
-    parts = [
-        chunks.apply(of_one_size, leaf, key=jax.random.fold_in(key, index)) if leaf.size else leaf
-        for index, leaf in enumerate(leaves)
-    ]
-    return jax.tree.unflatten(treedef, parts)
+    key_of = kernels.leaf_keys(key, len(leaves))
+    return jax.tree.unflatten(treedef, kernels.map_leaves(of_leaf, leaves))
 
 
 def _encode_model(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:

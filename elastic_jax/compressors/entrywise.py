@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 from elastic_jax.compressors.compressor import (
@@ -428,7 +428,7 @@ def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree
         return jnp.where(is_kept, vectors, 0).reshape(blocks.shape)
 
     del key
-    return jax.tree.map(lambda leaf: chunks.apply(of_chunks, leaf, divisor=divisor) if leaf.size else leaf, message)
+    return kernels.map_tree(lambda leaf: chunks.apply(of_chunks, leaf, divisor=divisor) if leaf.size else leaf, message)
 
 
 def _counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, int]]:
@@ -553,26 +553,46 @@ def by_indices(magnitudes: Array, k: int) -> Array:
     """Return the mask of `largest`, computed by XLA's top-k."""
     # keep both outputs of top_k: with the values alone, XLA compiles a full sort
     _, indices = lax.top_k(magnitudes, k)
+    if k == 1:  # a scatter takes three more kernels
+        return indices == lax.iota(indices.dtype, magnitudes.size)
     return jnp.zeros(magnitudes.size, bool).at[indices].set(True)
 
 
 def by_digits(magnitudes: Array, k: int) -> Array:
-    """Return the mask of `largest`, by radix selection: find the k-th largest bit pattern digit by digit, then ties."""
-    unsigned = jnp.dtype(f"uint{8 * magnitudes.dtype.itemsize}")
-    bits = lax.bitcast_convert_type(magnitudes, unsigned)
-    width = 8 * unsigned.itemsize
-    prefix, remaining = jnp.zeros((), unsigned), jnp.asarray(k, jnp.int32)
-    candidates = jnp.ones(magnitudes.shape, bool)
-    position = width
-    while position:
-        digit_bits = min(11, position)
-        position -= digit_bits
-        digits = ((bits >> unsigned.type(position)) & unsigned.type((1 << digit_bits) - 1)).astype(jnp.int32)
-        counts = jnp.zeros(1 << digit_bits, jnp.int32).at[digits].add(candidates.astype(jnp.int32))
-        at_least = jnp.cumsum(counts[::-1])[::-1]
-        digit = jnp.sum(at_least >= remaining, dtype=jnp.int32) - 1
-        remaining = remaining - (at_least[digit] - counts[digit])
-        candidates = candidates & (digits == digit)
-        prefix = prefix | (digit.astype(unsigned) << unsigned.type(position))
-    first_ties = jnp.cumsum(candidates.astype(jnp.int32)) <= remaining
-    return (bits > prefix) | (candidates & first_ties)
+    """Return the mask of `largest`, by radix selection: the digits of a bit pattern, then those of its place, decide.
+
+    The passes are a loop, so that all of them read the same numbers from memory. Otherwise XLA computes the magnitudes
+    again in each kernel, which is slow for random ones, and may round them differently each time.
+    """
+    size, width = magnitudes.size, 8 * magnitudes.dtype.itemsize
+    bits = lax.bitcast_convert_type(magnitudes, jnp.dtype(f"uint{width}"))
+    of_bits, of_places = _shifts(width), _shifts((size - 1).bit_length())
+    shifts = jnp.asarray(of_bits + of_places, jnp.uint32)
+
+    def next_digit(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+        number, wanted, fates = carry
+        from_end = np.uint32(size - 1) - lax.iota(jnp.uint32, size)
+        words = (bits >> shifts[number].astype(bits.dtype)).astype(jnp.uint32), from_end >> shifts[number]
+        digits = (jnp.where(number < len(of_bits), *words) & np.uint32(2**_DIGIT - 1)).astype(jnp.int32)
+        is_open = fates == _OPEN
+        counts = jnp.zeros(2**_DIGIT, jnp.int32).at[jnp.where(is_open, digits, 2**_DIGIT)].add(1, mode="drop")
+        at_least = lax.cumsum(counts, reverse=True)
+        digit = jnp.sum(at_least >= wanted, dtype=jnp.int32) - 1
+        fates = jnp.where(is_open, jnp.sign(digits - digit).astype(jnp.int8), fates)
+        return number + 1, jnp.where(at_least[digit] == wanted, 0, wanted - at_least[digit] + counts[digit]), fates
+
+    # `wanted` of the open entries are still to be chosen; 0 stands for all of them
+    start = jnp.int32(0), jnp.asarray(k, jnp.int32), jnp.full(size, _OPEN, jnp.int8)
+    fates: Array = lax.while_loop(lambda carry: (carry[1] > 0) & (carry[0] < len(shifts)), next_digit, start)[2]
+    return fates >= _OPEN
+
+
+_DIGIT = 11
+"""Bits of a digit."""
+_OPEN = 0
+"""The fate of an entry whose digits so far are those of the k-th largest; 1 is kept, and -1 is not."""
+
+
+def _shifts(num_bits: int) -> list[int]:
+    """Return the lowest bit of each digit of a number, from the highest digit down; the last two may overlap."""
+    return [*range(num_bits - _DIGIT, 0, -_DIGIT), 0]

@@ -24,7 +24,8 @@ receiver does not detect failures; they are counted where both ends are known.
 from __future__ import annotations
 
 import math
-from functools import partial
+from collections.abc import Callable
+from functools import partial, reduce
 from typing import Any, TypeAlias
 
 import jax
@@ -32,13 +33,15 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import arguments, descriptions, products
+from elastic_jax._core import arguments, descriptions, kernels, products
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, Nearness, wide
 
 Signs: TypeAlias = "tuple[Words, Words] | None"
 """Seeds for the signs of a rotation, and separately for those of its last block; None without a rotation."""
+Start: TypeAlias = "int | Array"
+"""The number of coordinates of a message before a leaf; as uint32[] if leaves share their code."""
 ROUNDINGS = ("nearest", "stochastic")
 SHIFTS, COINS, SIGNS, LAST_SIGNS = range(4)
 """Uses of the random bits that are derived from the shared key."""
@@ -135,16 +138,17 @@ def _encode_lattice(
     key: Array, message: PyTree, *, distance: float | Array | None, num_levels: int, rounding: str, is_rotated: bool
 ) -> PyTree:
     signs = _signs(key) if is_rotated else None
-    shifts, coins = seed(key, SHIFTS), seed(key, COINS)
-    codes, width = [], _width(num_levels)
-    for leaf, start in _leaves("message", message):
+    shifts, coins, width = seed(key, SHIFTS), seed(key, COINS), _width(num_levels)
+
+    def code(start: Start, leaf: Array) -> Array:
         is_packed = is_rotated or not split.is_split(leaf)  # a word would hold codes of several devices
         x = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, x.dtype, num_levels, rounding)
         phases = _phases(x, period) - _shifts(shifts, start, x, num_levels)
         colours = _colours(phases, _roundings(coins, start, x, rounding), num_levels)
-        codes.append(pack(colours, width) if is_packed else colours.astype(word(width)[0]))
-    return jax.tree.unflatten(jax.tree.structure(message), codes)
+        return pack(colours, width) if is_packed else colours.astype(word(width)[0])
+
+    return jax.tree.unflatten(jax.tree.structure(message), _each(code, _leaves("message", message)))
 
 
 def _decode_lattice(
@@ -161,13 +165,13 @@ def _decode_lattice(
     treedef = jax.tree.structure(reference)
     forms = [
         packed(leaf.size, width) if is_rotated or not split.is_split(leaf) else _unpacked(leaf, width)
-        for leaf, _ in leaves
+        for leaf in leaves
     ]
     arguments.like("code", code, jax.tree.unflatten(treedef, forms), "its form")
     signs = _signs(key) if is_rotated else None
     shifts = seed(key, SHIFTS)
-    decoded = []
-    for (leaf, start), words in zip(leaves, jax.tree.leaves(code), strict=True):
+
+    def decoded(start: Start, leaf: Array, words: Array) -> Array:
         is_packed = is_rotated or not split.is_split(leaf)
         y = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, y.dtype, num_levels, rounding)
@@ -177,8 +181,9 @@ def _decode_lattice(
         moves = _as_signed(points - phases).astype(y.dtype) * (period * 2.0 ** -(8 * y.dtype.itemsize))
         if signs is not None:
             moves = rotate_back(moves, signs, start)
-        decoded.append((wide(leaf.reshape(y.shape)) + moves).astype(leaf.dtype).reshape(leaf.shape))
-    return jax.tree.unflatten(treedef, decoded)
+        return (wide(leaf.reshape(y.shape)) + moves).astype(leaf.dtype).reshape(leaf.shape)
+
+    return jax.tree.unflatten(treedef, _each(decoded, leaves, jax.tree.leaves(code)))
 
 
 def _num_failures(
@@ -194,28 +199,27 @@ def _num_failures(
     """Count entries farther than q s/2 from the message; correct ones are within s, wrong ones beyond (q - 1) s."""
     arguments.like("decoded", decoded, message, "message")
     signs = _signs(key) if is_rotated else None
-    total = jnp.zeros((), jnp.int32)
-    for (leaf, start), other in zip(_leaves("message", message), jax.tree.leaves(decoded), strict=True):
+
+    def count(start: Start, leaf: Array, other: Array) -> Array:
         difference = wide(other) - wide(leaf)
         difference = _coordinates(signs, difference, start) if is_rotated else difference
         period = _period(distance, difference.dtype, num_levels, rounding)
-        total = total + jnp.sum(~(jnp.abs(difference) <= period / 2), dtype=jnp.int32)  # counts NaN, too
-    return total
+        return jnp.sum(~(jnp.abs(difference) <= period / 2), dtype=jnp.int32)  # counts NaN, too
+
+    return sum(_each(count, _leaves("message", message), jax.tree.leaves(decoded)), jnp.zeros((), jnp.int32))
 
 
 def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
     leaves = _leaves("difference", difference)
-    size = sum(leaf.size for leaf, _ in leaves)
+    size = sum(leaf.size for leaf in leaves)
     dtype = _widest(difference)
-    largest = jnp.zeros((), dtype)
-    for leaf, _ in leaves:
-        exact = wide(leaf)
+
+    def of_leaf(leaf: Array) -> Array:
         if is_rotated:
-            leaf_norm = largest_rotated(exact.reshape(-1), num_coordinates=size, failure=FAILURE)
-        else:
-            leaf_norm = jnp.max(jnp.abs(exact), initial=0)
-        largest = jnp.maximum(largest, leaf_norm.astype(dtype))
-    return largest
+            return largest_rotated(wide(leaf).reshape(-1), num_coordinates=size, failure=FAILURE).astype(dtype)
+        return jnp.max(jnp.abs(wide(leaf)), initial=0).astype(dtype)
+
+    return reduce(jnp.maximum, kernels.map_tree(of_leaf, leaves), jnp.zeros((), dtype))
 
 
 def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
@@ -224,14 +228,23 @@ def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
     return codes + (8 * _widest(message).itemsize if is_running else 0)
 
 
-def _leaves(name: str, tree: PyTree) -> list[tuple[Array, int]]:
-    """Return the leaves, each with the number of entries before it."""
-    leaves, start = [], 0
+def _leaves(name: str, tree: PyTree) -> list[Array]:
+    """Return the leaves, after checking that they are floats."""
+    leaves = []
     for path, leaf in jax.tree_util.tree_flatten_with_path(tree)[0]:
         arguments.floats(name + jax.tree_util.keystr(path), leaf, jnp.shape(leaf))
-        leaves.append((jnp.asarray(leaf), start))
-        start += leaf.size
+        leaves.append(jnp.asarray(leaf))
     return leaves
+
+
+def _each(function: Callable[..., Array], leaves: list[Array], *others: list[Array]) -> list[Array]:
+    """Return `function(start, leaf, *others)` for each leaf, with the number of entries before it."""
+    starts = np.cumsum([0, *(leaf.size for leaf in leaves)]).astype(np.uint32)
+
+    def of_leaf(place: int | Array, *own: Array) -> Array:
+        return function(int(starts[place]) if isinstance(place, int) else jnp.asarray(starts)[place], *own)
+
+    return kernels.map_leaves(of_leaf, leaves, *others)
 
 
 def _widest(tree: PyTree) -> np.dtype:
@@ -240,7 +253,7 @@ def _widest(tree: PyTree) -> np.dtype:
     return np.dtype(f"float{8 * max(widths, default=4)}")
 
 
-def _coordinates(signs: Signs, leaf: Array, start: int) -> Array:
+def _coordinates(signs: Signs, leaf: Array, start: Start) -> Array:
     """Return the numbers that are rounded: those of the leaf, or of its rotation."""
     vector = wide(leaf.reshape(-1))
     return vector if signs is None else rotate(vector, signs, start)
@@ -286,13 +299,13 @@ def _phases(vector: Array, period: Array) -> Array:
     return mantissas << word.type(width - kind.nmant)
 
 
-def _shifts(words: Words, start: int, vector: Array, num_levels: int) -> Array:
+def _shifts(words: Words, start: Start, vector: Array, num_levels: int) -> Array:
     """Return θ in [0, s) as a phase."""
     uniform = _words(_bits_like(words, start, vector), vector.dtype)
     return uniform // uniform.dtype.type(num_levels)
 
 
-def _roundings(words: Words, start: int, vector: Array, rounding: str) -> Array:
+def _roundings(words: Words, start: Start, vector: Array, rounding: str) -> Array:
     """Return the offset to add before truncation: one half, or a random number for every coordinate."""
     if rounding == "stochastic":
         return _words(_bits_like(words, start, vector), vector.dtype)
@@ -355,7 +368,7 @@ def block_size(size: int) -> int:
     return min(LARGEST_BLOCK, 1 << (size.bit_length() - 1)) if size else 1
 
 
-def rotate(vector: Array, words: tuple[Words, Words], start: int) -> Array:
+def rotate(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
     """Return R v: [d] -> [d].
 
     Args:
@@ -372,7 +385,7 @@ def rotate(vector: Array, words: tuple[Words, Words], start: int) -> Array:
     return lax.dynamic_update_slice(mixed, last, (size - block,))
 
 
-def rotate_back(vector: Array, words: tuple[Words, Words], start: int) -> Array:
+def rotate_back(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
     """Return R⁻¹ w: [d] -> [d].
 
     Args:
@@ -418,7 +431,7 @@ def _parts(vector: Array) -> tuple[int, int, int]:
     return vector.size, block, vector.size // block * block
 
 
-def _signed(vector: Array, words: Words, start: int) -> Array:
+def _signed(vector: Array, words: Words, start: Start) -> Array:
     is_minus = scrambled_bits(words, start, vector.size) >> np.uint32(31)
     return jnp.where(is_minus == 0, vector, -vector)
 
@@ -549,7 +562,7 @@ def seed(key: Array, use: int) -> tuple[Array, Array]:
     return first, second
 
 
-def bits(words: tuple[Array, Array], start: int, size: int) -> Array:
+def bits(words: tuple[Array, Array], start: Start, size: int) -> Array:
     """Return h_j for j = start, ..., start + size - 1: uint32[size]. The highest bits are the most random ones.
 
     Args:
@@ -560,17 +573,21 @@ def bits(words: tuple[Array, Array], start: int, size: int) -> Array:
     # in rows of equal length, j = first + column and M₁ j + a = (M₁ first + a) + M₁ column, where the second part comes
     # from a table; for a single row, XLA would use 64-bit indices, which takes twice as long
     length = next((candidate for candidate in _LENGTHS if size % candidate == 0), 1)
-    firsts = lax.iota(jnp.uint32, size // length) * np.uint32(length) + np.uint32(start % 2**32)
+    firsts = lax.iota(jnp.uint32, size // length) * np.uint32(length) + _counter(start)
     columns = np.arange(length, dtype=np.uint32) * FIRST
     mixed = ((FIRST * firsts + words[0])[:, None] + columns[None]).reshape(-1)
     return _hashed(mixed, words)
 
 
-def _bits_like(words: tuple[Array, Array], start: int, leaf: Array) -> Array:
+def _bits_like(words: tuple[Array, Array], start: Start, leaf: Array) -> Array:
     """Return `bits` for the coordinates of a vector, or of a split leaf: uint32[...]."""
     if leaf.ndim == 1 and not split.is_split(leaf):
         return bits(words, start, leaf.size)
-    return _hashed(FIRST * (split.numbers(leaf.shape) + np.uint32(start % 2**32)) + words[0], words)
+    return _hashed(FIRST * (split.numbers(leaf.shape) + _counter(start)) + words[0], words)
+
+
+def _counter(start: Start) -> Any:
+    return start if isinstance(start, Array) else np.uint32(start % 2**32)
 
 
 def _hashed(mixed: Array, words: tuple[Array, Array]) -> Array:
@@ -578,7 +595,7 @@ def _hashed(mixed: Array, words: tuple[Array, Array]) -> Array:
     return SECOND * (mixed + words[1])
 
 
-def scrambled_bits(words: tuple[Array, Array], start: int, size: int) -> Array:
+def scrambled_bits(words: tuple[Array, Array], start: Start, size: int) -> Array:
     """Return `bits` hashed once more, at three times the cost, for uses that need practically independent bits."""
     return _scramble(bits(words, start, size) + words[1])
 

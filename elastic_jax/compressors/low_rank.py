@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from functools import partial
 from typing import Any
@@ -11,7 +12,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, limits, products
+from elastic_jax._core import arguments, descriptions, kernels, limits, products
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide
@@ -94,11 +95,13 @@ def power_sgd(rank: int = 1, *, min_compression_rate: float = 2.0) -> Compressor
 
 def first_factors(key: Array, params: PyTree, *, rank: int, rate: float = 1.0) -> tuple[Array, ...]:
     """Return a Gaussian Q [b, r] for each matrix of `params` that is compressed."""
+
+    def drawn(place: Any, leaf: Array) -> Array:
+        return jax.random.normal(key_of(place), (leaf.shape[-1], rank), leaf.dtype)
+
     matrices = [leaf for leaf in jax.tree.leaves(params) if sides(leaf, rank, rate)]
-    return tuple(
-        jax.random.normal(jax.random.fold_in(key, place), (leaf.shape[-1], rank), leaf.dtype)
-        for place, leaf in enumerate(matrices)
-    )
+    key_of = kernels.leaf_keys(key, len(matrices))
+    return tuple(kernels.map_leaves(drawn, matrices))
 
 
 def shared_step(
@@ -106,11 +109,13 @@ def shared_step(
 ) -> tuple[PyTree, PyTree, tuple[Array, ...]]:
     """Return the mean P Qᵀ [...], each worker's P Pᵀ M [n, ...] and the new Q, for the messages `rows` [n, ...]."""
     leaves, treedef = jax.tree.flatten(rows)
-    old = iter(factors)
+    is_factored = [sides(jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rank, rate) for leaf in leaves]
+    matrices = list(itertools.compress(leaves, is_factored))
+    factored = iter(kernels.map_leaves(lambda _, leaf, factor: _in_factors(leaf, factor), matrices, factors))
     means, sent, new = zip(
         *(
-            _in_factors(leaf, next(old)) if sides(leaf[0], rank, rate) else (stacked.worker_mean(leaf), leaf, None)
-            for leaf in leaves
+            next(factored) if is_matrix else (stacked.worker_mean(leaf), leaf, None)
+            for leaf, is_matrix in zip(leaves, is_factored, strict=True)
         ),
         strict=True,
     )
@@ -154,14 +159,13 @@ def _right(matrix: Array, left: Array) -> Array:
 
 
 def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate: float = 1.0) -> PyTree:
+    def of_leaf(place: Any, leaf: Array) -> Array | None:
+        return _of_rank(key_of(place), leaf, rank, num_iterations) if sides(leaf, rank, rate) else None
+
     leaves, treedef = jax.tree.flatten(message)
-    return jax.tree.unflatten(
-        treedef,
-        [
-            _of_rank(jax.random.fold_in(key, place), leaf, rank, num_iterations) if sides(leaf, rank, rate) else leaf
-            for place, leaf in enumerate(leaves)
-        ],
-    )
+    key_of = kernels.leaf_keys(key, len(leaves))
+    pairs = zip(leaves, kernels.map_leaves(of_leaf, leaves), strict=True)
+    return jax.tree.unflatten(treedef, [leaf if sent is None else sent for leaf, sent in pairs])
 
 
 def _of_rank(key: Array, leaf: Array, rank: int, num_iterations: int) -> Array:

@@ -29,8 +29,7 @@ Options: with `mean_over="workers"`, n_t = n.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -40,9 +39,8 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import communications, senders
+from elastic_jax._methods import communications, cosines, senders
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
-from elastic_jax.compressors import chunks
 
 SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
 
@@ -99,13 +97,13 @@ def step(
     momenta = stacked.add(stacked.scale(momentum, state.momenta), grads)
 
     # communicate: q^i = C(DCT(m^i)), m^i = m^i - DCT⁻¹(q^i), q̄ = Σ_i q^i / n_t
-    frequencies = _in_chunks(jax.scipy.fft.dctn, momenta, chunk_size)
+    frequencies = cosines.transform(momenta, chunk_size)
     messages = compressors.compress_rows(compressor, stacked.worker_keys(key_messages, workers), frequencies)
-    sent = _in_chunks(jax.scipy.fft.idctn, messages, chunk_size)
+    sent = cosines.inverse(messages, chunk_size)
     mean = senders.mean(weights, messages, compressor=compressor, mean_over=mean_over)
 
     # apply: x = x - α sign(DCT⁻¹(q̄))
-    direction = stacked.first(_in_chunks(jax.scipy.fft.idctn, stacked.broadcast(mean, 1), chunk_size))
+    direction = stacked.first(cosines.inverse(stacked.broadcast(mean, 1), chunk_size))
     signs = stacked.like(jax.tree.map(jnp.sign, direction), state.params)
     loss = jnp.mean(losses)
     update, opt_state = stacked.update_optimizer(optimizer, signs, state.opt_state, state.params, loss)
@@ -192,16 +190,3 @@ def build(
         chunk_size=None if chunk_size is None else arguments.integer("chunk_size", chunk_size, low=1),
         step_size=size,
     )
-
-
-def _in_chunks(transform: Callable[..., Array], rows: PyTree, divisor: int | None) -> PyTree:
-    """Apply `jax.scipy.fft.dctn` or its inverse to each chunk: [n, ...] -> [n, ...]."""
-
-    def of_chunks(keys: None, blocks: Array) -> Array:
-        del keys
-        return transform(blocks, axes=(1, 2), norm="ortho").astype(blocks.dtype)
-
-    def of_leaf(leaf: Array) -> Array:
-        return chunks.apply(of_chunks, leaf, longest=chunks.SIDE, divisor=divisor) if leaf.size else leaf
-
-    return stacked.map_rows(partial(jax.tree.map, of_leaf), rows, in_turn=False, is_split=True)

@@ -1,0 +1,106 @@
+"""Apply one function to many leaves, so that it is traced and compiled once for each shape, not once for each leaf.
+
+Many small leaves of one shape are stacked, and share the body of a loop. Others stay where they are, since a stack
+takes memory and time; they share kernels, because XLA compiles equal kernels once. But it copies constants and cheap
+operations into the kernels that use them. A leaf's place in the tree would make each kernel different, and each would
+derive its key again. So kernels read places and keys from memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax._core import layouts
+from elastic_jax._core.jax_internals import Tracer, equations
+
+LARGEST_STACKED = 2**14
+"""Number of entries up to which a leaf may be stacked with others."""
+FEWEST_STACKED = 12
+"""Number of leaves of one shape from which a stack saves more time to compile than its own kernels take."""
+DEAR = frozenset(("random_bits", "top_k", "sort", "scatter", "scatter-add", "dot_general"))
+"""Operations that take long to compile even if they are repeated, and beside which the copies of a stack run fast."""
+
+
+def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[Any]:
+    """Return `function(place, *leaves)` for each place of equally long lists of leaves.
+
+    Args:
+        function: returns arrays. `place` is an integer or int32[], with which it may index an array.
+        *lists: its other arguments.
+    """
+    given = list(zip(*lists, strict=True))
+    groups: dict[Any, list[int]] = {}
+    for place, leaves in enumerate(given):
+        groups.setdefault(tuple(map(jax.typeof, leaves)), []).append(place)
+    if len(groups) == len(given) or not _is_tracing():
+        return [function(place, *leaves) for place, leaves in enumerate(given)]
+
+    function, results = traced_by_shape(function), {}
+    is_whole = layouts.devices_per_worker(layouts.mesh_of(given)) == 1
+    for kinds, places in groups.items():
+        are_many_small = len(places) >= FEWEST_STACKED and all(kind.size <= LARGEST_STACKED for kind in kinds)
+        if is_whole and are_many_small and _is_dear(function, np.int32(0), *given[places[0]]):
+            stacks = [jnp.stack([leaves[place] for place in places]) for leaves in lists]
+            # a loop, since some generators draw other numbers under `vmap`
+            rows = lax.map(lambda row: function(*row), (np.array(places, np.int32), *stacks))
+            for place, number in zip(places, _in_memory(range(len(places))), strict=True):
+                results[place] = jax.tree.map(partial(_row, number), rows)
+        else:
+            for place, number in zip(places, _in_memory(places), strict=True):
+                results[place] = function(number, *given[place])
+    return [results[place] for place in range(len(given))]
+
+
+def map_tree(function: Callable[[Array], Array], tree: Any) -> Any:
+    """Return `jax.tree.map(function, tree)`, by `map_leaves`."""
+    leaves, treedef = jax.tree.flatten(tree)
+    return jax.tree.unflatten(treedef, map_leaves(lambda _, leaf: function(leaf), leaves))
+
+
+def traced_by_shape(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function of arrays that is traced once for all calls with equal shapes in the current program."""
+    return jax.jit(partial(function)) if _is_tracing() else function
+
+
+def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
+    """Return `partial(jax.random.fold_in, key)` for places below `number`; all keys are derived in one loop."""
+    return partial(jax.random.fold_in, key) if number < 2 else partial(_row, rows=_folded(key, number))
+
+
+@partial(jax.jit, static_argnums=1, inline=True)
+def _folded(key: Array, number: int) -> Array:
+    keys: Array = lax.map(partial(jax.random.fold_in, key), np.arange(number, dtype=np.uint32))
+    return keys
+
+
+def _row(place: Any, rows: Array) -> Array:
+    """Return `rows[place]`. Under `vmap`, a dynamic slice would need a kernel for its vector of indices."""
+    if isinstance(place, int):
+        return rows[place]
+    numbers = lax.GatherDimensionNumbers(tuple(range(rows.ndim - 1)), (0,), (0,))
+    return lax.gather(rows, place[None], numbers, (1, *rows.shape[1:]), mode="promise_in_bounds")
+
+
+def _is_dear(function: Callable[..., Any], *arguments: Any) -> bool:
+    return any(each.primitive.name in DEAR for each in equations(jax.make_jaxpr(function)(*arguments).jaxpr))
+
+
+def _in_memory(numbers: Sequence[int]) -> Any:
+    """Return the numbers as int32[] whose values XLA does not know, unless there is only one."""
+    known = list(np.array(numbers, np.int32))
+    if len(known) == 1:
+        return numbers
+    # On a CPU the barrier goes before kernels are formed, but after conditions that XLA can decide.
+    return lax.cond(lax.optimization_barrier(np.True_), lambda: known, lambda: [np.int32(0)] * len(known))
+
+
+def _is_tracing() -> bool:
+    """Return whether operations become part of a program; if not, each call of a new `jit` would compile one."""
+    return isinstance(lax.optimization_barrier(np.True_), Tracer)

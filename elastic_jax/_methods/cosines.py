@@ -1,0 +1,55 @@
+"""The orthonormal discrete cosine transform (type 2) of each chunk of a leaf, as two products with small matrices.
+
+    DCT(X) = D_h X D_wᵀ,    (D_s)_kj = √((2 - [k = 0])/s) cos(π k (2 j + 1)/(2 s))      for a chunk X of h × w numbers
+
+For sides of at most 64, the products run several times as fast as Fourier transforms, and need far fewer kernels.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import jax
+import numpy as np
+from jax import Array
+
+from elastic_jax import stacked
+from elastic_jax._core import kernels, products
+from elastic_jax.base import PyTree
+from elastic_jax.compressors import chunks
+
+
+def transform(rows: PyTree, divisor: int | None) -> PyTree:
+    """Replace each chunk by its frequencies: [n, ...] -> [n, ...]; `divisor` is that of `chunks.apply`."""
+    return _in_chunks(rows, divisor, is_inverse=False)
+
+
+def inverse(rows: PyTree, divisor: int | None) -> PyTree:
+    """Undo `transform`: [n, ...] -> [n, ...]."""
+    return _in_chunks(rows, divisor, is_inverse=True)
+
+
+def _in_chunks(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree:
+    def of_chunks(keys: None, blocks: Array) -> Array:
+        del keys
+        numbers = products.wide(blocks)
+        for _ in range(2):  # along the rows, then along the columns
+            if (side := numbers.shape[2]) > 1:
+                matrix = _matrix(side).astype(numbers.dtype)
+                numbers = products.matmul(numbers, matrix if is_inverse else matrix.T)
+            numbers = numbers.swapaxes(1, 2)
+        return numbers.astype(blocks.dtype)
+
+    def of_leaf(leaf: Array) -> Array:
+        return chunks.apply(of_chunks, leaf, longest=chunks.SIDE, divisor=divisor) if leaf.size else leaf
+
+    of_row = partial(jax.tree.map, kernels.traced_by_shape(of_leaf))  # a stack would save no kernels
+    return stacked.map_rows(of_row, rows, in_turn=False, is_split=True)
+
+
+def _matrix(side: int) -> np.ndarray:
+    """Return D, float64[s, s]. Its zeros are exact, since the sign of a rounding error would move a parameter."""
+    frequencies, places = np.ogrid[:side, :side]
+    angles = frequencies * (2 * places + 1) % (4 * side)  # in units of π/(2 s)
+    cosines = np.where(angles % (2 * side) == side, 0.0, np.cos(np.pi * angles / (2 * side)))
+    return np.sqrt(np.where(frequencies, 2, 1) / side) * cosines
