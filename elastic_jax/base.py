@@ -288,6 +288,9 @@ class Algorithm(NamedTuple):
     extra_traffic: str | None = None
     """Why the devices of a mesh exchange more than the method sends, and more than one dense average, if they must. The
     law of traffic then asks that they do; see docs/devices.md."""
+    extra_cost: str | None = None
+    """Why the work of a step grows with the number of workers, or with the longest delay, times the size of the model,
+    if it must. The law of cost then asks that it does; see docs/cost.md."""
 
     def __repr__(self) -> str:
         lines = [f"    {name}={descriptions.as_text(value)},\n" for name, value in hyper_parameters(self).items()]
@@ -386,6 +389,7 @@ def bind(
     message_bits: Callable[[Params], int] | None = None,
     communication: Communication | None = None,
     extra_traffic: str | None = None,
+    extra_cost: str | None = None,
     asked: Mapping[str, Any] | None = None,
     **given: Any,
 ) -> Algorithm:
@@ -399,6 +403,7 @@ def bind(
         message_bits: as in `Algorithm`.
         communication: as in `Algorithm`; default `Communication()`.
         extra_traffic: as in `Algorithm`; default that of a part in `given` with an attribute of this name.
+        extra_cost: as in `Algorithm`; its default is found in the same way.
         asked: checked arguments of `build` that the functions only get in another form, such as a clock inside a
             schedule. Run folders record them.
         given: hyper-parameters by name.
@@ -425,8 +430,13 @@ def bind(
         update_rule,
         message_bits,
         communication or Communication(),
-        extra_traffic or next(filter(None, (getattr(part, "extra_traffic", None) for part in given.values())), None),
+        extra_traffic or _declared_by(given, "extra_traffic"),
+        extra_cost or _declared_by(given, "extra_cost"),
     )
+
+
+def _declared_by(parts: Mapping[str, Any], name: str) -> str | None:
+    return next(filter(None, (getattr(part, name, None) for part in parts.values())), None)
 
 
 def check_oracle(oracle: Any) -> Oracle:

@@ -8,6 +8,7 @@ from trajectories import QUADRATIC, follow
 
 from elastic_jax import base, crashes, oracles
 from elastic_jax.algorithms import crash_sgd
+from elastic_jax.laws import Case, cost
 
 N, NUM_STEPS = 5, 40
 ROWS = jnp.arange(N, dtype=float)[:, None] ** 2
@@ -177,3 +178,23 @@ def test_bounds_use_the_noise_if_it_suffices():
         assert bound(True, **changed) == pytest.approx((0.5 * 0.5 * 6) ** 2)
     assert bound(True, heterogeneity=0.1, grad_second_moment=None) is None
     assert bound(True, grad_second_moment=None) == pytest.approx((0.5 * 0.5 * 1.5) ** 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("substitute", [False, True])
+def test_one_sum_serves_all_survivors_in_a_step_without_a_crash(substitute, key, monkeypatch):
+    def views():
+        oracle = oracles.from_loss(lambda x, batch: 0.5 * jnp.sum((x - batch) ** 2))
+        algorithm = crash_sgd.build(oracle, num_workers=4, crashes=crashes.worst(2, at=2), substitute=substitute)
+        data = jnp.arange(8.0).reshape(4, 2)
+
+        def step(state, t):
+            state, _ = algorithm.step(base.step_key(key, t), state, data)
+            return state, state.received_params
+
+        return jax.lax.scan(step, algorithm.init(key, jnp.ones(2)), jnp.arange(8))[1]
+
+    expected = views()
+    monkeypatch.setattr(crash_sgd, "_FEW", 0)
+    np.testing.assert_allclose(views(), expected, rtol=1e-14)
+    assert cost.of_workers(Case("", crash_sgd, {"substitute": substitute}), whens=("always",)) == []

@@ -148,6 +148,9 @@ def _cost(body: Sequence[Instruction]) -> Cost:
             [(left, _)] = compiled_text.arrays(named[operands[0]].shape)
             axes = compiled_text.numbers("".join(re.findall(r"lhs_contracting_dims=\{(.*?)\}", one.rest)))
             num_operations += 2 * count * math.prod(left[axis] for axis in axes)
+        elif one.operation == "sort":
+            [axis] = compiled_text.numbers(re.findall(r"dimensions=\{(.*?)\}", one.rest)[0])
+            num_operations += count * math.log2(max(compiled_text.arrays(one.shape)[0][0][axis], 2))
         elif one.operation not in _MOVES:
             num_operations += max([count, *(share * size for size in sizes)])
     return Cost(num_bytes, num_operations)

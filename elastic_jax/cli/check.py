@@ -34,12 +34,15 @@ class Check:
     """For a run: compare both sides of your own statements, ./my_theorem.py, too."""
     on_mesh: bool = field(default=False, kw_only=True)
     """For a variant: also check that the devices of a mesh exchange no more than it sends, or one dense average."""
+    at_scale: bool = field(default=False, kw_only=True)
+    """For a variant: also check that idle workers and long delays add no work on whole sets of parameters to a step."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print a table; return the results as plain data, and the exit status."""
         if self.what.endswith(".npz"):
-            if self.on_mesh:
-                raise ValueError(f"--on-mesh is for variants, but {self.what} is a recorded run")
+            if self.on_mesh or self.at_scale:
+                flag = "--on-mesh" if self.on_mesh else "--at-scale"
+                raise ValueError(f"{flag} is for variants, but {self.what} is a recorded run")
             from elastic_jax.cli import _recorded
 
             return _recorded.check(self)
@@ -79,7 +82,7 @@ class Check:
                 "`elastic-jax new my_sgd` is a start, or a run that any framework has recorded: run.npz"
             ) from error
         with console.status("") as status:
-            for finding in laws.findings(module, name=module.__name__.rpartition(".")[2], on_mesh=self.on_mesh):
+            for finding in laws.findings(module, on_mesh=self.on_mesh, at_scale=self.at_scale):
                 findings.append(finding)
                 status.update(Text(texts.visible(f"{finding.case}: {finding.law}")))
         table = Table("law", "holds in", "broken", "does not apply", "what it says")
@@ -94,10 +97,25 @@ class Check:
             explanation = Text(texts.visible("\n  ".join([of_law[0].claim, *notes])))
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
+        if not self.at_scale and (warning := _of_cost(module)):
+            console.print(texts.visible(warning), markup=False, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
         console.print(texts.visible(_describe(step_size)), markup=False, highlight=False)
         is_broken = any(finding.verdict == laws.BROKEN for finding in findings)
         return {"findings": [finding._asdict() for finding in findings], "step_size": step_size}, int(is_broken)
+
+
+def _of_cost(module: ModuleType) -> str | None:
+    """Return a warning if every step of a variant's defaults passes over the parameters of idle workers."""
+    from elastic_jax.laws import Case, cost
+
+    try:
+        fault = cost.at_a_glance(Case("", module))
+    except Exception:  # an error in the variant is reported by the laws
+        return None
+    if fault is None or fault.reason:
+        return None
+    return f"Slow with many workers: {fault.what}. {cost.ADVICE}. --at-scale checks the whole law of cost."
 
 
 def _stable_step_size(module: ModuleType) -> dict[str, Any]:

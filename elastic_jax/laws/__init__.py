@@ -27,7 +27,7 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._methods import cuts, view_gaps
-from elastic_jax.laws import quick_keys, runs, settings, traffic
+from elastic_jax.laws import cost, quick_keys, runs, settings, traffic
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module
 from elastic_jax.laws.cases import Case as Case
 from elastic_jax.laws.runs import DoesNotApply as DoesNotApply
@@ -53,7 +53,9 @@ class Finding(NamedTuple):
     """What is wrong, with the first step and the numbers, or why the law does not apply."""
 
 
-def check(module: ModuleType, *, name: str | None = None, on_mesh: bool = False) -> list[Finding]:
+def check(
+    module: ModuleType, *, name: str | None = None, on_mesh: bool = False, at_scale: bool = False
+) -> list[Finding]:
     """Check all laws on a variant: with its defaults, with each of its parts, and in its synchronous SGD limit.
 
     This takes half a minute to a minute on two cores, mostly for compilation.
@@ -62,11 +64,14 @@ def check(module: ModuleType, *, name: str | None = None, on_mesh: bool = False)
         module: a module with a function `build(oracle, *, num_workers, ...)` that returns a `base.Algorithm`.
         name: the name of the variant; default that of the module.
         on_mesh: whether to check `law_traffic`, too. Breaking only this law makes a variant slow, not wrong.
+        at_scale: whether to check `law_cost`, too, of which the same is true.
     """
-    return list(findings(module, name=name, on_mesh=on_mesh))
+    return list(findings(module, name=name, on_mesh=on_mesh, at_scale=at_scale))
 
 
-def findings(module: ModuleType, *, name: str | None = None, on_mesh: bool = False) -> Iterator[Finding]:
+def findings(
+    module: ModuleType, *, name: str | None = None, on_mesh: bool = False, at_scale: bool = False
+) -> Iterator[Finding]:
     """Yield the findings of `check` one by one."""
     name = module.__name__.rpartition(".")[2] if name is None else name
     with jax.enable_x64(True):  # laws are judged to 1e-12
@@ -76,6 +81,8 @@ def findings(module: ModuleType, *, name: str | None = None, on_mesh: bool = Fal
                 yield _finding(law, case, refusal)
             if on_mesh and (case.is_default or case.arguments.keys() & OF_MESSAGES):  # it compiles three programs
                 yield _finding(law_traffic, case, refusal)
+            if at_scale:
+                yield _finding(law_cost, case, refusal)
         for case in at_its_limit(name, module):
             yield _finding(law_sgd_limit, case)
 
@@ -694,6 +701,23 @@ def law_traffic(case: Case) -> None:
         raise DoesNotApply(f"extra traffic is declared: {faults[0][1]}")
     reason = case.build().extra_traffic
     assert not reason, f"extra_traffic = {reason!r} is declared, but devices exchange no more than they may"
+
+
+def law_cost(case: Case) -> None:
+    """A step costs what its gradients and messages need, however many workers wait and however long delays may be.
+
+    Its bytes and operations have no term of n, or of the longest delay, times the size of the model; also with metrics
+    and seeds. An algorithm that needs one gives the reason as `extra_cost`; if it does so without need, the law is
+    broken, too.
+    """
+    reason = None
+    for fault, reason in cost.faults(case):
+        assert reason, f"{fault}. {cost.ADVICE}"
+    if reason:
+        raise DoesNotApply(f"extra cost is declared: {reason}")
+    reason = cost.measure(case, cost.WORKERS[1]).algorithm.extra_cost
+    has_fixed_delay = case.arguments.keys() & cost.LATE.keys()  # which may be what the declaration is about
+    assert not reason or has_fixed_delay, f"extra_cost = {reason!r} is declared, but a step costs no more than it may"
 
 
 # Half precision: rounding errors do not accumulate.

@@ -47,6 +47,8 @@ class Sent(NamedTuple):
     """k."""
     are_all_active: bool
     """True if every worker takes every step, unless it has left."""
+    total: float
+    """Largest number of messages of all workers in one step."""
 
 
 class Measured(NamedTuple):
@@ -148,6 +150,11 @@ def _loss(params: base.Params, batch: Array) -> Array:
 
 @functools.lru_cache(maxsize=4)
 def _sent(case: Case, num_workers: int) -> Sent:
+    return sent(case, num_workers, PARAMS)
+
+
+def sent(case: Case, num_workers: int, shapes: base.Params) -> Sent:
+    """Return the messages in a run of a case with parameters of these shapes."""
     algorithm = case.build(oracles.from_loss(_loss), num_workers=num_workers)
 
     def steps(key: Array, data: Array) -> tuple[Array, Array]:
@@ -155,19 +162,19 @@ def _sent(case: Case, num_workers: int) -> Sent:
             state, info = algorithm.step(base.step_key(key, t), state, data)
             return state, (info.bits_sent, info.workers)
 
-        params = jax.tree.map(lambda leaf: jnp.ones(leaf.shape, leaf.dtype), PARAMS)
+        params = jax.tree.map(lambda leaf: jnp.ones(leaf.shape, leaf.dtype), shapes)
         return lax.scan(step, algorithm.init(key, params), jnp.arange(NUM_STEPS))[1]
 
     data = np.linspace(1, 2, 2 * num_workers, dtype=np.float32).reshape(-1, 2)
     bits, workers = map(np.asarray, jit_fast_compile(steps)(quick_key(0), data))
-    given, dense = base.hyper_parameters(algorithm), 8 * stacked.num_bytes(PARAMS)
+    given, dense = base.hyper_parameters(algorithm), 8 * stacked.num_bytes(shapes)
     part = given.get("compressor") or given.get("quantizer")
     of_message = (
         algorithm.message_bits or (part if isinstance(part, compressors.Compressor) else compressors.identity()).bits
     )
-    messages = bits / np.where(bits % dense == 0, dense, of_message(PARAMS))  # a warm-up is not compressed
+    messages = bits / np.where(bits % dense == 0, dense, of_message(shapes))  # a warm-up is not compressed
     k = workers.shape[1]
     are_all_active = k == num_workers and bool(np.all((workers == np.arange(k)) | (workers < 0)))
     is_silent = bits[:-1].sum(axis=1) == 0
     pauses = is_silent.any() and (are_all_active or np.array_equal(workers[:-1][is_silent], workers[1:][is_silent]))
-    return Sent(max(float(messages.max()), 1.0), bool(pauses), k, are_all_active)
+    return Sent(max(float(messages.max()), 1.0), bool(pauses), k, are_all_active, float(messages.sum(axis=1).max()))

@@ -17,7 +17,7 @@ from elastic_jax._core.jax_internals import for_large_arrays
 from elastic_jax._methods import packing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run import _program
+from elastic_jax.run import _program, _seeds
 from elastic_jax.run._loop import is_host_fed
 from elastic_jax.run._program import SMALL_STATE_BYTES, check_metrics
 
@@ -111,14 +111,23 @@ def compile_loop(
     mesh: Mesh | None = None,
     metrics: Mapping[str, Metric] | None = None,
     options: Mapping[str, Any] | None = None,
+    seeds: int | None = None,
 ) -> Compiled:
-    """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter."""
+    """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter.
+
+    With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds.
+    """
     key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
     data = data if mesh is None else packing.shapes(data)
     state = jax.eval_shape(algorithm.init, key, params)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
     program = _program.Program(algorithm, tuple((metrics or {}).items()), False, not is_small, mesh)
     program = program._replace(apart=_program.separately_evaluated(program, key, state, data, is_small=is_small))
+    if seeds is not None:
+        program = program._replace(
+            is_batched=True, shared=_seeds.plan(algorithm, key, params, data, seeds=seeds).shared
+        )
+        key, state = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((seeds, *leaf.shape), leaf.dtype), (key, state))
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, key, state, data)), state)
     if mesh is not None:
         core = jax.tree.map(_on, core, devices.shardings(core, mesh))

@@ -1,8 +1,18 @@
 """Every registered variant with its defaults, with each of its parts, and at its limit. None is listed by name."""
 
-from elastic_jax import algorithms
+from types import SimpleNamespace
+
+from elastic_jax import algorithms, presets
+from elastic_jax._core import usual_names
 from elastic_jax.laws import settings
 from elastic_jax.laws.cases import Case, at_its_limit, of_module
+
+
+def of_presets():
+    """Yield each preset with its defaults."""
+    for name, preset in usual_names.presets().items():
+        module = SimpleNamespace(build=getattr(presets, name), State=algorithms.variant(preset.variant).State)
+        yield Case(f"presets.{name}", module)
 
 
 def _in_turn(cases):

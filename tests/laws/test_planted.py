@@ -25,10 +25,10 @@ def test_a_planted_bug_is_caught(bug):
 
 
 def test_every_law_catches_a_bug():
-    """Three of the laws have tests of their own, below and in test_traffic.py."""
+    """Four of the laws have tests of their own: below, in test_traffic.py and in test_cost.py."""
     known = {name for name, value in inspect.getmembers(laws) if name.startswith("law_")}
     caught = {getattr(bug.law, "func", bug.law).__name__ for bug in BUGS}
-    assert known - caught == {"law_traces_once", "law_strategies_at_views", "law_traffic"}
+    assert known - caught == {"law_traces_once", "law_strategies_at_views", "law_traffic", "law_cost"}
 
 
 @pytest.mark.slow

@@ -9,14 +9,13 @@ from types import SimpleNamespace
 import jax
 import pytest
 
-from elastic_jax import algorithms, base, compressors, laws, metrics, mixings, presets, stacked, topologies
-from elastic_jax._core import usual_names
+from elastic_jax import algorithms, base, compressors, laws, metrics, mixings, stacked, topologies
 from elastic_jax.cli import list as list_command
 from elastic_jax.cli.check import Check
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case
 from elastic_jax.run import _program
-from laws.cases import DEFAULTS, SINGLE
+from laws.cases import DEFAULTS, SINGLE, of_presets
 from laws.planted import OF_TRAFFIC
 
 VARIANTS = algorithms.variants()
@@ -31,13 +30,6 @@ USUAL = {
     "topology=torus": {"topology": lambda n: topologies.torus(math.isqrt(n), math.isqrt(n))},
 }
 """Arguments that people use, besides those of the other laws; they fit any number of workers."""
-
-
-def _of_presets():
-    """Yield each preset with its defaults."""
-    for name, preset in usual_names.presets().items():
-        module = SimpleNamespace(build=getattr(presets, name), State=VARIANTS[preset.variant].State)
-        yield Case(f"presets.{name}", module)
 
 
 def _with_options():
@@ -57,7 +49,7 @@ def _with_options():
         yield from same[place % min(every, len(same)) :: every]
 
 
-ALL = [*DEFAULTS, *_of_presets(), *_with_options()]
+ALL = [*DEFAULTS, *of_presets(), *_with_options()]
 IN_CI = ("presets.diloco", "presets.demo", "presets.ef_sgd")
 """An average that is seldom due, a transform, and a compressor."""
 

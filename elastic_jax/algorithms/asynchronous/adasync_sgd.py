@@ -298,4 +298,5 @@ def build(
         growth=growth,
         waiting=waiting,
         asked={"num_awaited": growth.num_awaited},
+        extra_cost="after each window, the loss of all n workers is computed",
     )

@@ -232,4 +232,5 @@ def build(
         error_feedback=error_feedback,
         step_size=size,
         communication=base.Communication("none"),
+        extra_cost="a read may miss any of the last `max_delay` writes in each coordinate",
     )

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import optax
-from jax import Array
+from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax import crashes as crash_models
@@ -42,6 +42,10 @@ from elastic_jax._methods import worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
+
+_FEW = 32
+"""Number of workers up to which n sums of n updates cost less than a condition that avoids them."""
+_IN_A_CRASH = "in a step with a crash, each survivor adds up its own selection of the n updates"
 
 
 class State(NamedTuple):
@@ -110,11 +114,12 @@ def step(
         shares = shares + jnp.diag(num_missing.astype(shares.dtype) / num_workers)
     weights = jnp.where(is_generated, 1.0 / num_workers, 0.0)
     used = stacked.pool(stacked.only_rows(is_generated, updates))
+    change = stacked.weighted_sum(weights, used)
     new_state = State(
         num_steps=state.num_steps + 1,
-        params=stacked.add(state.params, stacked.weighted_sum(weights, used)),
+        params=stacked.add(state.params, change),
         is_alive=is_survivor,
-        received_params=stacked.add(state.received_params, stacked.pooled_sum(shares, used)),
+        received_params=_receive(state.received_params, shares, used, change, has_crash=jnp.any(is_dying)),
         opt_states=stacked.where_rows(is_alive, opt_states, state.opt_states),
     )
     return new_state, base.info(
@@ -126,6 +131,18 @@ def step(
         weights=weights,
         bits_sent=jnp.where(is_alive, 8.0 * stacked.num_bytes(state.params), 0.0),
     )
+
+
+def _receive(rows: PyTree, shares: Array, updates: PyTree, change: Params, *, has_crash: Array) -> PyTree:
+    """Return y^i + Σ_j shares^ij u^j, [n, ...]. In a step without a crash, that sum is `change` for every survivor."""
+
+    def own_sums() -> PyTree:
+        return stacked.pooled_sum(shares, updates)
+
+    def one_sum() -> PyTree:
+        return stacked.only_rows(jnp.any(shares > 0, axis=1), stacked.broadcast(change, len(shares)))
+
+    return stacked.add(rows, own_sums() if len(shares) <= _FEW else lax.cond(has_crash, own_sums, one_sum))
 
 
 def global_params(state: State) -> Params:
@@ -222,5 +239,6 @@ def build(
         crashes=crashes,
         substitute=substitute,
         step_size=size,
+        extra_cost=_IN_A_CRASH,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)

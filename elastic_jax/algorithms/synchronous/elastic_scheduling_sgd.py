@@ -43,6 +43,8 @@ SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument took the order of the layers from their names."""
 
+_OWN_SELECTIONS = "each worker adds up its own selection of the n updates, those that are late for it"
+
 
 class State(NamedTuple):
     """State of elastic scheduling SGD. Bytes: 4 + P + n * P + n * O + 4 * n."""
@@ -233,6 +235,7 @@ def build(
         leaf_order=arguments.one_of("leaf_order", leaf_order, layers.ORDERS),
         step_size=size,
         communication=base.Communication(waits=partial(_waits, barrier=barrier), max_wait=1),
+        extra_cost=_OWN_SELECTIONS if barrier.over == "workers" else None,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 

@@ -302,6 +302,7 @@ def build(
         substitute=substitute,
         max_missing=max_missing,
         step_size=size,
+        extra_cost="each worker adds up its own selection of the n updates, those that were not dropped on their way",
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 

@@ -1,0 +1,266 @@
+"""The bytes and operations of a step in the loop of `run.run`, compared with what the method needs.
+
+The loop is compiled for one CPU device, with the fusions that users get, and never run. Work is counted in *passes*: a
+pass moves the bytes of one set of parameters, or takes one operation for each of them. Beside this model a few scalars
+do not count, so the passes that a further worker adds are the term of n times the size of the model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from elastic_jax import base, delays, keys, metrics, oracles, reads, stacked
+from elastic_jax._core import work
+from elastic_jax._core.jax_internals import AS_USUAL, known_options
+from elastic_jax._core.tracing import traced_once
+from elastic_jax.laws import traffic
+from elastic_jax.laws.cases import Case
+from elastic_jax.laws.runs import DoesNotApply
+from elastic_jax.run import _seeds
+from elastic_jax.run._footprint import compile_loop
+
+PARAMS = {"bias": jax.ShapeDtypeStruct((2**15,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 128), np.float32)}
+"""The tree of the other laws, with leaves of equal size, so that a fault in either shows."""
+TINY = {"bias": jax.ShapeDtypeStruct((2,), np.float32), "weight": jax.ShapeDtypeStruct((2, 2), np.float32)}
+"""A model beside which only the scalars of the workers count."""
+WORKERS, DELAYS = (64, 1024), (8, 256)
+"""The numbers of workers, and the longest delays, that are compared."""
+GLANCE = 8, 64
+"""Numbers of workers at which even a step with a Python loop over them compiles in seconds."""
+SMALL = 0.1
+"""Passes that a further worker, or a further step of delay, may add for each gradient; copying its row adds 2."""
+SCALARS = 512
+"""Operations that an idle worker may cost in every step; a random number takes about 120."""
+NUM_SEEDS, OF_SEEDS = 4, 1.5
+"""So many seeds may cost so many times as much as separate runs."""
+LATE: Mapping[str, Callable[[int], Any]] = {
+    "delays": delays.uniform,
+    "reads": reads.whole,
+    "leaf_delays": int,
+    "delay": int,
+}
+"""{parameter of `build`: its value for a longest delay}."""
+WHEN = {"always": "every step", "dearest": "the dearest step", "once": "every chunk of steps"}
+ADVICE = (
+    "Read and write only the rows of the active workers, with `stacked.take_rows` and `put_rows`; pass these rows "
+    "through a `lax.cond`, not their table; keep a running sum instead of adding up a table; draw or compute what is "
+    "seldom due inside a `lax.cond`. If the method needs this work, say why: base.bind(..., extra_cost=...)"
+)
+
+Metrics = Callable[[base.Algorithm, base.Params], Mapping[str, metrics.Metric]]
+
+
+def _in_every_step(*_: Any) -> Mapping[str, metrics.Metric]:
+    return {"distance": metrics.consistency_distance_sq(1), "constant": metrics.consistency_constant(100)}
+
+
+def _now_and_then(*_: Any) -> Mapping[str, metrics.Metric]:
+    totals = (metrics.total_gradients, metrics.total_bits, metrics.total_seconds)
+    made = (metrics.loss, metrics.consistency_distance_sq, metrics.staleness, *totals)
+    of_params = metrics.metric(lambda moment: _loss(moment.params, moment.data), 100)
+    return {make.__name__: make(10) for make in made} | {"objective": of_params}
+
+
+METRICS: Mapping[str, Metrics] = {
+    "metrics of the views in every step": _in_every_step,
+    "the metrics of `elastic-jax train`": _now_and_then,
+}
+
+
+class Fault(NamedTuple):
+    """A way in which a case costs too much."""
+
+    what: str
+    """The figures and the dearest kernel, in words."""
+    reason: str | None
+    """That which the algorithm declares, if it excuses this fault."""
+
+
+class Measured(NamedTuple):
+    """The work of a case at one size."""
+
+    algorithm: base.Algorithm
+    work: work.Work
+    num_active: int
+    """k."""
+
+    def passes(self, when: str) -> np.ndarray:
+        """Return float[2]: the passes in bytes and in operations; `when` is a key of `WHEN`."""
+        one = stacked.num_bytes(PARAMS), stacked.num_elements(PARAMS)
+        return np.array(work.total(getattr(self.work, when))) / one
+
+    def kernel(self, when: str, kind: int) -> str:
+        """Return the kernel with the most bytes, kind 0, or operations, kind 1."""
+        return str(max(getattr(self.work, when), key=lambda each: each.cost[kind]).what)
+
+
+def faults(case: Case) -> Iterator[Fault]:
+    """Yield each way in which the steps of a case cost too much.
+
+    Metrics are added to a variant's defaults, and wherever few workers are active, since any reader of a table may
+    cause a copy of it.
+
+    Raises:
+        DoesNotApply: the case is for another number of workers.
+    """
+    yield from of_workers(case)
+    yield from of_delays(case)
+    if are_few_active := num_active(case, WORKERS[1]) < WORKERS[0]:
+        yield from of_scalars(case)
+    for label, measured in METRICS.items() if case.is_default or are_few_active else ():
+        yield from (fault._replace(what=f"with {label}, {fault.what}") for fault in of_metrics(case, measured))
+    yield from of_seeds(case)
+
+
+def at_a_glance(case: Case) -> Fault | None:
+    """Return a fault if every step of a few workers passes over the rows of all, at sizes that compile quickly."""
+    if num_active(case, GLANCE[0]) != num_active(case, GLANCE[1]):
+        return None
+    return next(_growth(functools.partial(measure, case), GLANCE, "{} workers", ("always",)), None)
+
+
+def of_workers(case: Case, measured: Metrics | None = None, whens: tuple[str, ...] = (*WHEN,)) -> list[Fault]:
+    """Return the faults in which the work for each gradient, or for each message, grows with the number of workers."""
+    growth = functools.partial(_growth, lambda n: measure(case, n, measured), WORKERS, "{} workers", whens)
+    found = list(growth())
+    if found and not found[0].reason and all(num_active(case, n) == n for n in WORKERS):
+        # A dense mixing has n² messages. To count them takes a run, so this is left until it matters.
+        return list(growth([max(n, traffic.sent(case, n, TINY).total) for n in WORKERS]))
+    return found
+
+
+def of_delays(case: Case, measured: Metrics | None = None, whens: tuple[str, ...] = (*WHEN,)) -> list[Fault]:
+    """Return the faults in which the work grows with the longest delay."""
+
+    def at(name: str, delay: int) -> Measured:
+        late = Case(case.name, case.module, {**case.arguments, name: LATE[name](delay)})
+        if refusal := late.refusal():
+            raise DoesNotApply(refusal)
+        return measure(late, case.num_workers, measured)
+
+    found: list[Fault] = []
+    for name in inspect.signature(case.module.build).parameters:
+        if name in LATE and name not in case.arguments:
+            with contextlib.suppress(DoesNotApply):
+                found += _growth(functools.partial(at, name), DELAYS, f"`{name}` up to {{}}", whens)
+    return found
+
+
+def of_metrics(case: Case, measured: Metrics) -> list[Fault]:
+    """Return the faults of a run with metrics; a step in which a rare one is due may cost what that metric needs."""
+    whens = "always", "once"
+    return of_workers(case, measured, whens) + of_delays(case, measured, whens)
+
+
+def of_scalars(case: Case) -> list[Fault]:
+    """Return a fault if idle workers cost more than a few scalars each, or are sorted, in every step."""
+    tiny = measure(case, n := WORKERS[1], is_tiny=True)
+    workers, reason = f"{n} workers, of which {tiny.num_active} compute", tiny.algorithm.extra_cost
+    if (each := work.total(tiny.work.always).num_operations / n) > SCALARS:
+        what = f"every step takes {each:.0f} operations for each of {workers}"
+        return [Fault(f"{what}; most in {tiny.kernel('always', 1)}", reason)]
+    # the comparisons of a sort are made one by one, so they take far longer than their number says
+    sorts = (what for what, cost in tiny.work.always if what.startswith("sort") and cost.num_operations >= n)
+    return [Fault(f"every step sorts {workers}, in {what}", reason) for what in sorts]
+
+
+def of_seeds(case: Case, strategy: str = "auto") -> list[Fault]:
+    """Return a fault if a step of several seeds, with this `seed_strategy`, costs more than a step of each."""
+    one = measure(case, n := WORKERS[1])
+    if strategy == "auto":
+        with jax.enable_x64(False):
+            strategy = _seeds.plan(one.algorithm, _key(), PARAMS, _data(n), seeds=NUM_SEEDS).strategy
+    if strategy == "loop":
+        return []
+    together = measure(case, n, seeds=NUM_SEEDS)
+    # under `vmap` a slice becomes a gather, which XLA fuses less: that may add a copy of each active row
+    ratios = together.passes("always") / (NUM_SEEDS * (one.passes("always") + 2 * one.num_active))
+    if ratios.max() <= OF_SEEDS:
+        return []
+    what = f"every step of {NUM_SEEDS} seeds costs {ratios.max():.3g} times as much as in separate runs"
+    return [Fault(f"{what}; most in {together.kernel('always', int(ratios.argmax()))}", None)]
+
+
+def _growth(
+    at: Callable[[int], Measured],
+    sizes: tuple[int, int],
+    words: str,
+    whens: tuple[str, ...],
+    shares: Sequence[float] = (),
+) -> Iterator[Fault]:
+    """Yield the faults in which the passes grow from the first size to the second, divided by `shares` or by k."""
+    at, allowed = functools.cache(at), SMALL * (sizes[1] - sizes[0])
+
+    def each(place: int, when: str) -> np.ndarray:
+        return at(sizes[place]).passes(when) / (shares[place] if shares else at(sizes[place]).num_active)
+
+    for when in whens:
+        # if all the work is less than the growth that is allowed, the smaller loop need not be compiled
+        if each(1, when).max() > allowed and (more := each(1, when) - each(0, when)).max() > allowed:
+            (small, large), kind = map(at, sizes), int(more.argmax())
+            before, after = (one.passes(when)[kind] / one.num_active for one in (small, large))
+            amount = f"takes {after:.0f} operations a parameter" if kind else f"moves {after:.0f} sets of parameters"
+            what = f"{WHEN[when]} {amount} for each gradient with {words.format(sizes[1])}, but {before:.0f} with"
+            yield Fault(f"{what} {sizes[0]}; most in {large.kernel(when, kind)}", large.algorithm.extra_cost)
+            return
+
+
+def measure(
+    case: Case, num_workers: int, measured: Metrics | None = None, *, is_tiny: bool = False, seeds: int | None = None
+) -> Measured:
+    """Return the work of the loop of a run with `PARAMS`, or with `TINY`; `seeds` are computed under `vmap`.
+
+    Raises:
+        DoesNotApply: the case is for another number of workers.
+    """
+    return _measure(case, num_workers, measured, is_tiny, seeds)
+
+
+@functools.lru_cache(maxsize=8)
+def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bool, seeds: int | None) -> Measured:
+    algorithm, params = _built(case, num_workers), TINY if is_tiny else PARAMS
+    with jax.enable_x64(False):  # as users run it
+        given: dict[str, Any] = {"metrics": measured and measured(algorithm, params), "seeds": seeds}
+        loop = compile_loop(algorithm, params, _data(num_workers), options=known_options(AS_USUAL), **given)
+    return Measured(algorithm, work.of_loop(loop.as_text() or ""), num_active(case, num_workers))
+
+
+def num_active(case: Case, num_workers: int) -> int:
+    """Return k, the number of gradients in a step."""
+    algorithm = _built(case, num_workers)
+    with jax.enable_x64(False):
+        state = jax.eval_shape(algorithm.init, _key(), PARAMS)
+        return int(jax.eval_shape(traced_once(algorithm), _key(), state, _data(num_workers))[1].workers.size)
+
+
+@functools.lru_cache(maxsize=8)
+def _built(case: Case, num_workers: int) -> base.Algorithm:
+    try:
+        with jax.enable_x64(False):
+            algorithm = case.build(oracles.from_loss(_loss), num_workers=num_workers)
+            jax.eval_shape(algorithm.init, _key(), PARAMS)
+    except ValueError as error:
+        raise DoesNotApply(f"these arguments are not for {num_workers} workers: {error}") from error
+    return algorithm
+
+
+def _key() -> Array:
+    return keys.unrolled(jax.random.key(0))
+
+
+def _data(num_workers: int) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct((num_workers, 2), np.float32)
+
+
+def _loss(params: base.Params, batch: Array) -> Array:
+    """Return a loss that works entry by entry, so that XLA can fuse the reading of a view into all that uses it."""
+    return sum((jnp.sum(jnp.square(leaf - jnp.mean(batch))) for leaf in jax.tree.leaves(params)), jnp.float32(0))
