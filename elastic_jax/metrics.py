@@ -53,6 +53,8 @@ class Moment(NamedTuple):
     """key[] or key[2]. The key that the step got; with it the step's schedule can be drawn again."""
     algorithm: Algorithm | None = None
     """The algorithm that took the step."""
+    is_last: Array | None = None
+    """bool[]. Whether the run ends with this step; given to `Running` metrics and to `Total`s with a `start`."""
 
 
 Measure: TypeAlias = Callable[[Moment], PyTree]

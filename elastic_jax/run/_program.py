@@ -180,11 +180,12 @@ def update_running(
     new_state: PyTree,
     info: Info,
     data: PyTree,
+    is_last: Array | None = None,
 ) -> PyTree:
     """Return what a metric carries after one step; for a `Total`, also what the step adds."""
 
     def update_one(carried: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info) -> PyTree:
-        moment = _moment(program.algorithm, num_steps, data, key, state, new_state, info)
+        moment = _moment(program.algorithm, num_steps, data, key, state, new_state, info)._replace(is_last=is_last)
         if isinstance(metric.measure, Total):
             return _carried_and_added(metric.measure, carried, moment)
         new = cast(Running, metric.measure).update(carried, moment)
@@ -422,6 +423,8 @@ def start(program: Program, given: Shapes, state: PyTree, *, is_owned: bool = Fa
         if is_carried(metric):
             value = start_of(metric, program.algorithm, _shapes_of_params(program, state))
             carried = jax.tree.map(partial(_repeated, seeds=seeds), value)
+            if begun := getattr(metric, "begun", None):  # the live checks note what the first state holds
+                carried = (jax.vmap(begun) if program.is_batched else begun)(carried, state)
             totals[name] = (*totals.get(name, ()), carried) if isinstance(metric.measure, Total) else carried
     core = Core(
         num_steps=arrays.zeros((), jnp.int32),
@@ -564,7 +567,7 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
             continue
         if is_carried(metric):
             carried = core.totals[name] if isinstance(metric.measure, Running) else core.totals[name][2]
-            value = update_running(program, metric, t, carried, keys, core.state, new_state, info, data)
+            value = update_running(program, metric, t, carried, keys, core.state, new_state, info, data, t == last)
             totals[name] = value
             if isinstance(metric.measure, Running):
                 value = read(program, metric, value)

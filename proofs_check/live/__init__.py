@@ -10,7 +10,9 @@ key. Only a small record per check is carried through the run: its worst step so
 The fields of the state and the variant's declared arguments decide which checks apply; the others are skipped, with
 the reason. For statements that need many runs, or ∇f on all data at every view, use `elastic-jax prove`.
 
-Cost: a few passes over the state, less than one additional gradient. With `asynchronous_sgd` on the CNN with CIFAR-10
+Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
+
+Cost: a few passes over the active rows, less than one additional gradient. With `asynchronous_sgd` on the CNN with CIFAR-10
 and 8 workers of 32 images, a step and its compilation take 1.2 times the processor time (medians of 12 chunks).
 """
 
@@ -71,9 +73,13 @@ def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
     """Return the metric with a record under each of these labels that belongs to a check."""
     pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
     measures = {label: check.measure for label, check in pairs if label is not None}
-    running = Running(partial(carry.start, measures=measures), partial(carry.update, measures=measures))
+    plan = next((check.plan for check in checks if check.plan is not None), None)
+    given: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
+    running = Running(partial(carry.start, **given), partial(carry.update, **given), plan and carry.read)
     asked = {"checks": sorted(measures), "every": every}
-    return descriptions.remember(metrics.metric(running, every), "live.metric", asked)
+    made: Any = descriptions.remember(metrics.metric(running, every), "live.metric", asked)
+    made.begun = plan and partial(carry.begun, plan=plan)
+    return made
 
 
 class Watch:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
+import jax
 import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
-from proofs_check.live import rounding
+from proofs_check.live import rounding, tables
+from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
 
 
@@ -24,6 +27,8 @@ class Check(NamedTuple):
     """None if it is skipped."""
     reason: str = ""
     """Why it is skipped."""
+    plan: Plan | None = None
+    """The large tables of the variant, if it has any."""
 
     @property
     def label(self) -> str:
@@ -66,9 +71,15 @@ Measures = Mapping[str, Callable[[Step], Comparison] | None]
 """{label: measure}; None for a check that an earlier version began, whose record stays as it is."""
 
 
-def start(*, measures: Measures) -> dict[str, PyTree]:
+LEDGER = "ledger"
+"""The key of what is carried about large tables; it is saved in checkpoints, but is no part of a measurement."""
+
+
+def start(*, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
     """Return the records before the first step. Each has its own arrays, so that all buffers can be donated."""
+    shapes = {} if plan is None else {LEDGER: jax.eval_shape(partial(tables.ledger_of, plan), plan.state)}
     return {
+        **jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes),
         "largest_grad": jnp.zeros((), jnp.float32),
         "drift": jnp.zeros((), jnp.float32),
         **{
@@ -83,17 +94,33 @@ def start(*, measures: Measures) -> dict[str, PyTree]:
     }
 
 
-def update(carried: dict[str, PyTree], moment: Moment, *, measures: Measures) -> dict[str, PyTree]:
+def begun(carried: dict[str, PyTree], state: PyTree, *, plan: Plan) -> dict[str, PyTree]:
+    """Return what `start` made with the ledger of the first state, so that the first step is checked like any other."""
+    return {**carried, LEDGER: jax.jit(partial(tables.ledger_of, plan))(state)}
+
+
+def update(
+    carried: dict[str, PyTree], moment: Moment, *, measures: Measures, plan: Plan | None = None
+) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
-    step = rounding.measure_step(moment, carried["largest_grad"], carried["drift"])
-    return {
-        "largest_grad": step.largest_grad,
-        "drift": step.drift,
-        **{
-            label: carried[label] if measure is None else _updated(carried[label], measure(step), moment.num_steps)
-            for label, measure in measures.items()
-        },
-    }
+    so_far = carried["largest_grad"], carried["drift"]
+    if plan is None:
+        step, ledger = rounding.measure_step(moment, *so_far), None
+    else:
+        step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *so_far)
+    found = {label: measure(step) for label, measure in measures.items() if measure is not None}
+    new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
+    new |= {label: _updated(carried[label], comparison, moment.num_steps) for label, comparison in found.items()}
+    if ledger is not None:
+        notes = {name: note for comparison in found.values() for name, note in comparison.notes.items()}
+        fingerprints = {name: notes.get(name, old) for name, old in ledger.fingerprints.items()}
+        new[LEDGER] = ledger._replace(fingerprints=fingerprints, mean_error=notes.get("mean_error", ledger.mean_error))
+    return new
+
+
+def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
+    """Return what a measurement records."""
+    return {name: value for name, value in carried.items() if name != LEDGER}
 
 
 def _updated(record: Record, comparison: Comparison, num_steps: Array) -> Record:

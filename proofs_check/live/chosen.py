@@ -8,17 +8,19 @@ from functools import partial
 from typing import Any, cast
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import compressors, metrics, stacked
+from elastic_jax import base, compressors, metrics, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Constants, Params, Problem, module_of
 from elastic_jax.compressors import Compressor
 from elastic_jax.metrics import Measure
 from proofs_check import cases, missing_messages
-from proofs_check.live import steps, views
+from proofs_check.live import ledger, steps, views
 from proofs_check.live.carried import Check
+from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
 
 NEVER = {
@@ -75,21 +77,62 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     arguments.arrays("params", params)
     variant = Variant(algorithm, params)
+    of_views = views.check(variant.reasons, variant.fields, variant.declared)
+    plan = _plan(variant, problem) if of_views.measure is not None else None
     checks = [
         Check("finite", "x and the views are finite", steps.is_finite),
         *_limits(variant),
         *_updates(variant),
         *_corrections(variant),
-        views.check(variant.reasons, variant.fields, variant.declared),
+        of_views,
         *_kept(variant),
         _bound(variant),
         _descent(problem),
         *(Check(id, "not checked during a run", reason=reason) for id, reason in NEVER.items()),
     ]
     return tuple(
-        check if check.measure is None else check._replace(measure=partial(_measured, check.measure, variant.declared))
+        check._replace(measure=partial(_measured, check.measure, variant.declared), plan=plan)
+        if check.measure
+        else check
         for check in checks
     )
+
+
+def _plan(variant: Variant, problem: Problem | None) -> Plan | None:
+    """Return the large tables of a variant whose views are checked; None if there are none."""
+    names = {*ledger.OF_ROWS, *BALANCES} - {"memories"}
+    if view_gaps.UNMIXED in variant.reasons or view_gaps.UNSEEN in variant.reasons:  # see `tables.is_mean`
+        names |= {"local_params", "memories"}
+    if "mean_grad" in variant.fields:
+        names.add("tables")
+    size, structure = stacked.num_elements(variant.params), jax.tree.structure(variant.params)
+    fields = {name: getattr(variant.state, name) for name in names & variant.fields}
+    rows = {
+        name: stacked.num_elements(field) / max(1, size)
+        for name, field in fields.items()
+        if jax.tree.structure(field) == structure
+    }
+    if max(rows.values(), default=0) <= ledger.MOST_ROWS:
+        return None
+    k = _num_active(variant, problem)
+    large = {name: number for name, number in rows.items() if number > max(ledger.MOST_ROWS, 2 * k)}
+    if not large:
+        return None
+    return Plan(variant.algorithm, variant.state, frozenset(large), math.ceil(max(large.values()) / k))
+
+
+def _num_active(variant: Variant, problem: Problem | None) -> int:
+    """Return k. The data of the run are not known here, so that the step gets an oracle that does without."""
+
+    def oracle(keys: Any, views: Params, data: Any, workers: Any) -> tuple[Any, Params]:
+        del keys, data
+        return jnp.zeros(workers.shape, jnp.float32), views
+
+    algorithm = variant.algorithm._replace(step=partial(variant.algorithm.step, oracle=oracle))
+    try:
+        return base.num_active(algorithm, variant.params, () if problem is None else problem.data)
+    except Exception:  # a step that reads the data itself, or has no oracle; any k gives valid checks
+        return 1
 
 
 def _measured(measure: Callable[[Step], Comparison], declared: Mapping[str, Any], step: Step) -> Comparison:

@@ -1,7 +1,8 @@
 """Tolerances for comparing two sides of a statement in the dtype of the run: derived, not tuned.
 
 One operation rounds its result by at most half an eps of its magnitude. Let s be the largest magnitude in a leaf of the
-parameters, over all values that a step stores or sends. Two ways to compute the same leaf then differ by at most
+parameters, over all values that a step stores or sends; of a large table, over the rows that a check uses. Two ways to
+compute the same leaf then differ by at most
 
     ALLOWANCE · eps · s         eight operations on numbers of up to 4 s, half an eps each
     + 2 · num_terms · eps · s   the sums on both sides: one of m terms with weights w is off by (m / 2) eps s Σ|w|
@@ -26,6 +27,7 @@ from elastic_jax import base, stacked
 from elastic_jax._methods import layers
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
+from proofs_check.live.ledger import Audit
 
 ALLOWANCE = 16
 """In eps · s: eight operations, each off by half an eps of 4 s."""
@@ -65,6 +67,8 @@ class Step(NamedTuple):
     """float32[], parameter units. The largest rounding error so far of a sum that is updated in every step."""
     declared: Mapping[str, Any] = {}
     """The arguments that are bound in the variant's functions, and γ of its compressor as `lost`."""
+    audit: Audit | None = None
+    """None if the state has no large tables; see `tables`."""
 
     def __getattr__(self, name: str) -> Any:
         if name in Moment._fields:
@@ -93,15 +97,30 @@ class Comparison(NamedTuple):
     Above 1, or NaN, the statement is violated."""
     is_measured: Array
     """bool[]. Whether the comparison could have failed: False if values are not finite, or both sides are zero."""
+    notes: Mapping[str, PyTree] = {}
+    """For the ledger: new fingerprints by their name, or `mean_error`."""
 
 
-def measure_step(moment: Moment, largest_grad: Array, drift: Array) -> Step:
-    """Measure a step; `largest_grad` and `drift`, both float32[], are those of the `Step` before, or 0."""
+def measure_step(
+    moment: Moment, largest_grad: Array, drift: Array, audit: Audit | None = None, sizes: Sequence[PyTree] = ()
+) -> Step:
+    """Measure a step.
+
+    Args:
+        moment: of the step.
+        largest_grad: float32[], that of the `Step` before, or 0.
+        drift: float32[], likewise.
+        audit: names the large tables, which are not read. The views and `sizes` stand in for them.
+        sizes: magnitudes of further values, each with float32[] for every leaf of the parameters.
+    """
     info = moment.info
     updates = only_used(info.workers, info.updates)
     grads = only_used(info.workers, info.grads)
-    kept = [moment.params, moment.new_params, *_fields(moment, KEPT)]
-    sent = [updates, *_fields(moment, SENT)]
+    large = frozenset() if audit is None else audit.plan.fields
+    kept = [moment.params, moment.new_params, *_fields(moment, KEPT, large), *sizes]
+    if large.intersection(KEPT):
+        kept.append(only_used(info.workers, info.views))
+    sent = [updates, *_fields(moment, SENT, large)]
     of_kept, of_sent = (largest_in_each(trees) for trees in (kept, sent))
     # x and a copy of it are rounded by half an eps each, and so are the sums that are added to them
     added = eps(moment.params) * (_greatest(of_kept) + num_terms(moment) * _greatest(of_sent))
@@ -112,6 +131,7 @@ def measure_step(moment: Moment, largest_grad: Array, drift: Array) -> Step:
         ),
         largest_grad=jnp.maximum(largest_grad, jnp.max(stacked.norms_sq(grads)).astype(jnp.float32)),
         drift=drift + added,
+        audit=audit,
     )
 
 
@@ -181,7 +201,8 @@ def holds(is_so: Array) -> Comparison:
 def worst(*comparisons: Comparison) -> Comparison:
     """Combine comparisons: the largest ratio of those that could have failed, or NaN if one of these is NaN."""
     ratios = [jnp.where(each.is_measured, each.ratio, 0.0) for each in comparisons]
-    return Comparison(_greatest(ratios), reduce(jnp.logical_or, [each.is_measured for each in comparisons]))
+    notes = {name: note for each in comparisons for name, note in each.notes.items()}
+    return Comparison(_greatest(ratios), reduce(jnp.logical_or, [each.is_measured for each in comparisons]), notes)
 
 
 def only_used(workers: Array, rows: PyTree) -> PyTree:
@@ -193,7 +214,8 @@ def _has(state: Any, name: str) -> bool:
     return bool(jax.tree.leaves(getattr(state, name, ())))
 
 
-def _fields(moment: Moment, names: tuple[str, ...]) -> list[PyTree]:
+def _fields(moment: Moment, names: Sequence[str], without: frozenset[str]) -> list[PyTree]:
+    names = [name for name in names if name not in without]
     structure: Any = jax.tree.structure(moment.params)
     fields = [getattr(state, name, ()) for state in (moment.state, moment.new_state) for name in names]
     return [field for field in fields if jax.tree.structure(field) == structure]

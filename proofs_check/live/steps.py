@@ -16,7 +16,7 @@ from jax import Array
 from elastic_jax import stacked
 from elastic_jax.base import Params, PyTree
 from elastic_jax.metrics import Measure
-from proofs_check.live import rounding
+from proofs_check.live import ledger, rounding, tables
 from proofs_check.live.messages import unapplied
 from proofs_check.live.rounding import Comparison, Step
 
@@ -150,13 +150,17 @@ def has_balance(step: Step, *, rows: str, mean: str) -> Comparison:
         rows: a field of the state, [n, ...].
         mean: a field with this mean, [...], or with rows that have the same mean, [n, ...]; "" if the mean is 0.
     """
-    difference = stacked.worker_mean(getattr(step.new_state, rows))
-    if mean:
-        expected = getattr(step.new_state, mean)
-        is_stacked = len(jax.tree.leaves(expected)[0].shape) > len(jax.tree.leaves(difference)[0].shape)
-        difference = stacked.subtract(difference, stacked.worker_mean(expected) if is_stacked else expected)
-    difference = stacked.scale(step.step_size, difference)
-    return rounding.close(step, difference, num_terms=rounding.num_terms(step.moment), drift=step.drift)
+
+    def compare() -> Comparison:
+        difference = stacked.worker_mean(getattr(step.new_state, rows))
+        if mean:
+            expected = getattr(step.new_state, mean)
+            is_stacked = len(jax.tree.leaves(expected)[0].shape) > len(jax.tree.leaves(difference)[0].shape)
+            difference = stacked.subtract(difference, stacked.worker_mean(expected) if is_stacked else expected)
+        difference = stacked.scale(step.step_size, difference)
+        return rounding.close(step, difference, num_terms=rounding.num_terms(step.moment), drift=step.drift)
+
+    return tables.audited(step, compare) if tables.is_large(step, rows) else compare()
 
 
 def is_contracted(step: Step) -> Comparison:
@@ -175,8 +179,8 @@ def has_small_memories(step: Step) -> Comparison:
     contraction = rounding.at_most(step, stacked.norms_sq(after), step.lost * unsent)
     if is_all:
         return contraction
-    others = stacked.subtract(new, stacked.put_rows(old, workers, after))
-    return rounding.worst(contraction, rounding.close(step, others))
+    others = tables.are_stored(step, "memories", workers, partial(stacked.take_row, new))
+    return rounding.worst(contraction, others, tables.were_read(step, "memories", workers, before, workers >= 0))
 
 
 def has_near_estimates(step: Step) -> Comparison:
@@ -204,20 +208,25 @@ def has_mean_of_tables(step: Step) -> Comparison:
     """FS:I1. `mean_grad` is the mean of all gradients in the tables, and changes by the mean change of the tables.
 
     It is updated in every step, so that rounding errors accumulate: at most two eps of the largest gradient per step.
+    If the tables are large, the changes are those from one audit to the next.
     """
     state, new_state = step.state, step.new_state
     n, q = jax.tree.leaves(state.tables)[0].shape[:2]
-    mean = partial(stacked.weighted_sum, jnp.full((n, q), 1.0 / (n * q)), num_axes=2)
     largest = jnp.sqrt(step.largest_grad)
-    changed = mean(stacked.subtract(new_state.tables, state.tables))
-    moved = stacked.subtract(new_state.mean_grad, state.mean_grad)
-    drift = 2 * step.num_steps.astype(jnp.float32) * rounding.eps(step.params) * largest
-    error = stacked.subtract(state.mean_grad, mean(state.tables))
-    step = step._replace(sizes=jax.tree.map(lambda _: largest, step.sizes))
-    return rounding.worst(
-        rounding.close(step, stacked.subtract(moved, changed), num_terms=n * q),
-        rounding.close(step, error, num_terms=n * q, drift=drift),
-    )
+    per_step = 2 * rounding.eps(step.params) * largest
+    close = partial(rounding.close, step._replace(sizes=jax.tree.map(lambda _: largest, step.sizes)), num_terms=n * q)
+    t = step.num_steps.astype(jnp.float32)
+    if step.audit is None or not tables.is_large(step, "tables"):
+        changes = stacked.subtract(new_state.tables, state.tables)
+        changed = stacked.weighted_sum(jnp.full((n, q), 1.0 / (n * q)), changes, num_axes=2)
+        moved = stacked.subtract(new_state.mean_grad, state.mean_grad)
+        of_step = close(stacked.subtract(moved, changed))
+        return rounding.worst(of_step, close(ledger.mean_error(state), drift=t * per_step))
+    plan, known, is_due, is_regular = step.audit
+    error = jax.lax.cond(is_due, partial(ledger.mean_error, new_state), lambda: known.mean_error)
+    change = stacked.subtract(error, stacked.where(known.is_known, known.mean_error, error))
+    found = rounding.worst(close(change, drift=plan.period * per_step), close(error, drift=(t + 1) * per_step))
+    return found._replace(notes={"mean_error": stacked.where(is_regular, error, known.mean_error)})
 
 
 def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
@@ -239,6 +248,9 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
     )
     if has_drift:
         slack += stacked.num_elements(params) ** 0.5 * step.drift
+    if step.audit is not None and step.audit.plan.has_mean:  # the carried x_t lacks the roundings since the last audit
+        sizes = [leaf.size * size**2 for leaf, size in zip(*map(jax.tree.leaves, (params, step.sizes)), strict=True)]
+        slack += step.audit.plan.period * rounding.eps(params) * jnp.sqrt(sum(sizes))
     return rounding.at_most(step, distances, jnp.broadcast_to((claimed + slack) ** 2, distances.shape))
 
 

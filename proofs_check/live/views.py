@@ -17,10 +17,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import links, schedules, stacked
+from elastic_jax import links, stacked
 from elastic_jax._methods import membership, view_gaps
 from elastic_jax.base import PyTree
-from proofs_check.live import messages, rounding
+from proofs_check.live import messages, rounding, tables
 from proofs_check.live.carried import Check
 from proofs_check.live.messages import differs_by
 from proofs_check.live.rounding import Comparison, Step
@@ -115,10 +115,8 @@ def _past(step: Step) -> Comparison:
     t, ages, history = step.num_steps, step.info.staleness, step.state.history
     num_rows = stacked.num_rows(history)
     slots = jnp.where((ages >= 0) & (ages < num_rows) & (ages <= t), (t - ages) % num_rows, -1)
-    views = stacked.subtract(step.info.views, stacked.take_rows(history, slots))
-    expected = stacked.put_row(history, (t + 1) % num_rows, step.new_params)
-    kept = stacked.subtract(step.new_state.history, expected)
-    return rounding.worst(rounding.close(step, views), rounding.close(step, kept))
+    kept = tables.are_stored(step, "history", ((t + 1) % num_rows)[None], lambda _: step.new_params, is_ring=True)
+    return rounding.worst(tables.were_read(step, "history", slots, step.info.views), kept)
 
 
 def _late_leaves(step: Step) -> Comparison:
@@ -128,20 +126,25 @@ def _late_leaves(step: Step) -> Comparison:
     """
     t, state, new_state, delays = step.num_steps, step.state, step.new_state, step.leaf_delays(step.params)
 
-    def read(ring: Array, delay: int) -> PyTree:
-        return stacked.take_row(ring, (t - jnp.minimum(delay, t)) % (delay + 1))
+    def of_delay(delay: int, tree: PyTree, index: Array | None = None) -> PyTree:
+        del index
+        return jax.tree.map(lambda leaf, own: leaf if own == delay else None, tree, delays)
 
-    def put(ring: Array, delay: int, new: Array) -> PyTree:
-        return stacked.put_row(ring, (t + 1) % (delay + 1), new)
-
-    old_params = view = jax.tree.map(read, state.history, delays)
-    kept = stacked.subtract(new_state.history, jax.tree.map(put, state.history, delays, step.new_params))
-    comparisons = [rounding.close(step, kept)]
-    if jax.tree.leaves(state.older_params):
+    # without a prediction the view is what was read; with one, the step stores that
+    is_predicted = bool(jax.tree.leaves(state.older_params))
+    old_params = view = stacked.like(
+        new_state.older_params if is_predicted else stacked.first(step.info.views), step.params
+    )
+    comparisons = []
+    for delay in sorted(set(jax.tree.leaves(delays))):
+        read, written = ((steps % (delay + 1))[None] for steps in (t - jnp.minimum(delay, t), t + 1))
+        comparisons.append(tables.were_read(step, "history", read, of_delay(delay, stacked.broadcast(old_params, 1))))
+        new = partial(of_delay, delay, step.new_params)
+        comparisons.append(tables.are_stored(step, "history", written, new, is_ring=True))
+    if is_predicted:
         moves = stacked.subtract(stacked.wide(old_params), state.older_params)
         ahead = jax.tree.map(lambda move, delay: stacked.scale(step.prediction * delay, move), moves, delays)
         view = stacked.add(old_params, ahead)
-        comparisons.append(rounding.close(step, stacked.subtract(new_state.older_params, old_params)))
     views = stacked.subtract(step.info.views, stacked.broadcast(view, step.info.workers.shape[0]))
     has_right_ages = jnp.all(step.info.staleness == jnp.minimum(t, max(jax.tree.leaves(delays))))
     return rounding.worst(rounding.close(step, views), rounding.holds(has_right_ages), *comparisons)
@@ -150,15 +153,13 @@ def _late_leaves(step: Step) -> Comparison:
 def _snapshot(step: Step) -> Comparison:
     """A view is the x that its worker read `staleness` steps ago; workers that read in this step store x_{t+1}."""
     t, workers, state, new_state = step.num_steps, step.info.workers, step.state, step.new_state
-    views = stacked.subtract(step.info.views, stacked.take_rows(state.snapshots, workers))
     reads = new_state.read_steps == t + 1
-    expected = stacked.where_rows(reads, stacked.broadcast(step.new_params, reads.shape[0]), state.snapshots)
-    kept = stacked.subtract(new_state.snapshots, expected)
+    readers = jnp.where(reads, jnp.arange(len(reads), dtype=jnp.int32), -1)
     has_right_ages = jnp.all(t - stacked.take_rows(state.read_steps, workers) == step.info.staleness)
     has_right_steps = jnp.all(reads | (new_state.read_steps == state.read_steps))
     return rounding.worst(
-        rounding.close(step, views),
-        rounding.close(step, kept),
+        tables.were_read(step, "snapshots", workers, step.info.views),
+        tables.are_stored(step, "snapshots", readers, lambda _: step.new_params),
         rounding.holds(has_right_ages & has_right_steps),
     )
 
@@ -186,10 +187,15 @@ def _scheduled(step: Step, *, field: str = "snapshots", number: int | tuple[int,
     comparisons = [rounding.holds(is_on_schedule & (done.elapsed == info.elapsed) & jnp.all(done.read_steps <= t))]
     views = stacked.broadcast(params, schedule.num_awaited)
     if schedule.num_slots:
-        slots = getattr(step.state, field)
-        views = stacked.where_rows(done.read_steps < t, stacked.take_rows(slots, done.slots), views)
-        kept = schedules.keep(schedule, done, t, params, step.new_params, slots)
-        comparisons.append(rounding.close(step, stacked.subtract(getattr(step.new_state, field), kept)))
+        is_old, firsts = done.read_steps < t, jax.tree.map(lambda leaf: leaf[::max_number], info.views)
+        views = stacked.where_rows(is_old, firsts, views)
+
+        def kept(slot: Array) -> PyTree:
+            last = jnp.max(jnp.where(done.kept_slots == slot, jnp.arange(len(done.kept_slots), dtype=jnp.int32), 0))
+            return stacked.where(done.next_reads[last] > t, step.new_params, params)
+
+        comparisons.append(tables.were_read(step, field, done.slots, firsts, is_old))
+        comparisons.append(tables.are_stored(step, field, done.kept_slots, kept))
     reached = stacked.add(info.views, info.updates)
     expected = jax.tree.map(partial(_successive_views, number=max_number), views, reached)
     expected = stacked.where_rows(is_used, expected, stacked.broadcast(params, workers.shape[0]))
@@ -217,19 +223,16 @@ def _begun(step: Step) -> Comparison:
 
     Workers that finish a gradient in this step read their new row.
     """
-    workers, state, new_state = step.info.workers, step.state, step.new_state
-    views = stacked.subtract(step.info.views, stacked.take_rows(state.read_params, workers))
-    read = stacked.take_rows(new_state.local_params, workers)
-    expected = stacked.put_rows(state.read_params, workers, read)
+    workers = step.info.workers
     return rounding.worst(
-        rounding.close(step, views),
-        _is_mean(step, stacked.worker_mean(state.local_params)),
-        rounding.close(step, stacked.subtract(new_state.read_params, expected)),
+        tables.were_read(step, "read_params", workers, step.info.views),
+        tables.is_mean(step, lambda state: stacked.worker_mean(state.local_params)),
+        tables.are_stored(step, "read_params", workers, partial(stacked.take_row, step.new_state.local_params)),
     )
 
 
 def _is_mean(step: Step, mean: PyTree) -> Comparison:
-    """x_t = `mean`, a sum over workers."""
+    """x_t = `mean`, a sum over workers who are all active."""
     return rounding.close(step, stacked.subtract(step.params, mean), num_terms=rounding.num_terms(step.moment))
 
 
@@ -243,18 +246,23 @@ def _unmixed(step: Step) -> Comparison:
     if isinstance(getattr(state, "membership", None), membership.Membership):
         return _unmixed_of_present(step)
     is_all = info.workers.shape[0] == num_rows
-    own = local if is_all else stacked.take_rows(local, info.workers)
+    # A step may change any row, so that fingerprints are of no use. XLA reads the rows once if the step takes the same.
+    own = local if is_all else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
     weight = jnp.max(info.weights)  # idle workers have weight 0 in `Info`, but their rows count in the mean
     weights = jnp.where(info.workers < 0, weight, info.weights) if is_all else jnp.broadcast_to(weight, (num_rows,))
-    mean, rest = stacked.weighted_sum(weights, local), 1.0 - jnp.sum(weights)
-    if hasattr(state, "anchor_params"):
-        mean = stacked.add(mean, stacked.scale(rest, state.anchor_params))
-    if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
-        mean = stacked.add(mean, stacked.scale(rest, stacked.worker_mean(state.auxiliary_params)))
-    if hasattr(state, "memories"):
-        mean = stacked.add(mean, stacked.weighted_sum(weights, state.memories))
+
+    def mean_of(state: Any) -> PyTree:
+        mean, rest = stacked.weighted_sum(weights, state.local_params), 1.0 - jnp.sum(weights)
+        if hasattr(state, "anchor_params"):
+            mean = stacked.add(mean, stacked.scale(rest, state.anchor_params))
+        if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
+            mean = stacked.add(mean, stacked.scale(rest, stacked.worker_mean(state.auxiliary_params)))
+        if hasattr(state, "memories"):
+            mean = stacked.add(mean, stacked.weighted_sum(weights, state.memories))
+        return mean
+
     views = rounding.only_used(info.workers, stacked.subtract(info.views, own))
-    return rounding.worst(rounding.close(step, views), _is_mean(step, mean))
+    return rounding.worst(rounding.close(step, views), tables.is_mean(step, mean_of))
 
 
 def _unmixed_of_present(step: Step) -> Comparison:
@@ -307,9 +315,18 @@ def _unseen(step: Step) -> Comparison:
     hidden = reads.draw(step.schedule_key, t, writes)
     unseen = jax.tree.map(lambda write, is_hidden: jnp.where(is_hidden, write, 0), writes, hidden)
     missing = stacked.weighted_sum(jnp.ones(reads.max_delay), unseen)
-    if jax.tree.leaves(getattr(state, "memories", ())):
-        missing = stacked.add(missing, stacked.weighted_sum(jnp.ones(stacked.num_rows(state.memories)), state.memories))
+    if tables.is_large(step, "writes"):
+        sizes = rounding.largest_in_each([step.sizes, writes])
+        step = step._replace(sizes=jax.tree.unflatten(jax.tree.structure(step.sizes), sizes))
     written = stacked.subtract(step.new_state.params, state.params)
-    expected = stacked.put_row(state.writes, t % num_rows, written)
-    kept = rounding.close(step, stacked.subtract(step.new_state.writes, expected))
+    kept = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
+
+    def with_memories(tree: PyTree, state: Any) -> PyTree:
+        return stacked.add(tree, stacked.weighted_sum(jnp.ones(stacked.num_rows(state.memories)), state.memories))
+
+    if tables.is_large(step, "memories"):  # x_t - v_t in two parts, with the shared memory in between
+        kept = rounding.worst(kept, tables.is_mean(step, lambda state: with_memories(state.params, state)))
+        step = step._replace(moment=step.moment._replace(params=state.params))
+    elif jax.tree.leaves(getattr(state, "memories", ())):
+        missing = with_memories(missing, state)
     return rounding.worst(differs_by(step, stacked.broadcast(missing, 1)), kept)

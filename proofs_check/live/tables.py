@@ -1,0 +1,172 @@
+"""Checks of tables and rings, at a cost that does not grow with their rows.
+
+A small table is compared whole, before and after every step. Of a large one, see `ledger.MOST_ROWS`, checks read only
+the new state: XLA could not write a row in place if the old table were still needed. The ledger stands in for it.
+
+- Rows have fingerprints, taken when they are written. A row is compared with its fingerprint when it is used, when its
+  turn comes, one row per step, and after the last step of a run.
+- Sums over all rows are computed in audits, every `Plan.period` steps and after the last one. If x_t is such a sum, it
+  moves as `Info` says between audits, so that an audit checks all steps since the one before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+from jax.custom_batching import custom_vmap
+
+from elastic_jax import stacked
+from elastic_jax.base import Params, PyTree
+from elastic_jax.metrics import Moment
+from proofs_check.live import ledger, rounding
+from proofs_check.live.ledger import Audit, Ledger, Plan
+from proofs_check.live.rounding import Comparison, Step
+
+
+def ledger_of(plan: Plan, state: PyTree) -> Ledger:
+    """Return the ledger of a state, from all its rows."""
+    fingerprints = {
+        ledger.name(field, rows): lax.map(ledger.fingerprint, ledger.leaves(state, field, rows))
+        for field in plan.fields.intersection(ledger.OF_ROWS)
+        for rows in {leaf.shape[0] for leaf in jax.tree.leaves(getattr(state, field))}
+    }
+    params, sizes = _mean(plan, state) if plan.has_mean else ((), [])
+    error = ledger.mean_error(state) if "tables" in plan.fields else ()
+    return Ledger(jnp.ones((), bool), fingerprints, params, sizes, error)
+
+
+def _mean(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
+    """Return x of a state, and for each leaf the largest magnitude in the tables of which it is a sum."""
+    return stacked.wide(plan.algorithm.global_params(state)), rounding.largest_in_each(ledger.summed(plan, state))
+
+
+@custom_vmap
+def _in_any_seed(is_so: Array) -> Array:
+    """Return `is_so`, bool[]; under `vmap` one value for all, since `cond` would otherwise compute both branches."""
+    return is_so
+
+
+_in_any_seed.def_vmap(lambda _size, _is_batched, is_so: (_in_any_seed(jnp.any(is_so)), False))
+
+
+def measure_step(plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, drift: Array) -> tuple[Step, Ledger]:
+    """Return `rounding.measure_step` without reading large tables, and the ledger with x_{t+1}, if that is carried."""
+    info, new = moment.info, old._replace(is_known=jnp.ones((), bool))
+    is_regular = ((moment.num_steps + 1) % plan.period == 0) | _in_any_seed(~old.is_known)
+    audit = Audit(plan, old, is_regular | _is_last(moment), is_regular)
+    if not plan.has_mean:
+        return rounding.measure_step(moment, largest_grad, drift, audit), new
+
+    updates = stacked.wide(rounding.only_used(info.workers, info.updates))
+    move = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
+    expected = stacked.add(old.params, move)
+    found, sizes = lax.cond(audit.is_due, partial(_mean, plan, moment.new_state), lambda: (expected, old.sizes))
+    params = stacked.where(old.is_known, old.params, stacked.subtract(found, move))
+    moment = moment._replace(params=stacked.like(params, info.views), new_params=stacked.like(found, info.views))
+    step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes])
+    carried = stacked.where(is_regular, (found, sizes), (expected, jax.tree.leaves(step.sizes)))
+    return step, new._replace(params=carried[0], sizes=carried[1])
+
+
+def _is_last(moment: Moment) -> Array | bool:
+    return False if moment.is_last is None else moment.is_last
+
+
+def is_large(step: Step, field: str) -> bool:
+    """Return whether a field of the state is a large table."""
+    return step.audit is not None and field in step.audit.plan.fields
+
+
+def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
+    """Make a comparison only in an audit. The steps in between count as measured: their errors remain in the sums."""
+    assert step.audit is not None
+    return lax.cond(step.audit.is_due, measure, lambda: rounding.close(step, stacked.zeros(step.sizes)))
+
+
+def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> Comparison:
+    """Compare x with `mean(state)`, a sum over workers: before every step, or in audits if the table is large."""
+
+    def compare(params: Params, state: PyTree) -> Comparison:
+        return rounding.close(step, stacked.subtract(params, mean(state)), num_terms=rounding.num_terms(step.moment))
+
+    if step.audit is None or not step.audit.plan.has_mean:
+        return compare(step.params, step.state)
+    return audited(step, partial(compare, step.new_params, step.new_state))
+
+
+def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Array | None = None) -> Comparison:
+    """`rows` [k, ...] are those of a table before the step.
+
+    Args:
+        step: the step.
+        field: of the state, [r, ...].
+        indices: int32[k]; one that is out of range violates the check.
+        rows: a tree like the parameters. Where rings differ in length, those of one length, and None for the others.
+        is_used: bool[k], the rows to compare; default all.
+    """
+    step, num_rows, given = _of_leaves(step, field, rows)
+    is_used = jnp.ones(indices.shape, bool) if is_used is None else is_used
+    table = ledger.leaves(step.state, field, num_rows)
+    if not is_large(step, field):
+        difference = stacked.subtract(given, stacked.take_rows(table, indices))
+        return rounding.close(step, stacked.only_rows(is_used, difference))
+    assert step.audit is not None
+    known = step.audit.ledger
+    found = jax.vmap(ledger.fingerprint)([row.astype(leaf.dtype) for row, leaf in zip(given, table, strict=True)])
+    is_same = (found == known.fingerprints[ledger.name(field, num_rows)][indices]) | ~known.is_known
+    return rounding.holds(jnp.all(~is_used | (is_same & (indices >= 0) & (indices < num_rows))))
+
+
+def are_stored(
+    step: Step, field: str, indices: Array, row: Callable[[Array], PyTree], *, is_ring: bool = False
+) -> Comparison:
+    """The step writes these rows of a table, and changes no other.
+
+    Args:
+        step: the step.
+        field: of the state, [r, ...].
+        indices: int32[m], of the rows that are written; -1 for none.
+        row: `row(index int32[]) -> [...]`, what is written there; a tree as in `were_read`.
+        is_ring: whether steps write one row after the other. A row then has its turn just before it is overwritten.
+    """
+    step, num_rows, _ = _of_leaves(step, field, jax.eval_shape(row, indices[0]))
+    old, new = (ledger.leaves(state, field, num_rows) for state in (step.state, step.new_state))
+    every = jnp.arange(num_rows, dtype=jnp.int32)
+    is_written = jnp.zeros(num_rows, bool).at[jnp.where(indices < 0, num_rows, indices)].set(True, mode="drop")
+    if not is_large(step, field):
+        expected = stacked.where_rows(is_written, stacked.like(jax.tree.leaves(jax.vmap(row)(every)), old), old)
+        return rounding.close(step, stacked.subtract(new, expected))
+
+    def visit(carry: tuple[Array, Array, list[Array]]) -> tuple[Array, Array, list[Array]]:
+        is_left, fingerprints, errors = carry
+        index = jnp.argmax(is_left).astype(jnp.int32)
+        stored = stacked.take_row(new, index)
+        errors = lax.cond(
+            is_written[index],
+            lambda: rounding.largest_in_each([errors, stacked.subtract(stored, jax.tree.leaves(row(index)))]),
+            lambda: errors,
+        )
+        # of the stored bits: XLA may round the expected row differently wherever it computes it
+        return is_left.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(stored)), errors
+
+    assert step.audit is not None
+    name, known = ledger.name(field, num_rows), step.audit.ledger
+    turn = (indices[0] + 1 if is_ring else step.num_steps) % num_rows
+    is_visited = is_written | (every == turn) | _is_last(step.moment) | ~known.is_known
+    start = is_visited, known.fingerprints[name], stacked.zeros(step.sizes)
+    _, found, errors = lax.while_loop(lambda carry: jnp.any(carry[0]), visit, start)
+    is_intact = jnp.all(is_written | (found == known.fingerprints[name])) | ~known.is_known
+    written = rounding.close(step, [error.astype(leaf.dtype) for error, leaf in zip(errors, new, strict=True)])
+    return rounding.worst(written, rounding.holds(is_intact))._replace(notes={name: found})
+
+
+def _of_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
+    """Return the step with the sizes of the leaves that `rows` has, the length of their table, and these leaves."""
+    given = jax.tree.structure(step.sizes).flatten_up_to(rows)
+    places = [place for place, leaf in enumerate(given) if leaf is not None]
+    sizes, table = jax.tree.leaves(step.sizes), jax.tree.leaves(getattr(step.state, field))
+    return step._replace(sizes=[sizes[place] for place in places]), table[places[0]].shape[0], jax.tree.leaves(rows)
