@@ -131,7 +131,7 @@ def test_the_points_of_a_sweep_with_one_seed_share_its_coins(conditions):
 
 
 class Own(NamedTuple):
-    """A user's variant with a threshold, a count of steps, and two values that come to differ only after some steps."""
+    """A user's variant with a threshold, a count of steps, and two values that differ only after some steps."""
 
     params: Any
     ticks: Any

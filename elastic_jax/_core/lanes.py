@@ -16,7 +16,7 @@ from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Var, bind, called_p
 
 
 class Flow(NamedTuple):
-    """What follows from the arguments of a program that differ between lanes."""
+    """The effects of the arguments of a program that differ between lanes."""
 
     differs: list[bool]
     """For each result, whether it may differ."""
@@ -81,7 +81,8 @@ def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..
         leaves, treedef = jax.tree.flatten(given)
         own = [leaf[0] if is_one else leaf for leaf, is_one in zip(leaves, is_shared, strict=True)]
         axes = [None if is_one else 0 for is_one in is_shared]
-        return jax.vmap(lambda flat: function(*treedef.unflatten(flat)), (axes,), axis_size=len(leaves[0]))(own)
+        batched = jax.vmap(lambda flat: function(*jax.tree.unflatten(treedef, flat)), (axes,), axis_size=len(leaves[0]))
+        return batched(own)
 
     return call
 
@@ -95,7 +96,7 @@ def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
     def call(schedule: Array, keys: Array, *others: Any) -> Any:
         program, shapes = jax.make_jaxpr(step, return_shape=True)(keys, *others)
         results = _evaluate(program, jax.tree.leaves((keys, others)), keys, schedule)
-        return jax.tree.structure(shapes).unflatten(results)
+        return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return call
 

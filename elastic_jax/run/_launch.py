@@ -93,7 +93,7 @@ class Layout(NamedTuple):
     folder: Path | None
     """None if this process does not save the run."""
     shared: _program.Shared | None = None
-    """What the lanes of "vmap" have in common."""
+    """The values that are equal in all lanes, under "vmap"."""
 
 
 def launch(

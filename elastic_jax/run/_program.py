@@ -27,7 +27,7 @@ APART = 8
 
 
 class Shared(NamedTuple):
-    """What is equal in all seeds of a batch at every step. It is computed once, so conditions on it stay conditions."""
+    """The values that are always equal in all seeds of a batch. They are computed once, so conditions on them stay."""
 
     key: bool
     schedule: bool
@@ -51,7 +51,7 @@ class Program(NamedTuple):
     apart: tuple[str, ...] = ()
     """Names of the metrics that are measured separately, see `separately_evaluated`."""
     shared: Shared | None = None
-    """Of a batched program, from `_seeds.plan`; None: nothing is known to be equal."""
+    """The equal values of a batch, from `_seeds.plan`; None: nothing is known to be equal."""
 
 
 def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:

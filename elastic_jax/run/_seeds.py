@@ -1,10 +1,11 @@
-"""How the lanes of a run, its seeds or the points of a sweep, are computed: in one batch or in a loop."""
+"""The strategy for the lanes of a run, its seeds or the points of a sweep: one batch or a loop."""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
@@ -109,4 +110,4 @@ def holds(shared: Shared, state: PyTree) -> bool:
 
 
 def _numbers(leaf: Any) -> np.ndarray:
-    return np.asarray(jax.random.key_data(leaf) if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key) else leaf)
+    return np.asarray(jax.random.key_data(leaf) if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) else leaf)
