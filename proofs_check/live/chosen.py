@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import base, compressors, metrics, stacked
+from elastic_jax import compressors, metrics, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Constants, Params, Problem, module_of
@@ -128,9 +128,9 @@ def _num_active(variant: Variant, problem: Problem | None) -> int:
         del keys, data
         return jnp.zeros(workers.shape, jnp.float32), views
 
-    algorithm = variant.algorithm._replace(step=partial(variant.algorithm.step, oracle=oracle))
+    step, data = partial(variant.algorithm.step, oracle=oracle), () if problem is None else problem.data
     try:
-        return base.num_active(algorithm, variant.params, () if problem is None else problem.data)
+        return len(jax.eval_shape(step, jax.random.key(0), variant.state, data)[1].workers)
     except Exception:  # a step that reads the data itself, or has no oracle; any k gives valid checks
         return 1
 

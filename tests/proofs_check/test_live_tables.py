@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from functools import partial
 from typing import Any
 
@@ -12,8 +13,11 @@ import numpy as np
 import pytest
 
 from elastic_jax import algorithms, base, compressors, delays, devices, oracles, reads, run, stacked
+from elastic_jax._core import work
+from elastic_jax._core.jax_internals import AS_USUAL, known_options
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run import _checkpoints
+from elastic_jax.run._footprint import compile_loop
 from proofs_check import live
 from proofs_check.live import ledger
 
@@ -199,6 +203,34 @@ def test_no_false_alarm(name: str, how: str) -> None:
         algorithm, params, DATA, key=quick_key(4), num_steps=300, metrics=measured, mesh=mesh, progress=False
     )
     assert_all_hold(verdicts_of(checks, result), 300)
+
+
+MANY = 1024
+FEW_ACTIVE = {"num_awaited": 2, "num_sampled": 2, "batch_size": 2, "local_steps": 2}
+LONG_RINGS = {"delays": delays.uniform(MANY), "leaf_delays": MANY}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.ci] * (name == "parameter_server_sgd")) for name in algorithms.variants()],
+)
+def test_a_checked_step_neither_reads_nor_copies_a_large_table(name: str) -> None:
+    """One pass over a table would move 1,024 sets of parameters. An audit may take a few, once in 512 steps or more."""
+    module, params = algorithms.variant(name), {"w": jnp.zeros((128, 128), jnp.float32)}
+    oracle = oracles.from_loss(lambda params, row: jnp.sum(jnp.tanh(params["w"] - row[0])))
+    taken, has_ring = inspect.signature(module.build).parameters, "history" in module.State._fields
+    given = {key: value for key, value in (LONG_RINGS if has_ring else FEW_ACTIVE).items() if key in taken}
+    build_for = partial(module.build, oracle, step_size=0.1, **given)
+    if not has_ring and base.num_active(build_for(num_workers=16), params, jnp.zeros((16, 1), jnp.float32)) >= 16:
+        pytest.skip("all workers are active")
+    algorithm = build_for(num_workers=2 if has_ring else MANY)
+    data, measured = jnp.zeros((algorithm.num_workers, 1), jnp.float32), live.metric(live.checks(algorithm, params), 10)
+    loop = compile_loop(algorithm, params, data, metrics={live.NAME: measured}, options=known_options(AS_USUAL))
+    found = work.of_loop(loop.as_text())
+    always, dearest, once = (work.total(kernels).num_bytes / stacked.num_bytes(params) for kernels in found)
+    assert always + once < MANY / 2, sorted(found.always + found.once, key=lambda kernel: kernel.cost)[-3:]
+    assert dearest < 6 * MANY
 
 
 def test_fingerprints_tell_rows_apart() -> None:
