@@ -72,7 +72,7 @@ Measures = Mapping[str, Callable[[Step], Comparison] | None]
 
 
 LEDGER = "ledger"
-"""The key of what is carried about large tables; it is saved in checkpoints, but is no part of a measurement."""
+"""The key of what is carried about large tables; it is saved in checkpoints, but not recorded in measurements."""
 
 
 def start(*, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:

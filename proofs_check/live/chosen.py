@@ -105,12 +105,13 @@ def _plan(variant: Variant, problem: Problem | None) -> Plan | None:
         names |= {"local_params", "memories"}
     if "mean_grad" in variant.fields:
         names.add("tables")
-    size, structure = stacked.num_elements(variant.params), jax.tree.structure(variant.params)
+    size = stacked.num_elements(variant.params)
+    structure: Any = jax.tree.structure(variant.params)
     fields = {name: getattr(variant.state, name) for name in names & variant.fields}
     rows = {
         name: stacked.num_elements(field) / max(1, size)
         for name, field in fields.items()
-        if jax.tree.structure(field) == structure
+        if structure == jax.tree.structure(field)
     }
     if max(rows.values(), default=0) <= ledger.MOST_ROWS:
         return None
@@ -131,7 +132,7 @@ def _num_active(variant: Variant, problem: Problem | None) -> int:
     step, data = partial(variant.algorithm.step, oracle=oracle), () if problem is None else problem.data
     try:
         return len(jax.eval_shape(step, jax.random.key(0), variant.state, data)[1].workers)
-    except Exception:  # a step that reads the data itself, or has no oracle; any k gives valid checks
+    except Exception:  # a step that reads the data itself, or takes no oracle; any k gives valid checks
         return 1
 
 

@@ -1,4 +1,4 @@
-"""What checks carry about large tables, so that a step need not read them: fingerprints of rows, and x_t."""
+"""The ledger that checks carry, so that a step need not read large tables: fingerprints of rows, and x_t."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ class Plan(NamedTuple):
 
     @property
     def has_mean(self) -> bool:
-        """Whether x_t is a sum over a large table, so that it is carried."""
+        """Return whether x_t is a sum over a large table, so that it is carried."""
         return bool(self.fields & {"local_params", "memories"})
 
 
 class Ledger(NamedTuple):
-    """What is known of the large tables before a step."""
+    """A summary of the large tables before a step."""
 
     is_known: Array
     """bool[]. If False, the other fields mean nothing, and the step fills them in from its new state."""
@@ -62,7 +62,7 @@ class Audit(NamedTuple):
     is_due: Array
     """bool[]. Whether sums over all rows are computed; the same for all seeds."""
     is_regular: Array
-    """bool[]. Whether they enter the ledger. Those of the last step do not, so that the run can go on unchanged."""
+    """bool[]. Whether they enter the ledger. Those of the last step do not, so that the run can resume unchanged."""
 
 
 ADDED = {name: attrgetter(name) for name in Ledger._fields} | {"is_known": lambda old: jnp.zeros_like(old.is_known)}

@@ -68,7 +68,7 @@ class Step(NamedTuple):
     declared: Mapping[str, Any] = {}
     """The arguments that are bound in the variant's functions, and γ of its compressor as `lost`."""
     audit: Audit | None = None
-    """None if the state has no large tables; see `tables`."""
+    """None without large tables; see `tables`."""
 
     def __getattr__(self, name: str) -> Any:
         if name in Moment._fields:
@@ -110,7 +110,7 @@ def measure_step(
         moment: of the step.
         largest_grad: float32[], that of the `Step` before, or 0.
         drift: float32[], likewise.
-        audit: names the large tables, which are not read. The views and `sizes` stand in for them.
+        audit: names the large tables, which are not read. The views and `sizes` replace them.
         sizes: magnitudes of further values, each with float32[] for every leaf of the parameters.
     """
     info = moment.info

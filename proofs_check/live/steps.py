@@ -248,7 +248,7 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
     )
     if has_drift:
         slack += stacked.num_elements(params) ** 0.5 * step.drift
-    if step.audit is not None and step.audit.plan.has_mean:  # the carried x_t lacks the roundings since the last audit
+    if step.audit is not None and step.audit.plan.has_mean:  # roundings since the last audit are missing in x_t
         sizes = [leaf.size * size**2 for leaf, size in zip(*map(jax.tree.leaves, (params, step.sizes)), strict=True)]
         slack += step.audit.plan.period * rounding.eps(params) * jnp.sqrt(sum(sizes))
     return rounding.at_most(step, distances, jnp.broadcast_to((claimed + slack) ** 2, distances.shape))

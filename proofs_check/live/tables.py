@@ -1,7 +1,7 @@
 """Checks of tables and rings, at a cost that does not grow with their rows.
 
 A small table is compared whole, before and after every step. Of a large one, see `ledger.MOST_ROWS`, checks read only
-the new state: XLA could not write a row in place if the old table were still needed. The ledger stands in for it.
+the new state: XLA could not write a row in place if the old table were still needed. The ledger replaces it.
 
 - Rows have fingerprints, taken when they are written. A row is compared with its fingerprint when it is used, when its
   turn comes, one row per step, and after the last step of a run.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -166,7 +167,8 @@ def are_stored(
 
 def _of_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
     """Return the step with the sizes of the leaves that `rows` has, the length of their table, and these leaves."""
-    given = jax.tree.structure(step.sizes).flatten_up_to(rows)
+    structure: Any = jax.tree.structure(step.sizes)
+    given = structure.flatten_up_to(rows)
     places = [place for place, leaf in enumerate(given) if leaf is not None]
     sizes, table = jax.tree.leaves(step.sizes), jax.tree.leaves(getattr(step.state, field))
     return step._replace(sizes=[sizes[place] for place in places]), table[places[0]].shape[0], jax.tree.leaves(rows)

@@ -163,7 +163,7 @@ def test_damage_just_before_a_checkpoint_is_noticed_after_it(name: str, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip", "gradient tables"])
 def test_a_checkpoint_without_a_ledger_resumes_and_is_checked(name: str, tmp_path: Any, monkeypatch: Any) -> None:
-    """Earlier versions saved none. A run that is extended from there has no false alarm, and a later bug is noticed."""
+    """Earlier versions saved none. An extended run raises no false alarm, and a later bug is noticed."""
     judge, save = judge_of(name), _checkpoints.Checkpoints.save
 
     def save_without(self: Any, num_steps: int, cores: Any, notes: Any) -> None:
