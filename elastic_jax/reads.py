@@ -20,7 +20,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._core import arguments, descriptions, kernels, limits
 from elastic_jax.compressors import split
 from elastic_jax.compressors.entrywise import largest as largest_entries
 from elastic_jax.compressors.entrywise import num_kept
@@ -195,9 +195,11 @@ MOST_AGES = (1 << 16) - 2
 """The largest age that can be drawn from 16 bits."""
 
 
-def _leaf_keys(key: Array, writes: PyTree) -> PyTree:
+def _drawn(draw: Callable[[Array, Array], Array], key: Array, writes: PyTree) -> PyTree:
+    """Return `draw(leaf, key)` for each leaf, with a key of its own."""
     leaves, treedef = jax.tree.flatten(writes)
-    return jax.tree.unflatten(treedef, [jax.random.fold_in(key, number) for number in range(len(leaves))])
+    key_of = kernels.leaf_keys(key, len(leaves))
+    return jax.tree.unflatten(treedef, kernels.map_leaves(lambda place, leaf: draw(leaf, key_of(place)), leaves))
 
 
 def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
@@ -210,7 +212,7 @@ def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
         # age by age in a loop: in a single expression XLA would draw the bits again for each age
         return lax.map(lambda age: drawn >= age, jnp.arange(1, max_delay + 1, dtype=jnp.uint16))
 
-    return jax.tree.map(of_leaf, writes, _leaf_keys(key, writes))
+    return _drawn(of_leaf, key, writes)
 
 
 def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
@@ -218,9 +220,7 @@ def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
         return _oldest(key, step, writes)
     # compared as 32-bit integers, since a conversion to floats would make this half as expensive again
     below = jnp.uint32(int(rate * 2**32))
-    return jax.tree.map(
-        lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < below, writes, _leaf_keys(key, writes)
-    )
+    return _drawn(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < below, key, writes)
 
 
 def _whole(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:

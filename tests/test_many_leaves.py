@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from test_compressors_on_meshes import COMPRESSORS, assert_same, on_mesh, own
 
-from elastic_jax import algorithms, compressors, keys, oracles
+from elastic_jax import algorithms, compressors, keys, oracles, reads
 from elastic_jax._core import compiled_text, kernels
 from elastic_jax.compressors import entrywise, low_rank
 
@@ -55,6 +55,11 @@ def test_the_result_is_that_of_one_leaf_after_the_other(name, monkeypatch):
 def test_generators_that_depend_on_vmap_keep_their_numbers(monkeypatch):
     compress = partial(compressors.compress, compressors.random_k(0.3))
     assert_as_leaf_by_leaf(compress, monkeypatch, jax.random.key(0, impl="unsafe_rbg"), MIXED)
+
+
+@pytest.mark.usefixtures("stacks_of_three")
+def test_unseen_writes_are_those_of_one_leaf_after_the_other(monkeypatch):
+    assert_as_leaf_by_leaf(reads.ages(2).draw, monkeypatch, KEY, 0, MIXED)
 
 
 @pytest.mark.usefixtures("stacks_of_three")
