@@ -25,7 +25,7 @@ LARGEST_STACKED = 2**14
 FEWEST_STACKED = 12
 """Number of leaves of one shape from which a stack saves more time to compile than its own kernels take."""
 DEAR = frozenset(("random_bits", "top_k", "sort", "scatter", "scatter-add", "dot_general"))
-"""Operations that take long to compile even if they are repeated, and beside which the copies of a stack run fast."""
+"""Operations that take long to compile even if they are repeated, and much longer to run than the copies of a stack."""
 
 
 def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[Any]:
