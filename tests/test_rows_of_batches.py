@@ -1,4 +1,4 @@
-"""Of `data.batches`, a run reads only the rows that its steps read, and computes what it does with whole batches."""
+"""A run gets only the rows of `data.batches` that its steps read, and computes what it does with whole batches."""
 
 import re
 from functools import partial
@@ -15,7 +15,7 @@ from elastic_jax.run import _program, _reading
 
 N, KEY, X = 16, jax.random.key(0), {"w": jnp.zeros(3)}
 RANDOM = np.random.default_rng(0)
-EXAMPLES = {"x": RANDOM.normal(size=(200, 3)), "y": RANDOM.normal(size=200)}
+EXAMPLES = {"x": RANDOM.normal(size=(200, 3)), "y": RANDOM.normal(size=200), "unread": np.arange(200)}
 
 
 def loss(params, batch):
@@ -65,7 +65,8 @@ def test_rows_are_those_of_the_batches(sizes, batch_size):
     numbers = np.arange(sum(sizes), dtype=np.int32)
     batches = feeding.Batches((numbers, numbers), np.split(numbers, np.cumsum(sizes)[:-1]), batch_size, 5, 4)
     workers = [np.random.default_rng(k).integers(len(sizes), size=(20, k)) for k in (1, 2)]
-    found = batches.rows(4, workers, 22)
+    found = [np.zeros((22, k, batch_size), dtype) for k, dtype in ((1, np.int32), (2, np.float64))]
+    batches.rows(4, workers, found)
     for step in range(20):
         for rows, own, batch in zip(found, workers, next(batches), strict=True):
             np.testing.assert_array_equal(rows[step], batch[own[step]])
@@ -84,7 +85,7 @@ def test_every_variant_with_few_active_workers_gets_only_their_rows(name):
     algorithm = algorithms.variant(name).build(oracle, num_workers=N)
     program, given = shapes_of_run(algorithm, X, next(feed()))
     if max(asked) <= N // 2:
-        assert _reading.window_length(program, given) == _reading.LONGEST_WINDOW
+        assert len(_reading.window_memory(program, given)[0][0]) == _reading.LONGEST_WINDOW
 
 
 def shapes_of_run(algorithm, params, batch):
@@ -105,6 +106,12 @@ def test_neither_the_batch_nor_the_state_is_copied():
         text = lowered.compile().as_text()
         assert not re.search(r"\[256,(1,)?1000\]\S* copy\(", text)
     assert "1000]" not in text
+
+
+@pytest.mark.parametrize(("seed", "first"), [(0, 0), (2**32 - 1, 7), (2**32, 1), (3, 2**40)])
+def test_a_batch_depends_on_the_seed_and_its_index_as_in_stored_runs(seed, first):
+    batches = feeding.Batches(np.arange(100), [np.arange(100)], 9, seed, first)
+    np.testing.assert_array_equal(next(batches)[0], np.random.default_rng([seed, first, 1]).integers(100, size=9))
 
 
 def own_oracle(keys, views, batch, workers):

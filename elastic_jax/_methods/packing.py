@@ -47,7 +47,7 @@ class Packed(Shards):
         return made
 
     @property
-    def examples(self) -> PyTree:  # type: ignore[override]  # a field of `Shards`
+    def examples(self) -> PyTree:
         """[n, longest, ...], padded by repeating each shard from its start."""
         if isinstance(self.sizes, jax.ShapeDtypeStruct):
             return shapes(self).examples
@@ -105,7 +105,7 @@ def padded(data: PyTree) -> PyTree:
 
     def of_shards(shards: Packed) -> Shards:
         if isinstance(shards.sizes, jax.ShapeDtypeStruct):
-            return shapes(shards)  # type: ignore[no-any-return]
+            return shapes(shards)
         return Shards(*(shards if _is_traced(shards) else jax.tree.map(np.asarray, shards)))
 
     return mapped(of_shards, data)
@@ -166,7 +166,7 @@ def _selected(pool: PyTree, longest: int, firsts: Any, sizes: Any) -> Shards:
 
 
 class _Static:
-    """What a `Packed` has besides its leaves. Equal shapes share compiled programs."""
+    """The part of a `Packed` that is not a leaf. Equal shapes share compiled programs."""
 
     def __init__(self, packed: Packed) -> None:
         self.shape = packed.shape
@@ -186,7 +186,7 @@ def _flatten(packed: Packed) -> tuple[list[tuple[Any, Any]], _Static]:
     return [(jax.tree_util.GetAttrKey(name), getattr(packed, name)) for name in FIELDS], _Static(packed)
 
 
-def _unflatten(static: _Static, children: Any) -> Shards:
+def _unflatten(static: _Static, children: Any) -> Any:
     sizes, firsts, owners, pool = children
     is_array = all(isinstance(leaf, Array | np.ndarray | np.generic) for leaf in (sizes, firsts, owners))
     # `jax.tree.map(lambda leaf: leaf[workers], shards)` has cut the pool as if it had a row for each worker. The

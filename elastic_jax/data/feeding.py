@@ -17,7 +17,6 @@ import jax
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax._core.arrays import native
 from elastic_jax.base import PyTree
 from elastic_jax.data.dataset import Dataset
 from elastic_jax.data.splits import count, partition
@@ -252,48 +251,51 @@ class Batches(Iterator[PyTree]):
         self._next += 1
         return jax.tree.map(operator.itemgetter(self._order[self._firsts + drawn]), self._examples)
 
-    def rows(self, first: int, workers: list[np.ndarray], length: int) -> list[np.ndarray]:
-        """Return some rows of the batches `first`, `first` + 1, ...; the position of the iterator stays.
+    def rows(self, first: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
+        """Read some rows of the batches `first`, ..., `first` + s - 1; the position of the iterator stays.
 
         Args:
             first: >= 0, index of the first batch.
-            workers: for each leaf of the examples, int[s, k]: the rows of each of s batches.
-            length: >= s.
-
-        Returns:
-            For each leaf [length, k, b, ...], of which only the first s entries have a meaning.
+            workers: for each leaf of the examples, int[s, k]: the rows of each batch.
+            out: for each leaf [at least s, k, b, ...], into whose first s entries the rows are written.
         """
         wanted = np.concatenate(workers, axis=1)
-        chosen = np.zeros((length, wanted.shape[1], self._batch_size), np.int64)
-        for number, own in enumerate(wanted):
-            chosen[number] = self._draw(first + number, own)
-        chosen[: len(wanted)] += self._firsts[wanted]
-        by_leaf = np.split(self._order[chosen], np.cumsum([each.shape[1] for each in workers[:-1]], dtype=int), axis=1)
-        return [native(leaf[places]) for leaf, places in zip(jax.tree.leaves(self._examples), by_leaf, strict=True)]
+        chosen = self._order[self._firsts[wanted] + self._draw(first, wanted)]
+        by_leaf = np.split(chosen, np.cumsum([each.shape[1] for each in workers[:-1]], dtype=int), axis=1)
+        for leaf, places, rows in zip(jax.tree.leaves(self._examples), by_leaf, out, strict=True):
+            if leaf.flags.c_contiguous and leaf.flags.aligned and leaf.dtype == rows.dtype:  # else `take` copies it all
+                np.take(leaf, places, axis=0, out=rows[: len(places)], mode="clip")
+            else:
+                rows[: len(places)] = leaf[places]
 
     def _generator(self, index: int) -> np.random.PCG64:
         # The last 1 is needed because NumPy treats the seeds [seed, 0] and seed alike, and seed has drawn the
         # partition.
-        return np.random.PCG64([self._seed, index, 1])
+        seeds = [self._seed, index, 1]
+        return np.random.PCG64(np.array(seeds, np.uint32) if max(seeds) < 2**32 else seeds)  # the same, but faster
 
     def _draw_all(self, index: int) -> np.ndarray:
         """Return the places of a batch's examples in their shards, int64[n, b]."""
         random = np.random.Generator(self._generator(index))
         return random.integers(0, self._sizes, (len(self._sizes), self._batch_size))
 
-    def _draw(self, index: int, workers: np.ndarray) -> np.ndarray:
-        """Return `_draw_all(index)[workers]` several times as fast.
+    def _draw(self, first: int, workers: np.ndarray) -> np.ndarray:
+        """Return `_draw_all(first + j)[workers[j]]` for all j, several times as fast: int[s, k] -> int64[s, k, b].
 
         NumPy turns 32 random bits r into ⌊r · size / 2³²⌋, unless r · size mod 2³² < 2³² mod size: then it draws again,
         which moves all later draws. So the bits of earlier workers are needed only to see that this does not happen.
         """
         row_of, sizes, limits = self._drawing
-        rows = row_of[workers]
-        num = (int(rows.max()) + 1) * self._batch_size
-        bits = self._generator(index).random_raw((num + 1) // 2).astype("<u8", copy=False).view("<u4")[:num]
-        if (bits * sizes[:num] < limits[:num]).any():
-            return self._draw_all(index)[workers]
-        places: np.ndarray = bits.reshape(-1, self._batch_size)[rows] * self._sizes[workers] >> 32
+        rows, taken, moved = row_of[workers], np.empty((*workers.shape, self._batch_size), np.int64), []
+        for j, num in enumerate(((rows.max(axis=1) + 1) * self._batch_size).tolist()):
+            bits = self._generator(first + j).random_raw((num + 1) // 2).astype("<u8", copy=False).view("<u4")[:num]
+            taken[j] = bits.reshape(-1, self._batch_size).take(rows[j], axis=0)
+            bits *= sizes[:num]
+            if np.count_nonzero(bits < limits[:num]):
+                moved.append(j)
+        places: np.ndarray = taken * self._sizes[workers] >> 32
+        for j in moved:
+            places[j] = self._draw_all(first + j)[workers[j]]
         return places
 
     @cached_property

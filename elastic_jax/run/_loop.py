@@ -102,10 +102,10 @@ class Feed:
             if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
                 _check_shared_rows(name, self.data)
 
-    def rows(self, step: int, workers: list[np.ndarray], length: int) -> list[np.ndarray]:
-        """Return `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""
+    def rows(self, step: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
+        """Read `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""
         batches: Batches = self._stateful
-        return batches.rows(batches.get_state()["next_index"] - self._num_given + step, workers, length)
+        batches.rows(batches.get_state()["next_index"] - self._num_given + step, workers, out)
 
     def pass_to(self, step: int) -> None:
         """Move the iterator as if it had given the batches up to that of `step`; only if the feed `has_rows`."""
@@ -221,8 +221,8 @@ class Loop:
     _run: Compiled | _side_by_side.OneOfSeveral | None = field(default=None, init=False)
     """The compiled program, if several threads or runs share it."""
     _num_threads: int = field(default=1, init=False)
-    _window: int | None = field(default=None, init=False)
-    """Number of steps whose rows are sent at once, if only some rows of the host's batches are read."""
+    _windows: _reading.Memory | None = field(default=None, init=False)
+    """Memory for the rows of several steps, if only some rows of the host's batches are read."""
 
     def __post_init__(self) -> None:
         self.drained = self.done
@@ -234,8 +234,8 @@ class Loop:
         """
         given = self._arguments(self.lanes[0], self.done)
         if self.feed.has_rows:
-            self._window = _reading.window_length(self.program, _reading.Given(*given))
-        if self._window is not None:
+            self._windows = _reading.window_memory(self.program, _reading.Given(*given))
+        if self._windows is not None:
             self.feed.data = jax.tree.map(arrays.copied, self.feed.data)  # NumPy's memory cannot be written in place
             return
         meanwhile = partial(_final, self, strategy) if _is_small(self.cores()) else lambda: None
@@ -249,7 +249,7 @@ class Loop:
         """
         start = time.perf_counter()
         if meanwhile is not None:
-            if self._run is None and self._window is None:  # JAX caches the result
+            if self._run is None and self._windows is None:  # JAX caches the result
                 _program.compiled(self.program).lower(*self._arguments(self.lanes[0], self.done))
             meanwhile()
         for lane in self.lanes:
@@ -279,7 +279,7 @@ class Loop:
         end = int(processes.exchange(self.program.mesh, (end,))[0, 0])  # timings, and so lengths, differ by process
         start = time.perf_counter()
         begin, self.last_length = self.done, end - self.done
-        if self._window is not None:
+        if self._windows is not None:
             self._advance_all(end)
             self.feed.pass_to(min(end, self.num_steps - 1))
         elif self.feed.is_host_fed:
@@ -370,10 +370,10 @@ class Loop:
 
     def _advance(self, lane: Lane, end: int) -> Array:
         """Start the steps of one lane up to `end`; return an array to wait for."""
-        if self._window is not None:
+        if self._windows is not None:
             given = _reading.Given(*self._arguments(lane, end))
             lane.core, lane.buffers, _, self.feed.data, *_ = _reading.advance(
-                self.program, given, self.feed.rows, self._window
+                self.program, given, self.feed.rows, self._windows
             )
             return lane.core.num_steps
         run = self._run or _program.compiled(self.program)

@@ -8,11 +8,13 @@ device as a table, and only these rows are renewed:
 3. `_advance` takes the steps of the window. Before each, it writes the rows into the table.
 
 Two programs may round differently, so that another worker arrives first than was foreseen. So `_advance` finds the rows
-again, from the true state, and stops if they differ. The host then starts anew from that step.
+again, from the true state, and stops if they differ. The host then starts again from that step.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
@@ -23,7 +25,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import processes
+from elastic_jax import processes, stacked
 from elastic_jax._core import jax_internals, rows_read
 from elastic_jax._methods import packing
 from elastic_jax.base import Algorithm, PyTree
@@ -41,8 +43,10 @@ LONGEST_WINDOW = 64
 NUM_AHEAD = 2
 """Number of host-fed programs in flight: one is running, and the next one has its data."""
 
-Draw = Callable[[int, list[np.ndarray], int], list[np.ndarray]]
-"""`draw(first step, workers, length)`, as `rows` of `data.batches`."""
+Draw = Callable[[int, list[np.ndarray], list[np.ndarray]], None]
+"""`draw(first step, workers, out)`, as `rows` of `data.batches`."""
+Memory = list[list[np.ndarray]]
+"""For some windows and each leaf of the data [steps, k, b, ...]. New memory would take longer than filling it."""
 
 
 def padded_if_read_so(
@@ -72,8 +76,8 @@ class Given(NamedTuple):
     may_stop: Any
 
 
-def window_length(program: Program, given: Given) -> int | None:
-    """Return the number of steps in a window; None if steps need whole batches."""
+def window_memory(program: Program, given: Given) -> Memory | None:
+    """Return memory for the rows of the windows in flight and the next one; None if steps need whole batches."""
     n = program.algorithm.num_workers
     if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1:
         return None
@@ -84,29 +88,39 @@ def window_length(program: Program, given: Given) -> int | None:
     if not 0 < max(workers.shape[1] for workers in foreseen) <= n // 2:
         return None
     pairs = zip(foreseen, jax.tree.leaves(given.data), strict=True)
-    num_bytes = sum(workers.shape[1] * leaf.nbytes // len(leaf) for workers, leaf in pairs)
-    return int(max(1, min(WINDOW_BYTES // max(1, num_bytes), LONGEST_WINDOW, foreseen[0].shape[0])))
+    of_step = [jax.ShapeDtypeStruct((workers.shape[1], *leaf.shape[1:]), leaf.dtype) for workers, leaf in pairs]
+    length = max(1, min(WINDOW_BYTES // max(1, stacked.num_bytes(of_step)), LONGEST_WINDOW, foreseen[0].shape[0]))
+    return [[_aligned((length, *rows.shape), rows.dtype) for rows in of_step] for _ in range(NUM_AHEAD + 1)]
 
 
-def advance(program: Program, given: Given, draw: Draw, length: int) -> Given:
-    """Take the steps of `_program.advance` in windows of `length` steps; core, buffers and data are donated."""
-    done, end = int(given.core.num_steps), int(given.end)
+def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
+    """Return zeros that begin at a multiple of 64 bytes, which a CPU device reads without a copy."""
+    size = math.prod(shape) * dtype.itemsize
+    memory = np.zeros(size + 64, np.uint8)
+    return memory[-memory.ctypes.data % 64 :][:size].view(dtype).reshape(shape)
+
+
+def advance(program: Program, given: Given, draw: Draw, memory: Memory) -> Given:
+    """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
+    done, end, length = int(given.core.num_steps), int(given.end), len(memory[0][0])
     while True:
         foreseen = jax.device_get(_foresee(program, given))
         start, stop = done, min(end, done + len(foreseen[0]))
         in_flight: deque[tuple[Array, int]] = deque()
-        for first in range(start, max(stop, start + 1), length):  # a window without steps compiles the program
+        # a window without steps compiles the program
+        for first, rows in zip(range(start, max(stop, start + 1), length), itertools.cycle(memory)):
             until = min(stop, first + length)
             workers = [each[first - start : until - start] for each in foreseen]
-            rows = draw(first, workers, length)
+            draw(first, workers, rows)
             workers = [np.resize(each, (length, each.shape[1])) for each in workers]
             window = _Window(np.int32(first), np.int32(start), workers, rows)
             core, buffers, table, reached = _compiled(program)(*given._replace(end=np.int32(until)), window)
             given = given._replace(core=core, buffers=buffers, data=table)
             in_flight.append((reached, until))
-            if len(in_flight) > NUM_AHEAD and np.less(*in_flight.popleft()):
+            # the memory of the oldest window is used next
+            if len(in_flight) > NUM_AHEAD and np.less(*jax.block_until_ready(in_flight.popleft())):
                 break
-        done = int(reached)
+        done = int(jax.block_until_ready(reached))
         if done in (start, end):  # no step is taken after a non-finite loss
             return given
 
