@@ -339,7 +339,7 @@ class Problem(NamedTuple):
     init: Callable[[Array], Params]
     """`init(key) -> params`: a starting point."""
     data: PyTree
-    """The `data` argument of `step`; leaves have a leading worker axis, but see `data.shard` for unequal shards."""
+    """The `data` argument of `step`; leaves have a leading worker axis."""
     objective: Callable[[Params, PyTree], Array]
     """`objective(params, data) -> float[]`: the exact value of f on all training data."""
     evaluate: Callable[[Params], dict[str, Array]]

@@ -117,6 +117,15 @@ def test_a_key_draws_the_same_batches(pair, workers, batch_size):
     assert_same(found, expected)
 
 
+def first_examples(shard):
+    return shard.examples["x"][:5], shard.sizes
+
+
+@jax.jit
+def selected(shards, workers):
+    return jax.tree.map(lambda leaf: leaf[workers], shards)
+
+
 USES = {
     "examples": lambda shards: shards.examples["x"][3, : shards.sizes[3]],
     "unpacked": lambda shards: (*shards, shards[0], shards[-1], shards._asdict()),
@@ -125,6 +134,13 @@ USES = {
     "some workers": lambda shards: jax.tree.map(lambda leaf: leaf[2:5], shards),
     "shuffled": lambda shards: jax.tree.map(lambda leaf: leaf[np.arange(N)[::-1]], shards),
     "traced worker": lambda shards: jax.jit(lambda own, i: jax.tree.map(lambda leaf: leaf[i], own))(shards, 4),
+    "drawn again": lambda shards: jax.tree.map(lambda leaf: leaf[np.arange(N) // 2], shards),
+    "traced workers": lambda shards: [tuple(selected(shards, rows)) for rows in (np.arange(N), np.arange(N) // 2)],
+    "mapped": lambda shards: jax.vmap(first_examples)(shards),
+    "mapped in jit": lambda shards: jax.jit(jax.vmap(first_examples))(shards),
+    "one by one": lambda shards: jax.lax.map(first_examples, shards),
+    "by devices": lambda shards: jax.tree.map(lambda leaf: leaf.reshape(4, -1, *leaf.shape[1:]), shards),
+    "converted in jit": lambda shards: jax.jit(lambda own: jax.tree.map(lambda leaf: leaf * 1, own).examples)(shards),
     "converted": lambda shards: jax.tree.map(lambda leaf: leaf * 2 if leaf.dtype == float else leaf, shards).examples,
     "stacked": lambda shards: jax.tree.map(lambda *leaves: jnp.stack(leaves), shards, shards).examples,
     "as an argument": lambda shards: jax.jit(lambda own: own.examples)(shards),
@@ -141,6 +157,16 @@ def test_programs_see_padded_shards(use):
     make = partial(data.shard, EXAMPLES, **SPLIT)
     assert isinstance(make(), Packed)
     assert_same(USES[use](make()), USES[use](with_padding(make)))
+
+
+@pytest.mark.slow
+def test_a_loop_over_workers_that_jax_has_traced_before_reads_the_given_shards():
+    def add(total, shard):
+        return total + shard.examples["x"][0, 0], None
+
+    for factor in (1, 2):
+        shards = data.shard({**EXAMPLES, "x": factor * EXAMPLES["x"]}, **SPLIT)
+        assert_same(jax.lax.scan(add, 0.0, shards)[0], shards.examples["x"][:, 0, 0].sum(), rtol=1e-12)
 
 
 def mapped_oracle(keys, views, shards, workers):

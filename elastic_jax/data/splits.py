@@ -46,7 +46,7 @@ def shard(
         A `Shards` whose `examples` are [n, longest, ...], padded by repeating each shard from its start. If padding
         would add more than a third, as in most Dirichlet splits, it is not stored, unless n <= 16 and it takes at most
         64 MiB. Oracles and objectives then read the m examples alone, and the padded ones are made when you ask for
-        `examples`. Not all leaves of such shards are [n, ...]: to `jax.vmap` over workers, take `Shards(*shards)`.
+        `examples`, select workers or `jax.vmap` over them.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -82,8 +82,9 @@ def shard(
     if padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES):
         return Shards(on_device(np.stack([np.resize(part, longest) for part in parts])), jax.device_put(sizes))
     firsts, owners = np.cumsum(sizes, dtype=np.int32) - sizes, np.repeat(np.arange(n, dtype=np.int32), sizes)
+    owners, rows = (np.resize(each, (n, -(-num_examples // n))) for each in (owners, np.concatenate(parts)))
     sizes, firsts, owners = jax.device_put((sizes, firsts, owners))
-    return packing.Packed(sizes, firsts, owners, on_device(np.concatenate(parts)), (n, num_examples, longest))
+    return packing.Packed(sizes, firsts, owners, on_device(rows), (n, num_examples, longest))
 
 
 def partition(

@@ -46,10 +46,11 @@ def draw(
         keys_batch, sizes
     )
     if isinstance(shards, packing.Packed):
-        firsts = shards.firsts
+        firsts, (n, c) = shards.firsts, shards.folded_owners.shape
         if workers is not None:  # one that is out of range begins after the end
-            firsts = jnp.asarray(firsts).at[workers].get(mode="fill", fill_value=shards.shape[1])
-        batches = jax.tree.map(lambda leaf: _rows(jnp.asarray(leaf), firsts[:, None] + chosen), shards.pool)
+            firsts = jnp.asarray(firsts).at[workers].get(mode="fill", fill_value=n * c)
+        places = divmod(firsts[:, None] + chosen, c)
+        batches = jax.tree.map(lambda leaf: jnp.asarray(leaf).at[places].get(mode="fill"), shards.folded)
     else:
         batches = jax.tree.map(lambda leaf: _examples(leaf, workers, chosen), shards.examples)
     return (batches,) if key_pairs is None else (batches, key_pairs[:, 1])

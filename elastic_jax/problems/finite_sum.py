@@ -71,7 +71,8 @@ def moments(problem: Problem, params: Params) -> Moments:
     """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
     batch_size = problem.oracle.keywords["batch_size"]  # type: ignore[attr-defined]  # of oracles.from_loss
     if isinstance(problem.data, Packed):
-        return _moments_of_pool(_grads(problem, params, problem.data.pool), problem.data, batch_size)
+        grads = _grads(problem, params, problem.data.unfolded(problem.data.folded))
+        return _moments_of_pool(grads, problem.data, batch_size)
     grads, sizes = enumerate_grads(problem, params), problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
     flat = jnp.concatenate([leaf.reshape(n, longest, -1) for leaf in jax.tree.leaves(grads)], axis=2)
@@ -105,7 +106,7 @@ def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
         return loss(params, jax.tree.map(lambda leaf: leaf[None], example))
 
     if isinstance(shards, Packed):
-        return _means.of_workers(jax.vmap(of_example)(shards.pool), shards)
+        return _means.of_workers(shards.unfolded(jax.vmap(jax.vmap(of_example))(shards.folded)), shards)
     losses = jax.vmap(jax.vmap(of_example))(shards.examples)
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
@@ -247,7 +248,8 @@ def with_ones(found: Examples) -> Examples:
 def shard_features(shards: Shards) -> list[np.ndarray]:
     """Return the features of every worker without padding, float64[m_i, d]; they are the first leaf of the examples."""
     if isinstance(shards, Packed):
-        return np.split(np.asarray(jax.tree.leaves(shards.pool)[0], np.float64), np.asarray(shards.firsts)[1:])
+        pool = shards.unfolded(np.asarray(jax.tree.leaves(shards.folded)[0], np.float64))
+        return np.split(pool, np.asarray(shards.firsts)[1:])
     features = np.asarray(jax.tree.leaves(shards.examples)[0], np.float64)
     return [rows[:size] for rows, size in zip(features, np.asarray(shards.sizes), strict=True)]
 

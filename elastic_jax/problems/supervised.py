@@ -367,13 +367,10 @@ def _objective(
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
     measure = partial(_differentiable, measure=measure)
-    values = partial(_values, prepared, mesh=layouts.mesh_of(params), measure=measure)
+    examples = shards.folded if isinstance(shards, packing.Packed) else shards.examples
+    losses = _values(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)["loss"]
     if isinstance(shards, packing.Packed):
-        # blocks as large as those of padded shards, which have at least one example of each worker
-        block_size = max(block_size, shards.shape[0])
-        of_pool = values(jax.tree.map(lambda leaf: leaf[None], shards.pool), block_size=block_size)
-        return _means.of_workers(jax.tree.map(lambda leaf: leaf[0], of_pool["loss"]), shards)
-    losses = values(shards.examples, block_size=block_size)["loss"]
+        return _means.of_workers(shards.unfolded(losses), shards)
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
         of_workers = _means.of_values(losses, is_real)
