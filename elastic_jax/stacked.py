@@ -36,7 +36,9 @@ from elastic_jax._core.products import like as like
 PyTree = Any
 
 _LARGE_TABLE_BYTES = 2**15
-"""Size from which a copy of all rows costs more than a branch."""
+"""Size from which a copy of all rows costs more than a branch on a CPU."""
+_OF_ACCELERATORS = 2**10
+"""So many times as much is assumed on accelerators, where the host waits for the condition of a branch."""
 
 
 def add(first: PyTree, second: PyTree) -> PyTree:
@@ -236,7 +238,7 @@ def put_row(rows: PyTree, index: Array, row: PyTree) -> PyTree:
 
 def fill_rows(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
     """Replace each of the rows [n, ...] where `is_filled` bool[n] is True by `row` [...]; the others cost nothing."""
-    return (_fill_all if num_bytes(rows) < _LARGE_TABLE_BYTES else _fill_one_by_one)(rows, is_filled, row)
+    return (_fill_one_by_one if _is_large(rows) else _fill_all)(rows, is_filled, row)
 
 
 def where(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
@@ -403,6 +405,10 @@ def _rounded_once(operation: Callable[[Array, Array], Array], first: Array, seco
     return operation(numbers, jnp.asarray(second).astype(numbers.dtype)).astype(first.dtype)
 
 
+def _is_large(rows: PyTree) -> bool:
+    return num_bytes(rows) >= _LARGE_TABLE_BYTES * (1 if jax.default_backend() == "cpu" else _OF_ACCELERATORS)
+
+
 def _read(rows: PyTree, indices: Array) -> PyTree:
     """Return rows[indices]. A few rows of a large table are read once, before anything uses them.
 
@@ -411,7 +417,7 @@ def _read(rows: PyTree, indices: Array) -> PyTree:
     """
     taken = jax.tree.map(lambda leaf: _take(leaf, indices), rows)
     is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(taken))
-    if not is_traced or num_bytes(rows) < max(_LARGE_TABLE_BYTES, 2 * num_bytes(taken)):
+    if not is_traced or not _is_large(rows) or num_bytes(rows) < 2 * num_bytes(taken):
         return taken
     return lax.cond(lax.optimization_barrier(False), partial(jax.tree.map, jnp.zeros_like), lambda same: same, taken)
 

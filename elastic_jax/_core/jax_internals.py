@@ -79,11 +79,15 @@ def in_place() -> dict[str, Any]:
     """Return the options with which XLA writes a row of a table in place, even if a step also reads the old table.
 
     By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
-    or a metric is enough to break. With these options it orders the write after the reads. Results do not change.
+    or a metric is enough to break. With these options it orders the write after the reads.
+
+    A later pass that forgets this order gives wrong results without an error, as that for small loops does. So there
+    are no options for accelerators, whose passes have not been tested with it.
     """
-    ordered = known_options({f"xla_{jax.default_backend()}_copy_insertion_use_region_analysis": True})
-    # A later pass turns small loops into calls and forgets their order: such a loop could read a new value for the old.
-    return ordered and {**ordered, "xla_disable_hlo_passes": "small-while-loop-hoisting"}
+    ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
+    if not ordered or jax.default_backend() != "cpu":
+        return {}
+    return {**ordered, "xla_disable_hlo_passes": "small-while-loop-hoisting"}
 
 
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
