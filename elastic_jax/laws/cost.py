@@ -22,6 +22,7 @@ from elastic_jax import base, delays, keys, metrics, oracles, reads, stacked
 from elastic_jax._core import work
 from elastic_jax._core.jax_internals import AS_USUAL, known_options
 from elastic_jax._core.tracing import traced_once
+from elastic_jax._methods import view_gaps
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
@@ -229,9 +230,16 @@ def measure(
 def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bool, seeds: int | None) -> Measured:
     algorithm, params = _built(case, num_workers), TINY if is_tiny else PARAMS
     with jax.enable_x64(False):  # as users run it
+        if measured in METRICS.values() and view_gaps.UNMIXED in view_gaps.of(algorithm):
+            # The mark declares that x_t is a mean of all rows. A metric may cost that mean, but no more.
+            algorithm = algorithm._replace(global_params=functools.partial(_without_the_mean, algorithm))
         given: dict[str, Any] = {"metrics": measured and measured(algorithm, params), "seeds": seeds}
         loop = compile_loop(algorithm, params, _data(num_workers), options=known_options(AS_USUAL), **given)
     return Measured(algorithm, work.of_loop(loop.as_text() or ""), num_active(case, num_workers))
+
+
+def _without_the_mean(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
+    return stacked.zeros(jax.eval_shape(algorithm.global_params, state))
 
 
 def num_active(case: Case, num_workers: int) -> int:

@@ -199,13 +199,18 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
     """Store x_t or x_{t+1} for workers that read after this round: [C, ...] -> [C, ...]."""
     if not schedule.num_slots:
         return snapshots
+    if (m := len(found.kept_slots)) > 2 * schedule.num_awaited:  # one for each worker who may read; most repeat a slot
+        last = jnp.full(schedule.num_slots, -1, jnp.int32).at[found.kept_slots].max(jnp.arange(m, dtype=jnp.int32))
+        is_kept, is_new = last >= 0, found.next_reads[last] > t
+        # x_{t+1} first: it depends on the rows that were read, so that XLA need not keep a copy of them
+        return stacked.fill_rows(stacked.fill_rows(snapshots, is_kept & is_new, new_params), is_kept & ~is_new, params)
 
     def put(place: Array, slots: PyTree) -> PyTree:
         is_new = found.next_reads[place] > t
         row = jax.tree.map(lambda new, old: jnp.where(is_new, new, old), new_params, params)
         return stacked.put_row(slots, found.kept_slots[place], row)
 
-    return lax.fori_loop(0, found.kept_slots.shape[0], put, snapshots)
+    return lax.fori_loop(0, m, put, snapshots)
 
 
 def gradients(

@@ -15,6 +15,17 @@ def of_presets():
         yield Case(f"presets.{name}", module)
 
 
+def thinned(cases, every):
+    """Yield each value of an argument with one in `every` of the variants that take it, beginning with different ones."""
+    alike = {}
+    for case in cases:
+        if not case.is_default and "step_size" not in case.arguments:
+            alike.setdefault(case.name.partition("(")[2], []).append(case)
+    for place, same in enumerate(alike.values()):
+        step = 16 if "optimizer" in same[0].arguments else every  # all variants take one
+        yield from same[place % min(step, len(same)) :: step]
+
+
 def _in_turn(cases):
     """Return one in eighteen of the variants that take an argument, for every fourth argument."""
     alike = {}

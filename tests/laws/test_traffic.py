@@ -15,7 +15,7 @@ from elastic_jax.cli.check import Check
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case
 from elastic_jax.run import _program
-from laws.cases import DEFAULTS, SINGLE, of_presets
+from laws.cases import DEFAULTS, SINGLE, of_presets, thinned
 from laws.planted import OF_TRAFFIC
 
 VARIANTS = algorithms.variants()
@@ -33,20 +33,13 @@ USUAL = {
 
 
 def _with_options():
-    """Yield each value of an argument with every fourth variant that takes it, beginning with different ones."""
     usual = [
         Case(f"{name}({label})", module, given)
         for label, given in USUAL.items()
         for name, module in VARIANTS.items()
         if given.keys() <= inspect.signature(module.build).parameters.keys()
     ]
-    alike = {}
-    for case in [*SINGLE, *usual]:
-        if not case.is_default and "step_size" not in case.arguments:
-            alike.setdefault(case.name.partition("(")[2], []).append(case)
-    for place, same in enumerate(alike.values()):
-        every = 16 if "optimizer" in same[0].arguments else 4  # all variants take one
-        yield from same[place % min(every, len(same)) :: every]
+    return thinned([*SINGLE, *usual], 4)
 
 
 ALL = [*DEFAULTS, *of_presets(), *_with_options()]
