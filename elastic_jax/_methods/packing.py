@@ -3,8 +3,8 @@
     examples[i, j] = pool[first_i + j mod size_i]
 
 `Packed` is a `base.Shards` that stores only the pool. Oracles and objectives read it directly. For all other code it is
-padded on demand: in `.examples`, by unpacking it, under `jax.vmap` over the workers, and by `jax.tree.map` of a function
-that selects workers. `vmap` needs n rows in every leaf, so the pool is folded into n rows of c = ⌈m/n⌉ examples.
+padded on demand: in `.examples`, by unpacking it, under `jax.vmap` over the workers, and by `jax.tree.map` of a
+function that selects workers. `vmap` needs n rows in every leaf, so the pool is folded into rows of c = ⌈m/n⌉ examples.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ def _flatten(packed: Packed) -> tuple[list[tuple[Any, Any]], _Static]:
 def _unflatten(static: _Static, children: Any) -> Any:
     """Return shards with these leaves; padded ones if the leaves are those of some of the workers.
 
-    `vmap`, or `jax.tree.map(lambda leaf: leaf[workers], shards)`, has then cut the pool as if a row belonged to a worker.
+    `vmap`, or `jax.tree.map(lambda leaf: leaf[workers], shards)`, has then cut the pool as if each worker had a row.
     The entries of `firsts` tell which workers were meant, and the pool of the given shards is still there.
     """
     sizes, firsts, owners, folded = children

@@ -16,7 +16,7 @@ def of_presets():
 
 
 def thinned(cases, every):
-    """Yield each value of an argument with one in `every` of the variants that take it, beginning with different ones."""
+    """Yield each value of an argument with one in `every` of the variants that take it; variants take turns."""
     alike = {}
     for case in cases:
         if not case.is_default and "step_size" not in case.arguments:
