@@ -36,7 +36,7 @@ QUICK = {
 }
 """Options with which XLA compiles small programs in a third of the time, but to slower code."""
 AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
-"""Those of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
+"""The options of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
 
 
 def jit_fast_compile(
@@ -81,8 +81,8 @@ def in_place() -> dict[str, Any]:
     By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
     or a metric is enough to break. With these options it orders the write after the reads.
 
-    A later pass that forgets this order gives wrong results without an error, as that for small loops does. So there
-    are no options for accelerators, whose passes have not been tested with it.
+    A later pass that forgets this order gives wrong results without an error, as that for small loops does. So the
+    options are not used on accelerators, whose passes have not been tested with it.
     """
     ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
     if not ordered or jax.default_backend() != "cpu":

@@ -46,16 +46,16 @@ class Kernel(NamedTuple):
     what: str
     """Its name and shape, and the operation of JAX that it stems from, if any."""
     cost: Cost
-    """Of all its passes in a step."""
+    """The work of all its passes in a step."""
 
 
 class Work(NamedTuple):
     """The kernels of a program with a loop of steps."""
 
     always: tuple[Kernel, ...]
-    """Of one step, if every conditional takes its cheapest branch."""
+    """The kernels of one step, if every conditional takes its cheapest branch."""
     dearest: tuple[Kernel, ...]
-    """Of one step, if every conditional takes its dearest branch."""
+    """The kernels of one step, if every conditional takes its dearest branch."""
     once: tuple[Kernel, ...]
     """Before and after the loop, so once in a chunk of steps."""
 

@@ -706,9 +706,9 @@ def law_traffic(case: Case) -> None:
 def law_cost(case: Case) -> None:
     """A step costs what its gradients and messages need, however many workers wait and however long delays may be.
 
-    Its bytes and operations have no term of n, or of the longest delay, times the size of the model; also with metrics
-    and seeds. An algorithm that needs one gives the reason as `extra_cost`; if it does so without need, the law is
-    broken, too.
+    Its bytes and operations do not grow like n, or like the longest delay, times the size of the model; also with
+    metrics and seeds. An algorithm that needs such work gives the reason as `extra_cost`; if it does so without need,
+    the law is broken, too.
     """
     reason = None
     for fault, reason in cost.faults(case):

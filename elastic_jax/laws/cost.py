@@ -32,7 +32,7 @@ from elastic_jax.run._footprint import compile_loop
 PARAMS = {"bias": jax.ShapeDtypeStruct((2**15,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 128), np.float32)}
 """The tree of the other laws, with leaves of equal size, so that a fault in either shows."""
 TINY = {"bias": jax.ShapeDtypeStruct((2,), np.float32), "weight": jax.ShapeDtypeStruct((2, 2), np.float32)}
-"""A model beside which only the scalars of the workers count."""
+"""A model so small that only the scalars of the workers count."""
 WORKERS, DELAYS = (64, 1024), (8, 256)
 """The numbers of workers, and the longest delays, that are compared."""
 GLANCE = 8, 64
@@ -83,7 +83,7 @@ class Fault(NamedTuple):
     what: str
     """The figures and the dearest kernel, in words."""
     reason: str | None
-    """That which the algorithm declares, if it excuses this fault."""
+    """The reason that the algorithm declares, if it excuses this fault."""
 
 
 class Measured(NamedTuple):

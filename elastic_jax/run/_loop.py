@@ -41,6 +41,7 @@ from elastic_jax.run import _program, _reading, _side_by_side
 from elastic_jax.run._checkpoints import Checkpoints, Deferred
 from elastic_jax.run._history import History
 from elastic_jax.run._program import Core, Program, Shapes
+from elastic_jax.run._reading import NUM_AHEAD as NUM_AHEAD
 from elastic_jax.run._results import Diverged, Divergence, Interrupted, Result
 
 
@@ -404,7 +405,7 @@ class Loop:
                 except BaseException:
                     self.done = step + 1  # so that the steps taken can be saved
                     raise
-            if len(in_flight) > _reading.NUM_AHEAD:
+            if len(in_flight) > NUM_AHEAD:
                 jax.block_until_ready(in_flight.popleft())
         jax.block_until_ready(list(in_flight))
 
