@@ -70,7 +70,7 @@ class Bench:
     This takes about a minute for each of --rounds."""
     cliffs: Annotated[tuple[str, ...] | None, tyro.conf.arg(metavar="[WORD ...]")] = field(default=None, kw_only=True)
     """Measure only what many clients, seeds, metrics and the like cost, each against a job that needs as much.
-    This takes about six minutes. With words, such as seeds or scaffold, only the cases whose names contain one."""
+    This takes about eight minutes. With words, such as seeds or scaffold, only the cases whose names contain one."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return the record, and status 1 if a promised limit is missed."""
