@@ -34,14 +34,16 @@ Config = TypeVar("Config")
 def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
     """Create the folder and write `config`, a dataclass; raise `ValueError` if it holds results of another one.
 
-    Fields that are missing in a stored record are taken to have had their defaults, or their values `FORMERLY`.
+    Fields that are missing in a stored record are taken to have had their defaults, or their values `FORMERLY`. If a
+    size has got another set-up, the method `config.replaced()` returns the configuration that it had before.
 
     Returns:
-        The configuration to run with: `config`, except that a folder with a value `FORMERLY` keeps it, with a warning.
+        The configuration to run with: `config`, except that a folder with a value `FORMERLY`, or with the replaced
+        configuration, keeps it, with a warning.
     """
     files.check_local("run_dir", run_dir)
     given: Any = config
-    described, defaults = (json.loads(json.dumps({"size": size, **asdict(each)})) for each in (given, type(given)()))
+    described, defaults = _described(given, size), _described(type(given)(), size)
     former = {each.name: each.metadata[FORMERLY] for each in fields(given) if FORMERLY in each.metadata}
     path = run_dir / CONFIG
     if path.exists() and (run_dir / PIECES).exists():
@@ -49,6 +51,14 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
             found = _filled(json.loads(path.read_text(encoding="utf-8")), defaults | former)
         except ValueError as error:
             raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
+        replaced = given.replaced() if hasattr(given, "replaced") else None
+        if replaced is not None and found == _described(replaced, size):
+            warnings.warn(
+                f"{run_dir} was started with an earlier set-up of size {size} and continues with it, see its {CONFIG}; "
+                "for the current set-up, give another --run-dir",
+                stacklevel=2,
+            )
+            return open_folder(run_dir, replaced, size=size)
         old = {name: value for name, value in former.items() if found.get(name) == value != described[name]}
         described |= old
         names = sorted(name for name in {*found, *described} if found.get(name) != described.get(name))
@@ -65,6 +75,11 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
     (run_dir / PIECES).mkdir(parents=True, exist_ok=True)
     write_atomically(path, json.dumps(described, indent=2) + "\n")
     return config
+
+
+def _described(config: Any, size: str) -> Any:
+    """Return a configuration as it is read from its file."""
+    return json.loads(json.dumps({"size": size, **asdict(config)}))
 
 
 def _filled(found: Any, defaults: Any) -> Any:
