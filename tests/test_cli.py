@@ -4,8 +4,9 @@ import inspect
 import json
 import os
 import re
+import tomllib
 import warnings
-from importlib import metadata
+from pathlib import Path
 from types import SimpleNamespace
 
 import offered
@@ -15,6 +16,7 @@ from commands import exit_status
 
 from elastic_jax import algorithms, compressors, data, delays, problems
 from elastic_jax._core import by_name, descriptions
+from elastic_jax._reports import provenance
 from elastic_jax.cli.flags import Distributed
 from proofs_check.live import steps as steps_of_live
 from proofs_check.worst_cases.bounds.instances import Instance
@@ -22,8 +24,14 @@ from proofs_check.worst_cases.bounds.verdicts import Judged
 
 
 def test_the_version_is_that_of_the_package(capsys):
+    """So is the version in records, in the citation and at the top of the changelog."""
+    root = Path(__file__).parents[1]
+    version = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
     assert exit_status("--version") == 0
-    assert capsys.readouterr().out == f"elastic-jax {metadata.version('elastic-jax')}\n"
+    assert capsys.readouterr().out == f"elastic-jax {version}\n"
+    assert provenance.versions()["elastic-jax"] == version
+    assert f"\nversion: {version}\n" in (root / "CITATION.cff").read_text(encoding="utf-8")
+    assert re.findall(r"^## (\d\S*)", (root / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)[0] == version
 
 
 def test_help_may_be_cut_off(monkeypatch):

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import jax
 
+from elastic_jax import __version__
+
 PACKAGES = ("elastic-jax", "jax", "jaxlib", "flax", "optax", "numpy")
 
 
@@ -44,7 +46,7 @@ def versions() -> dict[str, str]:
             installed[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             installed[name] = "not installed"
-    return installed
+    return installed | {"elastic-jax": __version__}  # the metadata of an editable installation can be older
 
 
 def _of_processor(field: str) -> str | None:
