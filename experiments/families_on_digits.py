@@ -29,8 +29,10 @@ from typing import Any, NamedTuple
 import jax
 import matplotlib
 import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
-from elastic_jax import algorithms, base, compressors, metrics, problems, run
+from elastic_jax import algorithms, base, compressors, figures, metrics, problems, run
 from elastic_jax._core import files
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
@@ -266,35 +268,46 @@ def save_metrics(rows: list[Row], path: Path) -> None:
 
 
 def plot(rows: list[Row], config: Config, path: Path) -> None:
-    """Draw loss against gradients and against bits, and ‖x - v‖ against steps with the declared bound."""
-    matplotlib.use("Agg")
-    from matplotlib import pyplot as plt  # after the backend is chosen
+    """Draw loss against gradients and against bits, and below them each row's B next to its bound."""
+    sizes = ("font.size", "axes.titlesize", "axes.labelsize", "xtick.labelsize", "ytick.labelsize")
+    with figures.paper(), matplotlib.rc_context(dict.fromkeys(sizes, 9)):  # the README shows it 800 pixels wide
+        heights = (2.2, 0.75 + 0.19 * len(rows))  # inches
+        figure = Figure(figsize=(figures.PAGE, 0.3 + sum(heights)), layout="constrained")
+        above, below = figure.subfigures(2, 1, height_ratios=heights)
+        by_gradients, by_bits = above.subplots(1, 2, sharey=True)
+        constants = below.subplots()
+        for place, row in enumerate(rows):
+            lap, number = divmod(place, len(figures.CURVES))
+            look = figures.CURVES[number] | {"marker": ("", *figures.MARKERS)[lap], "markevery": 8}
+            sent = row.bits[0] / 1e6
+            for axis, points, shown in (
+                (by_gradients, row.steps * row.num_active, sent >= 0),
+                (by_bits, sent, sent > 0),
+            ):
+                low, high, mean = (function(row.losses[:, shown], axis=0) for function in (np.min, np.max, np.mean))
+                axis.plot(points[shown], mean, **look)
+                axis.fill_between(points[shown], low, high, color=look["color"], alpha=0.15, linewidth=0)
+            _draw_constant(constants, place, row, look)
+        by_gradients.set(
+            xlabel="gradients", ylabel="training loss f(x)", yscale="log", title="computation (the curves overlap)"
+        )
+        by_bits.set(xlabel="Mbit sent by all workers", xscale="log", title="communication")
+        constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
+        constants.set_xlabel("B, measured (●) and its bound (○)")
+        constants.set_yticks(range(len(rows)), [row.label for row in rows])
+        constants.tick_params(axis="y", length=0, pad=36)  # room for the samples of the curves
+        figure.suptitle(f"CNN on digits, {config.num_workers} workers, mean and range of {config.num_seeds} seeds")
+        figures.save(figure, path)
 
-    figure, axes = plt.subplots(1, 3, figsize=(15, 4.6), constrained_layout=True)
-    for index, row in enumerate(rows):
-        color = f"C{index}"
-        sent = row.bits[0] / 1e6
-        for axis, points, shown in ((axes[0], row.steps * row.num_active, sent >= 0), (axes[1], sent, sent > 0)):
-            low, high, middle = (function(row.losses[:, shown], axis=0) for function in (np.min, np.max, np.mean))
-            axis.plot(points[shown], middle, color=color, label=row.label)
-            axis.fill_between(points[shown], low, high, color=color, alpha=0.15, linewidth=0)
-        if row.distances.max() > 0:
-            windows = np.array_split(np.arange(len(row.distances)), config.num_evaluations)
-            largest = [row.distances[window].max() / row.step_size for window in windows]
-            axes[2].plot([row.distance_steps[window[-1]] for window in windows], largest, color=color)
-            if row.bounds is not None:
-                axes[2].plot(row.distance_steps, row.bounds / row.step_size, color=color, linestyle="--")
-    axes[0].set(xlabel="gradients", ylabel="training loss f(x)", yscale="log", title="loss against gradients")
-    axes[1].set(xlabel="Mbit sent by all workers", xscale="log", yscale="log", title="loss against communication")
-    axes[2].set(
-        xlabel="steps",
-        ylabel="largest ‖x − v‖ / α in a window",
-        yscale="log",
-        title="consistency: measured and declared (dashed)",
-    )
-    for axis in axes:
-        axis.grid(alpha=0.3)
-    axes[0].legend(fontsize=8)
-    figure.suptitle(f"CNN on digits, {config.num_workers} workers, {config.num_seeds} seeds (mean, and range shaded)")
-    figure.savefig(path, dpi=130)
-    plt.close(figure)
+
+def _draw_constant(axis: Axes, place: int, row: Row, look: dict[str, Any]) -> None:
+    """Draw B and its bound in one line, after a sample of the row's curves: these lines are the figure's legend."""
+    across = axis.get_yaxis_transform()  # x as a fraction of the axis, y in rows
+    axis.plot([-0.11, -0.02], [place, place], transform=across, clip_on=False, **look)
+    if not row.constant > 0:
+        text = "0: every view is x" if row.constant == 0 else "diverged"
+        axis.text(0.01, place, text, transform=across, va="center")
+        return
+    if row.bound is not None:
+        axis.plot([row.constant, row.bound], [place, place], "o-", color=look["color"], markerfacecolor="white", ms=5)
+    axis.plot(row.constant, place, "o", color=look["color"], ms=5)

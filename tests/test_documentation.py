@@ -43,12 +43,26 @@ def test_an_outdated_table_is_noticed():
     assert list_command.with_table(stale) == VARIANTS
 
 
+def example_of(page: str) -> list[str]:
+    """Return the code of a page's example, and its output."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    example = text.partition("<!-- example: begin -->")[2].partition("<!-- example: end -->")[0]
+    return re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
+
+
+def test_the_landing_page_has_the_introduction_and_the_example_of_the_readme():
+    assert (ROOT / "docs/index.md").read_text(encoding="utf-8").startswith(README.partition("\n## ")[0])
+    assert example_of("docs/index.md") == example_of("README.md")
+
+
 @pytest.mark.slow
-def test_the_readme_example_prints_the_documented_output(tmp_path):
+@pytest.mark.parametrize(
+    ("page", "max_lines"), [pytest.param("README.md", 10, marks=pytest.mark.ci), ("docs/concepts.md", 30)]
+)
+def test_an_example_prints_the_documented_output(page, max_lines, tmp_path):
     """The code runs unchanged in a new process."""
-    example = README.partition("<!-- example: begin -->")[2].partition("<!-- example: end -->")[0]
-    code, shown = re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
-    assert len(code.strip().splitlines()) <= 30
+    code, shown = example_of(page)
+    assert len([line for line in code.splitlines() if line]) <= max_lines
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=tmp_path, check=False)
     assert ran.returncode == 0, ran.stderr
     assert numbers(ran.stdout) == numbers(shown)

@@ -17,7 +17,7 @@ from elastic_jax.algorithms import adasync_sgd, k_sync_sgd, local_sgd
 from elastic_jax.clocks import exponential
 
 N, T = 4, 21
-PAGE = Path(__file__).parents[1] / "docs/results.md"
+PAGES = [Path(__file__).parents[1] / f"docs/{name}.md" for name in ("results", "sweeps", "diagnostics")]
 
 
 @functools.cache
@@ -321,10 +321,11 @@ def test_the_examples_in_the_documentation_run(tmp_path, monkeypatch, capsys):
     logged = []
     service = types.SimpleNamespace(init=dict, define_metric=lambda _, **__: None, log=logged.append)
     monkeypatch.setitem(sys.modules, "wandb", service)
-    codes = re.findall(r"<!-- example: begin -->\n```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    codes = re.findall(r"<!-- example: begin -->\n```python\n(.*?)```", text, re.DOTALL)
     assert len(codes) == 5
     for code in codes:
-        exec(compile(code, str(PAGE), "exec"), {"__name__": "example"})
+        exec(compile(code, "example", "exec"), {"__name__": "example"})
     assert "| adam | optimizer=adam | 0.01 | 500 |" in Path("results.md").read_text()
     printed = capsys.readouterr().out
     assert "point={'rate': " in printed

@@ -14,6 +14,7 @@ COPIES = {
     "experiments/README.md": "reference/experiments.md",
     "NOTATION.md": "reference/notation.md",
     "CONTRIBUTING.md": "reference/contributing.md",
+    "CHANGELOG.md": "reference/changelog.md",
     "README.md": "index.md",
 }
 """{file outside docs/: its page}."""
