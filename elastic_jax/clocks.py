@@ -332,6 +332,26 @@ def gamma(shape: float, scale: float = 1.0) -> Clock:
     )
 
 
+@descriptions.part(name="clocks.half_normal")
+def half_normal(scale: float = 1.0) -> Clock:
+    """The absolute value of a normal variable: X = scale |Z|, Z ~ N(0, 1). New longer than used.
+
+    P(X > t) = erfc(t/(scale √2)), E X = scale √(2/π).
+
+    Args:
+        scale: seconds, > 0: the root of E X².
+    """
+    scale = arguments.real("scale", scale, above=0.0)
+    return _alike(
+        partial(_half_normal, scale=scale),
+        scale * math.sqrt(2 / math.pi),
+        _Distribution("halfnorm", scale=scale),
+        None,
+        is_new_longer=True,
+        is_new_shorter=False,
+    )
+
+
 @descriptions.part(name="clocks.hyperexponential")
 def hyperexponential(means: tuple[float, ...], probabilities: tuple[float, ...]) -> Clock:
     """Exponential times with a random mean for each gradient: mostly short, sometimes long. New shorter than used.
@@ -382,9 +402,16 @@ def _survival_of_gamma(t: np.ndarray, shape: float) -> Any:
     return special.gammaincc(shape, np.maximum(t, 0.0))
 
 
+def _survival_of_half_normal(t: np.ndarray) -> Any:
+    from scipy import special  # slow to import and rarely needed
+
+    return 2 * special.ndtr(-np.maximum(t, 0.0))
+
+
 _SURVIVAL: dict[str, Callable[..., np.ndarray]] = {
     "expon": lambda t: np.exp(-np.maximum(t, 0.0)),
     "gamma": _survival_of_gamma,
+    "halfnorm": _survival_of_half_normal,
     "pareto": lambda t, shape: np.maximum(t, 1.0) ** -shape,
     "uniform": lambda t: 1.0 - np.clip(t, 0.0, 1.0),
     "weibull_min": lambda t, shape: np.exp(-(np.maximum(t, 0.0) ** shape)),
@@ -452,6 +479,11 @@ def _weibull(key: Array, workers: Array, numbers: Array, *, shape: float, scale:
 def _gamma(key: Array, workers: Array, numbers: Array, *, shape: float, scale: float) -> Array:
     del numbers
     return scale * jax.random.gamma(key, shape, workers.shape, jnp.float32)
+
+
+def _half_normal(key: Array, workers: Array, numbers: Array, *, scale: float) -> Array:
+    del numbers
+    return scale * jnp.abs(jax.random.normal(key, workers.shape, jnp.float32))
 
 
 def _hyperexponential(key: Array, workers: Array, numbers: Array, *, means: np.ndarray, weights: np.ndarray) -> Array:

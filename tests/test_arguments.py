@@ -315,6 +315,7 @@ PART_PARAMETERS = [
     (clocks.uniform, {}, "low", BELOW_ZERO),
     (clocks.uniform, {"low": 0.5}, "high", ABOVE_ZERO | st.floats(max_value=0.5)),
     (clocks.weibull, {}, "shape", ABOVE_ZERO),
+    (clocks.half_normal, {}, "scale", ABOVE_ZERO),
     (clocks.gamma, {}, "shape", ABOVE_ZERO),
     *[(make, {"shape": 2.0}, "scale", ABOVE_ZERO) for make in (clocks.pareto, clocks.weibull, clocks.gamma)],
     (clocks.hyperexponential, {"probabilities": (0.5, 0.5)}, "means", NO_POSITIVE_NUMBERS),

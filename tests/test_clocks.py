@@ -25,6 +25,7 @@ CLOCKS = {
     "gamma, ageing backwards": clocks.gamma(0.5, 2.0),
     "hyperexponential": clocks.hyperexponential((0.1, 3.0), (0.8, 0.2)),
     "speeds": clocks.per_worker(clocks.gamma(3.0), (1.0, 2.0, 1.0, 5.0, 0.5)),
+    "half-normal": clocks.half_normal(1.3),
 }
 ALIKE = [name for name, clock in CLOCKS.items() if clock.num_workers is None]
 P = 5
@@ -50,6 +51,7 @@ SCIPY = {
     "uniform": stats.uniform(loc=0.2, scale=1.1 - 0.2),
     "weibull": stats.weibull_min(1.7, scale=2.0),
     "gamma": stats.gamma(2.5, scale=0.4),
+    "half-normal": stats.halfnorm(scale=1.3),
 }
 
 

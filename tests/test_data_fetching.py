@@ -388,6 +388,17 @@ def test_a_libsvm_set_of_another_shape_is_refused_and_removed(a9a_site, tmp_path
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
+def test_a_libsvm_set_with_a_known_hash_must_have_it(a9a_site, tmp_path, monkeypatch):
+    original = a9a_site.files["a9a"]
+    known = checksums.LIBSVM["a9a"]._replace(sha256=hashlib.sha256(original).hexdigest())
+    monkeypatch.setitem(checksums.LIBSVM, "a9a", known)
+    a9a_site.files["a9a"] = original.replace(b"2:1", b"3:1")
+    with pytest.raises(ValueError, match=f"sha256 of a9a is .*, must be {known.sha256}"):
+        data.fetch("a9a", tmp_path, progress=False)
+    a9a_site.files["a9a"] = original
+    assert (data.fetch("a9a", tmp_path, progress=False) / "a9a").read_bytes() == original
+
+
 def test_an_incomplete_libsvm_set_is_kept_for_the_next_call(a9a_site, tmp_path):
     test_file = a9a_site.files.pop("a9a.t")
     with pytest.raises(ConnectionError, match="404"):

@@ -235,7 +235,7 @@ def test_fashion_mnist_is_not_taken_for_mnist(tmp_path, six_and_four, monkeypatc
     assert data.load("mnist", tmp_path).name == "mnist"
 
 
-@pytest.mark.parametrize("name", ["mnist", "fashion_mnist", "cifar10", "cifar100", "a9a"])
+@pytest.mark.parametrize("name", ["mnist", "fashion_mnist", "cifar10", "cifar100", "a5a", "a9a"])
 def test_the_error_for_a_missing_folder_gives_the_command_to_fetch_the_data(tmp_path, name):
     """The command includes the requested root, quoted for the shell."""
     for root, shown in (
@@ -351,6 +351,29 @@ def test_any_bytes_give_a_data_set_or_a_value_error(tmp_path_factory, content):
         assert np.isfinite(loaded.train_inputs).all()
         assert len(loaded.train_inputs) == len(loaded.train_targets) >= 1
     assert str(path) in message
+
+
+def test_without_test_examples_a_file_keeps_all_its_examples_in_order(tmp_path, monkeypatch):
+    inputs, labels = np.arange(1.0, 21.0).reshape(10, 2), np.ones(10, int)
+    monkeypatch.setitem(checksums.LIBSVM, "mushrooms", checksums.LibsvmSet(("mushrooms",), (10,), 2))
+    for name in ("mushrooms", "mine"):
+        dump_svmlight_file(inputs, labels, str(tmp_path / name), zero_based=False)
+    np.savez(tmp_path / "mine.npz", x=inputs, y=labels)
+    for name in ("mushrooms", "mine", "mine.npz"):
+        assert len(data.load(name, tmp_path).test_inputs) == 2
+        whole = data.load(name, tmp_path, with_test=False)
+        np.testing.assert_array_equal(whole.train_inputs, inputs)
+        assert len(whole.test_inputs) == len(whole.test_targets) == 0
+    with pytest.raises(TypeError, match="with_test"):
+        data.load("mine", tmp_path, with_test="no")
+
+
+def test_a_named_libsvm_set_loads_without_its_test_file(tmp_path, monkeypatch):
+    monkeypatch.setitem(checksums.LIBSVM, "a5a", checksums.LibsvmSet(("a5a", "a5a.t"), (6, 1), 4))
+    dump_svmlight_file(SPARSE, np.ones(6), str(tmp_path / "a5a"), zero_based=False)
+    assert len(data.load("a5a", tmp_path, with_test=False).train_inputs) == 6
+    with pytest.warns(UserWarning, match=r"a5a.t does not exist, so there are no test examples; .*data fetch a5a"):
+        assert len(data.load("a5a", tmp_path).train_inputs) == 6
 
 
 def test_a_named_libsvm_set_must_have_its_published_shape(tmp_path, monkeypatch):

@@ -18,7 +18,7 @@ from elastic_jax.problems import supervised
 no_deadline = settings(deadline=None, max_examples=60)
 
 cases = st.tuples(
-    st.sampled_from(["iid", "by_label", "dirichlet"]),
+    st.sampled_from(["iid", "by_label", "dirichlet", "in_order"]),
     st.integers(1, 60),
     st.integers(1, 60),
     st.integers(1, 7),
@@ -63,6 +63,12 @@ def test_sizes_differ_by_at_most_one_except_for_dirichlet(case):
     sizes = [len(part) for part in data.partition(case[1], **split_of(case))]
     if case[0] != "dirichlet":
         assert max(sizes) - min(sizes) <= 1
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_in_order_cuts_the_examples_into_consecutive_parts(seed):
+    parts = data.partition(8, num_workers=3, split="in_order", seed=seed)
+    assert [part.tolist() for part in parts] == [[0, 1, 2], [3, 4, 5], [6, 7]]
 
 
 @no_deadline

@@ -284,7 +284,8 @@ class Flags:
     """Network between the workers, by latency in seconds and bits per second.
     Example: --link 'link(0.001, 1e9)'."""
     problem_set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
-    """Further arguments of the problem, e.g. --problem-set batch_size=16 split=dirichlet alpha=0.1."""
+    """Further arguments of the problem, e.g. --problem-set batch_size=16 split=dirichlet alpha=0.1.
+    For full gradients on consecutive parts of the file: batch_size=None split=in_order."""
     seed: int = 0
     """Seed of everything random: initial parameters, schedule, samples."""
     num_seeds: int = 1

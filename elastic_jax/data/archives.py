@@ -26,7 +26,7 @@ def is_archive(path: Path) -> bool:
         return file.read(4) == b"PK\x03\x04"
 
 
-def load_path(path: Path, *, regression: bool | None = None) -> Dataset:
+def load_path(path: Path, *, regression: bool | None = None, test_every: int | None = 5) -> Dataset:
     """Load a data set from a file written by `numpy.savez` or `numpy.savez_compressed`.
 
     Args:
@@ -35,6 +35,7 @@ def load_path(path: Path, *, regression: bool | None = None) -> Dataset:
             features or data instead of x, and targets or labels instead of y, in any order and case, such as
             `train_images`. Other arrays are ignored.
         regression: as in `libsvm.load_path`.
+        test_every: as in `libsvm.load_path`.
 
     Returns:
         The data set. Inputs in uint8 keep their dtype, others are converted to float32. Images are [m, height, width,
@@ -65,7 +66,7 @@ def load_path(path: Path, *, regression: bool | None = None) -> Dataset:
             raise ValueError(f"{path}: an example of {x} has a different shape from those of the training part")
     if not len(targets[0]):
         raise ValueError(f"{path} has no training examples")
-    dataset = from_parts(path.name, inputs, targets, regression=regression)
+    dataset = from_parts(path.name, inputs, targets, test_every=test_every, regression=regression)
     if regression is None and not np.issubdtype(targets[0].dtype, np.integer):
         tell_classes(path, dataset)
     return dataset

@@ -73,20 +73,31 @@ LIBSVM_SITE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 
 
 class LibsvmSet(NamedTuple):
-    """A data set from the LIBSVM site. Its hashes are not published, so downloads are checked by their shape."""
+    """A data set from the LIBSVM site. The site does not publish hashes, so all files are checked by their shape."""
 
     files: tuple[str, ...]
     """The training file, then the test file, if there is one."""
     num_examples: tuple[int, ...]
     num_features: int
+    sha256: str | None = None
+    """Of the training file, computed from the copy in the repository konstmish/opt_methods; None if there is none."""
 
 
 LIBSVM = {
-    "a9a": LibsvmSet(("a9a", "a9a.t"), (32_561, 16_281), 123),
+    "a5a": LibsvmSet(
+        ("a5a", "a5a.t"), (6_414, 26_147), 123, "5cb3a6603de0a0eb43afcdd45b1820c71ee7f20da1c09f054696bb71cbc45ad8"
+    ),
+    "a9a": LibsvmSet(
+        ("a9a", "a9a.t"), (32_561, 16_281), 123, "f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"
+    ),
     "heart_scale": LibsvmSet(("heart_scale",), (270,), 13),
-    "mushrooms": LibsvmSet(("mushrooms",), (8_124,), 112),
+    "mushrooms": LibsvmSet(
+        ("mushrooms",), (8_124,), 112, "f39a4eb628dc61a7d43760815b061c9e497aa728ce1ad8bde57a09ef6043b538"
+    ),
     "phishing": LibsvmSet(("phishing",), (11_055,), 68),
-    "w8a": LibsvmSet(("w8a", "w8a.t"), (49_749, 14_951), 300),
+    "w8a": LibsvmSet(
+        ("w8a", "w8a.t"), (49_749, 14_951), 300, "6a9fa8fd5f524303240a5db07d4b3d4a51e8b7b4b20a914105d8e3e8c81640f2"
+    ),
 }
 
 

@@ -246,6 +246,8 @@ def _wrong_content(path: Path, name: str, file: str, is_compressed: bool | None 
     if not path.is_file():
         return f"{file} is missing"
     expected = checksums.CONTENT_SHA256.get(name, {}).get(file)
+    if name in checksums.LIBSVM and file == _files(name)[0]:
+        expected = checksums.LIBSVM[name].sha256
     if expected is None:
         return None
     opener: Callable[..., object] = gzip.open if is_compressed or path.suffix == ".gz" else open

@@ -23,19 +23,23 @@ MAX_DENSE_BYTES = 8 << 30
 PACKED = (".bz2", ".gz", ".xz")
 
 
-def load(name: str, root: Path, how: str | None = None) -> Dataset:
-    """Load the data set `name` of the LIBSVM site from root/libsvm or root; it must have the published shape."""
+def load(name: str, root: Path, how: str | None = None, *, with_test: bool = True) -> Dataset:
+    """Load the data set `name` of the LIBSVM site from root/libsvm or root; it must have the published shape.
+
+    `with_test` is that of `data.load`. If only the test file is missing, there is a warning and no test part.
+    """
     known = checksums.LIBSVM[name]
     how = how or fetch_hint(name, root)
     folder = next((f for f in (root / "libsvm", root) if (f / known.files[0]).is_file()), root / "libsvm")
-    paths = [folder / file for file in known.files]
-    dataset = _dataset(paths, name, how, known.num_features)
+    paths = [folder / file for file in known.files[: 2 if with_test else 1]]
+    if paths[0].is_file() and not paths[-1].is_file():
+        warnings.warn(f"{paths.pop()} does not exist, so there are no test examples; {how}", UserWarning, stacklevel=3)
+        with_test = False
+    dataset = _dataset(paths, name, how, known.num_features, test_every=5 if with_test else None)
     halves = len(dataset.train_targets), len(dataset.test_targets)
     counts = halves if len(paths) == 2 else (sum(halves),)
-    if counts != known.num_examples:
-        raise ValueError(
-            f"{paths[0]}: {counts} examples, must be {known.num_examples}: truncated, or another file; {how}"
-        )
+    if counts != (expected := known.num_examples[: len(paths)]):
+        raise ValueError(f"{paths[0]}: {counts} examples, must be {expected}: truncated, or another file; {how}")
     return dataset
 
 

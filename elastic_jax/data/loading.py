@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 from elastic_jax._core import arguments, files
 from elastic_jax.data import archives, checksums, cifar, digits, idx, libsvm, text, translation
@@ -15,7 +16,11 @@ def names() -> tuple[str, ...]:
 
 
 def load(
-    name: str | os.PathLike[str], root: str | os.PathLike[str] | None = None, *, regression: bool | None = None
+    name: str | os.PathLike[str],
+    root: str | os.PathLike[str] | None = None,
+    *,
+    regression: bool | None = None,
+    with_test: bool = True,
 ) -> Dataset:
     """Load a data set from files in its published format.
 
@@ -26,6 +31,8 @@ def load(
             ~/.cache/elastic_jax. "digits" does not need one.
         regression: for your own file, whether integer targets are quantities instead of classes, see
             `libsvm.load_path`.
+        with_test: False gives a data set without test examples. Your own files and the sets of LIBSVM then keep all
+            training examples, in the order of the file; otherwise one in five is held out if there is no test part.
 
     "help_en_de" contains sentences as rows of tokens, for `problems.transformer`; `load_translation` also returns the
     texts and the vocabulary. "gcide" contains windows of a dictionary, for `problems.language_model`; to read your own
@@ -46,12 +53,18 @@ def load(
         raise TypeError(
             f"name = {name!r} is a {type(name).__name__}; it must be one of {', '.join(names())}, or a path"
         )
-    folder = default_root(root)
+    dataset = _load(name, default_root(root), regression, arguments.flag("with_test", with_test))
+    if with_test:
+        return dataset
+    return dataset._replace(test_inputs=dataset.test_inputs[:0], test_targets=dataset.test_targets[:0])
+
+
+def _load(name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool) -> Dataset:
     if name not in names():
         for path in (files.expanded(name, "name"), folder / name):
             if path.is_file():
                 load_path = archives.load_path if archives.is_archive(path) else libsvm.load_path
-                return load_path(path, regression=regression)
+                return load_path(path, regression=regression, test_every=5 if with_test else None)
         if os.sep in str(name):
             raise FileNotFoundError(
                 f"there is no file {name} here or in {folder}; pass a file of numpy.savez or in LIBSVM format, or one "
@@ -70,4 +83,4 @@ def load(
         return idx.load(name, folder)
     if name in cifar.VARIANTS:
         return cifar.load(name, folder)
-    return libsvm.load(name, folder)
+    return libsvm.load(name, folder, with_test=with_test)

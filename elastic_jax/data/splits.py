@@ -13,7 +13,7 @@ from elastic_jax._core.arrays import native
 from elastic_jax._methods import packing
 from elastic_jax.base import PyTree, Shards
 
-SPLITS = ("iid", "by_label", "dirichlet")
+SPLITS = ("iid", "by_label", "dirichlet", "in_order")
 MOST_PADDING = 1 / 3
 """Padding, as a fraction of the examples, above which shards are stored without it."""
 FEW_WORKERS = 16
@@ -105,8 +105,9 @@ def partition(
         split: "iid": random shards whose sizes differ by at most 1. "by_label": the examples, sorted by label and in
             random order within a label, are cut into n parts whose sizes differ by at most 1, so each worker has few
             labels. "dirichlet": worker i gets the fraction p_i of each label, with p ~ Dirichlet(alpha · 1_n), so both
-            sizes and labels differ.
-        labels: int[m]; needed for the last two splits, ignored by the first.
+            sizes and labels differ. "in_order": the examples are cut into n consecutive parts as they are given, e.g.
+            in the order of their file; the first m mod n parts have one example more. It does not depend on the seed.
+        labels: int[m]; needed for "by_label" and "dirichlet", ignored by the other splits.
         alpha: concentration of the Dirichlet split, in [1e-3, 1e6]. With a small alpha, each label is on one worker;
             with a large alpha, the split is nearly i.i.d. None for the other splits.
         seed: >= 0. The partition depends only on the arguments.
@@ -127,8 +128,8 @@ def partition(
     min_size = arguments.integer("min_size", min_size, low=1, high=num_examples // num_workers)
     if split != "dirichlet" and alpha is not None:
         raise ValueError(f"alpha = {alpha!r} is given with split = {split!r}; it is only for split = 'dirichlet'")
-    order = rng.permutation(num_examples)
-    if split == "iid":
+    order = np.arange(num_examples) if split == "in_order" else rng.permutation(num_examples)
+    if split in ("iid", "in_order"):
         return np.array_split(order, num_workers)
     label = _labels(labels, num_examples, split)
     order = order[np.argsort(label[order], kind="stable")]

@@ -115,7 +115,7 @@ def from_module(
         num_calibration: >= 1, number of training examples for the batch statistics at evaluation, in batches of up to
             256 (a remainder is left out). `seed` determines the examples, which are the same in every evaluation.
             Without batch normalisation it has no effect.
-        split: "iid", "by_label" or "dirichlet", see `data.shard`.
+        split: "iid", "in_order", "by_label" or "dirichlet", see `data.shard`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split and of the choice of calibration examples.
         strategy: see `oracles.from_loss`.

@@ -4,7 +4,7 @@
 
 A stochastic gradient is computed on a mini-batch of b examples, drawn with replacement from those of the worker. Its
 mean is therefore ∇f_i, and its variance 1/b of that of one example. Both are sums over the examples, which are computed
-here exactly, without sampling.
+here exactly, without sampling. Without a batch size, the oracle returns the full gradient ∇f_i.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import data, stacked
+from elastic_jax import data, oracles, stacked
 from elastic_jax._core import arguments, limits, products
 from elastic_jax._methods.packing import Packed
 from elastic_jax.base import Params, Problem, PyTree, Shards
@@ -62,14 +62,17 @@ def _grads(problem: Problem, params: Params, examples: PyTree) -> Params:
     value_and_grad = problem.oracle.keywords["value_and_grad"]  # type: ignore[attr-defined]  # of oracles.from_loss
 
     def of_example(example: PyTree) -> Params:
-        return value_and_grad(params, jax.tree.map(lambda leaf: leaf[None], example), num_microbatches=1)[1]
+        batch = jax.tree.map(lambda leaf: leaf[None], example)
+        if oracles.batch_size(problem.oracle) is None:
+            batch = Shards(batch, jnp.ones((), jnp.int32))
+        return value_and_grad(params, batch, num_microbatches=1)[1]
 
     return jax.vmap(of_example)(examples)
 
 
 def moments(problem: Problem, params: Params) -> Moments:
     """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
-    batch_size = problem.oracle.keywords["batch_size"]  # type: ignore[attr-defined]  # of oracles.from_loss
+    batch_size = oracles.batch_size(problem.oracle) or math.inf  # full gradients have no variance
     if isinstance(problem.data, Packed):
         grads = _grads(problem, params, problem.data.unfolded(problem.data.folded))
         return _moments_of_pool(grads, problem.data, batch_size)
@@ -86,7 +89,7 @@ def moments(problem: Problem, params: Params) -> Moments:
     return Moments(mean, variance, variance + jnp.sum(flat_mean**2, axis=1))
 
 
-def _moments_of_pool(grads: Params, shards: Packed, batch_size: int) -> Moments:
+def _moments_of_pool(grads: Params, shards: Packed, batch_size: float) -> Moments:
     """Return the moments from the gradients [m, ...] of all examples."""
 
     def by_worker(values: Array) -> Array:

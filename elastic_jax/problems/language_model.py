@@ -225,8 +225,8 @@ def build(
         dataset: windows of a text, `data.load_text(...).dataset`: int rows [m, t] as inputs, the same rows one token
             later as targets, and the number of tokens V as `num_classes`; default `sequences.chain()`.
         batch_size: >= 1, windows per mini-batch of one worker; None: see `supervised.build`.
-        split: "iid", or "by_label" or "dirichlet" by position in the text, where each hundredth of the text counts as a
-            label; see `data.shard`.
+        split: "iid", "in_order", or "by_label" or "dirichlet" by position in the text, where each hundredth of the text
+            counts as a label; see `data.shard`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

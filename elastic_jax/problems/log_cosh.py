@@ -16,10 +16,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import data, oracles
+from elastic_jax import data
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Problem, PyTree
-from elastic_jax.problems import finite_sum, logistic
+from elastic_jax.problems import _gradients, finite_sum, logistic
 
 
 @descriptions.problem
@@ -27,7 +27,7 @@ def build(
     *,
     num_workers: int,
     dataset: finite_sum.Source | None = None,
-    batch_size: int = 1,
+    batch_size: int | None = 1,
     num_examples: int = 256,
     dim: int = 10,
     split: str = "iid",
@@ -44,10 +44,11 @@ def build(
         num_workers: n >= 1.
         dataset: from `data`, or a pair of arrays (inputs [m, ...], targets [m]); labels are used as numeric targets.
             Default: synthetic examples.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many.
+        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None:
+            full gradients, on all examples of the worker, so σ² = 0.
         num_examples: >= n, number of synthetic examples.
         dim: >= 1, number of synthetic features.
-        split: how `data.shard` splits the examples: "iid", "by_label" or "dirichlet" (by integer targets).
+        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet" (by integer targets).
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -72,7 +73,7 @@ def build(
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=0, seed=seed)
     targets = samples.targets.astype(samples.features.dtype)
     labels = samples.targets if np.issubdtype(samples.targets.dtype, np.integer) else None
-    batch_size = data.check_batch_size(batch_size, len(samples.features), num_workers)
+    batch_size = _gradients.check_batch_size(batch_size, len(samples.features), num_workers)
     shards = data.shard(
         (samples.features, targets),
         num_workers=num_workers,
@@ -80,9 +81,9 @@ def build(
         labels=labels,
         alpha=alpha,
         seed=seed,
-        min_size=batch_size,
+        min_size=batch_size or 1,
     )
-    oracle = oracles.from_loss(
+    oracle = _gradients.oracle(
         loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
     )
     size = samples.features.shape[1]

@@ -21,10 +21,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import data, oracles
+from elastic_jax import data
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Constants, Params, Problem, PyTree, Shards
-from elastic_jax.problems import finite_sum
+from elastic_jax.problems import _gradients, finite_sum
 
 
 @descriptions.problem
@@ -34,7 +34,7 @@ def build(
     dataset: finite_sum.Source | None = None,
     reg: float = 1e-2,
     radius: float | None = None,
-    batch_size: int = 1,
+    batch_size: int | None = 1,
     num_examples: int = 256,
     dim: int = 10,
     num_classes: int = 2,
@@ -56,11 +56,12 @@ def build(
             synthetic examples.
         reg: >= 0, the coefficient of ½ ‖x‖².
         radius: R > 0; M² is certified for ‖x‖ <= R. Without it, M² is known only if reg is 0.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many.
+        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None:
+            full gradients, on all examples of the worker, so σ² = 0.
         num_examples: >= n, number of synthetic examples.
         dim: >= 1, number of synthetic features.
         num_classes: >= 2, number of synthetic classes.
-        split: how `data.shard` splits the examples: "iid", "by_label" or "dirichlet".
+        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet".
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -99,7 +100,7 @@ def build(
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have at least 2, with integer targets")
     if intercept:
         samples = finite_sum.with_ones(samples)
-    batch_size = data.check_batch_size(batch_size, len(samples.features), num_workers)
+    batch_size = _gradients.check_batch_size(batch_size, len(samples.features), num_workers)
     shards = data.shard(
         (samples.features, samples.targets),
         num_workers=num_workers,
@@ -107,14 +108,14 @@ def build(
         labels=samples.targets,
         alpha=alpha,
         seed=seed,
-        min_size=batch_size,
+        min_size=batch_size or 1,
     )
     is_binary = samples.num_classes == 2
     shape = (samples.features.shape[1],) if is_binary else (samples.features.shape[1], samples.num_classes)
     chosen: dict[str, Any] = {"reg": reg, **({"intercept": True} if intercept else {})}
     loss = partial(binary_loss if is_binary else multinomial_loss, **chosen)
     start = partial(finite_sum.normal, scale=init_scale) if init_scale else finite_sum.zeros
-    oracle = oracles.from_loss(
+    oracle = _gradients.oracle(
         loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
     )
     solved = loss if is_binary or not intercept else partial(_centred_loss, loss=loss)
@@ -178,7 +179,13 @@ def measure(params: Params, batch: PyTree, *, loss: finite_sum.Loss) -> dict[str
 
 
 def certified(
-    shards: Shards, *, slope_sq: float, curvature: float, reg: float = 0.0, radius: float | None = None, batch_size: int
+    shards: Shards,
+    *,
+    slope_sq: float,
+    curvature: float,
+    reg: float = 0.0,
+    radius: float | None = None,
+    batch_size: int | None,
 ) -> Constants:
     """Return the certified constants of a loss of aᵀx plus (reg/2) ‖x‖², without x* and f*.
 
@@ -188,7 +195,7 @@ def certified(
         curvature: the largest eigenvalue of loss''.
         reg: >= 0.
         radius: of the ball in which M² is certified; None for the whole space, which needs reg = 0.
-        batch_size: >= 1.
+        batch_size: >= 1, or None for full gradients.
     """
     features = finite_sum.shard_features(shards)
     means = np.array([slope_sq * finite_sum.row_norms_sq(rows).mean() for rows in features])
@@ -196,7 +203,7 @@ def certified(
     return Constants(
         smoothness=curvature * max(finite_sum.gram_eigenvalue(rows) for rows in features) + reg,
         strong_convexity=reg,
-        grad_variance=float(means.max()) / batch_size,
+        grad_variance=0.0 if batch_size is None else float(means.max()) / batch_size,
         grad_second_moment=None if reach is None else float((np.sqrt(means.max()) + reach) ** 2),
         heterogeneity=float(means.mean()),
     )

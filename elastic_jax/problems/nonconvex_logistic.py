@@ -20,10 +20,10 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import data, oracles
+from elastic_jax import data
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Problem, PyTree
-from elastic_jax.problems import finite_sum, logistic
+from elastic_jax.problems import _gradients, finite_sum, logistic
 
 STEEPEST = 3 * math.sqrt(3) / 8
 """max |2x / (1 + x²)²|."""
@@ -35,7 +35,7 @@ def build(
     num_workers: int,
     dataset: finite_sum.Source | None = None,
     reg: float = 0.1,
-    batch_size: int = 1,
+    batch_size: int | None = 1,
     num_examples: int = 256,
     dim: int = 10,
     split: str = "iid",
@@ -53,10 +53,11 @@ def build(
         dataset: from `data`, with two classes, or a pair of arrays (inputs [m, ...], labels int[m] of 0 and 1); default
             synthetic examples.
         reg: >= 0, the coefficient of the non-convex term.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many.
+        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None:
+            full gradients, on all examples of the worker, so σ² = 0.
         num_examples: >= n, number of synthetic examples.
         dim: >= 1, number of synthetic features.
-        split: how `data.shard` splits the examples: "iid", "by_label" or "dirichlet".
+        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet".
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -82,7 +83,7 @@ def build(
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=2, seed=seed)
     if samples.num_classes != 2:
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have 2, with integer targets")
-    batch_size = data.check_batch_size(batch_size, len(samples.features), num_workers)
+    batch_size = _gradients.check_batch_size(batch_size, len(samples.features), num_workers)
     shards = data.shard(
         (samples.features, samples.targets),
         num_workers=num_workers,
@@ -90,14 +91,14 @@ def build(
         labels=samples.targets,
         alpha=alpha,
         seed=seed,
-        min_size=batch_size,
+        min_size=batch_size or 1,
     )
     loss = partial(nonconvex_loss, reg=reg)
     size = samples.features.shape[1]
     convex = logistic.certified(shards, slope_sq=1.0, curvature=0.25, batch_size=batch_size)
     steepest = math.sqrt(convex.grad_second_moment or 0.0) + reg * STEEPEST * math.sqrt(size)
     return Problem(
-        oracle=oracles.from_loss(
+        oracle=_gradients.oracle(
             loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
         ),
         init=partial(ones, size=size),

@@ -138,7 +138,7 @@ def build(
         batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None: steps
             receive batches [n, b, ...] from the host, such as those of `data.batches`, instead of `Problem.data`.
         block_size: >= 1, number of examples that `objective` and `evaluate` process at once, which bounds their memory.
-        split: how `data.shard` splits the examples: "iid", "by_label" or "dirichlet".
+        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet".
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

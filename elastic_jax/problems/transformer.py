@@ -215,7 +215,7 @@ def build(
         dataset: int rows as inputs (sources [m, s]) and targets [m, t], in the format above, and the number of tokens V
             as `num_classes`; default `sequences.reversal()`.
         batch_size: >= 1, pairs per mini-batch of one worker; None: see `supervised.build`.
-        split: "iid", or "by_label" or "dirichlet" by the number of tokens in the target, see `data.shard`.
+        split: "iid", "in_order", or "by_label" or "dirichlet" by the number of tokens in the target, see `data.shard`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

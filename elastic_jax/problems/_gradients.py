@@ -1,0 +1,54 @@
+"""The oracle of a finite sum: gradients of mini-batches, or of all examples of a worker."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax import data, oracles
+from elastic_jax._core import arguments
+from elastic_jax.base import Oracle, Params, Shards
+from elastic_jax.problems.finite_sum import Loss
+
+
+def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> int | None:
+    """Return `batch_size`, which must be in [1, m/n], or None for full gradients."""
+    if batch_size is None:
+        return None
+    try:
+        return data.check_batch_size(batch_size, num_examples, num_workers)
+    except (TypeError, ValueError) as error:
+        raise type(error)(f"{error}, or None for full gradients") from None
+
+
+def oracle(loss: Loss, *, batch_size: int | None, num_microbatches: int = 1, **options: Any) -> Oracle:
+    """Return the oracle of `loss` on `base.Shards`: gradients of mini-batches, or ∇f_i if `batch_size` is None.
+
+    Args:
+        loss: of a batch.
+        batch_size: >= 1, or None.
+        num_microbatches: see `oracles.from_loss`; 1 for full gradients.
+        options: other arguments of `oracles.from_loss`.
+
+    Raises:
+        TypeError, ValueError: naming the argument, its value and its range.
+    """
+    if batch_size is not None:
+        return oracles.from_loss(loss, batch_size=batch_size, num_microbatches=num_microbatches, **options)
+    if arguments.integer("num_microbatches", num_microbatches, low=1) != 1:
+        raise ValueError(
+            f"num_microbatches = {num_microbatches} with batch_size = None; it must be 1 for full gradients. To save "
+            "memory, give chunk"
+        )
+    return oracles.from_loss(partial(_of_shard, loss=loss), **options)
+
+
+def _of_shard(params: Params, shard: Shards, *, loss: Loss) -> Array:
+    """Return f_i(params) for one worker's row of the shards, without its padding."""
+    losses = jax.vmap(lambda example: loss(params, jax.tree.map(lambda leaf: leaf[None], example)))(shard.examples)
+    is_real = jnp.arange(len(losses), dtype=jnp.int32) < shard.sizes
+    return jnp.sum(jnp.where(is_real, losses, 0)) / shard.sizes.astype(losses.dtype)
