@@ -10,6 +10,8 @@ operations count as one, since XLA fuses them.
 from __future__ import annotations
 
 import math
+import os
+import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -39,6 +41,19 @@ class Accelerator(NamedTuple):
     memory: float
     """Bytes of memory."""
 
+    @property
+    def usable_memory(self) -> float:
+        """Return the bytes that JAX takes: of a GPU 75 %, or the share in $XLA_PYTHON_CLIENT_MEM_FRACTION."""
+        if self.platform != "cuda":
+            return self.memory
+        name = next((name for name in _SHARES if os.environ.get(name)), _SHARES[-1])
+        if not re.fullmatch(r"0?\.0*[1-9]\d*|1(\.0*)?", share := os.environ.get(name) or "0.75"):
+            raise ValueError(f"${name} = {share} is out of range; it must be a number in (0, 1]")
+        return float(share) * self.memory
+
+
+_SHARES = "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"
+
 
 ACCELERATORS = {
     "a100": Accelerator("NVIDIA A100 SXM, 80 GB", "cuda", 156e12, 312e12, 2.039e12, 80e9),
@@ -49,6 +64,45 @@ ACCELERATORS = {
 }
 """Sources: docs.cloud.google.com/tpu/docs for TPUs; for GPUs, glennklockwood.com/garden/processors, which lists
 NVIDIA's figures, and openmetal.io for the memory of the H200."""
+
+
+_FIGURE = re.compile(r"(\d*\.?\d+) *([MGTP])(i?)(B/s|B|FLOPS?|FLOP/s)", re.IGNORECASE)
+
+
+def accelerator(text: str) -> Accelerator:
+    """Return an accelerator by its key in `ACCELERATORS`, or by its figures in any order.
+
+    Args:
+        text: e.g. "a100", "24GB,80TFLOPS" or "32GiB,275TFLOPS,1.2TB/s,tpu". The rate is that of float32 products at
+            JAX's default precision, and is also taken for bfloat16. Without a bandwidth, it moves as many bytes for
+            each operation as an A100. It is a GPU unless "tpu" is among the figures.
+
+    Raises:
+        ValueError: naming the text and the forms that it may have.
+
+    Example:
+        >>> from elastic_jax import costs
+        >>> costs.accelerator("24GB,80TFLOPS").usable_memory
+        18000000000.0
+    """
+    if text.lower() in ACCELERATORS:
+        return ACCELERATORS[text.lower()]
+    parts = [part.strip() for part in text.split(",")]
+    kinds = {part.lower() for part in parts} & {"gpu", "tpu"}
+    figures = {
+        found[4].upper()[:3]: float(found[1]) * (1024 if found[3] else 1000) ** (2 + "MGTP".index(found[2].upper()))
+        for found in filter(None, map(_FIGURE.fullmatch, parts))
+    }
+    if len(figures) + bool(kinds) != len(parts) or not figures.keys() >= {"B", "FLO"} or not all(figures.values()):
+        raise ValueError(
+            f"accelerator = {text!r} is not known; it must be one of {', '.join(ACCELERATORS)}, or a memory and a rate "
+            "above 0, such as 24GB,80TFLOPS, which a bandwidth and a kind may follow: 24GB,80TFLOPS,1000GB/s,tpu"
+        )
+    memory, rate, like = figures["B"], figures["FLO"], ACCELERATORS["a100"]
+    bandwidth = figures.get("B/S", rate * like.bandwidth / like.flops)
+    kind, platform = ("TPU", "tpu") if "tpu" in kinds else ("GPU", "cuda")
+    name = f"{kind} with {memory / 1e9:.3g} GB, {rate / 1e12:.4g} TFLOPS, {bandwidth / 1e9:.0f} GB/s"
+    return Accelerator(name + " (assumed)" * ("B/S" not in figures), platform, rate, rate, bandwidth, memory)
 
 
 class Cost(NamedTuple):

@@ -15,6 +15,8 @@ import contextlib
 import math
 import os
 import tempfile
+import threading
+import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -22,7 +24,7 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import jax
@@ -43,6 +45,8 @@ CHEAP = 1e8
 """Number of floating-point operations, or of bytes, up to which a program is executed."""
 MOST_ALLOCATED = 2**30
 """Bytes of the results of a program from which its ones are not allocated, see `ones`."""
+TOLD_EVERY = 15.0
+"""Seconds between two lines of progress in a log."""
 COMPILED = (
     "Memory and traffic on a mesh are read from a program that was compiled for virtual CPU devices, not for a GPU or "
     "TPU, whose compilers choose other temporary arrays and collectives."
@@ -100,6 +104,8 @@ class Recorder:
     """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
     devices_per_worker: int = field(default=1, kw_only=True)
     """Devices per worker of the last mesh; results that were not allocated are taken to be split over so many."""
+    stood_in: set[str] = field(default_factory=set, kw_only=True)
+    """Names of the data sets that are not on this machine; random data of their size took their place."""
     _lowered: set[Hashable] = field(default_factory=set)
 
     def lower(self, kind: Hashable, make: Callable[[], ClosedJaxpr]) -> None:
@@ -249,20 +255,22 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
     Args:
         work: any code; what it prints is not shown.
         name: for the title.
-        accelerator: a key of `costs.ACCELERATORS`.
+        accelerator: a name, or a memory and a rate, see `costs.accelerator`.
     """
-    chosen = costs.ACCELERATORS[arguments.one_of("accelerator", accelerator, costs.ACCELERATORS)]
+    chosen = costs.accelerator(arguments.instance("accelerator", accelerator, str, 'e.g. "h100"'))
+    usable, stood_in = chosen.usable_memory, set[str]()
     with (
-        Console(stderr=True).status(Text(f"lowering all programs of {name} for {chosen.name}, which can take minutes")),
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
         recording(chosen) as programs,
+        _progress(f"lowering all programs of {name} for {chosen.name}", programs),
     ):
+        stood_in = cast(Recorder, _recorder).stood_in
         work()
     program_needs = needs(programs, chosen)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)
     hours = sum(need.hours for need in program_needs)
-    is_complete, fits = all(need.is_complete for need in program_needs), memory <= chosen.memory
+    is_complete, fits = all(need.is_complete for need in program_needs), memory <= usable
     spread = {need.name: need.on_mesh for need in program_needs if need.on_mesh}
     num_devices = max((each.num_devices for each in spread.values()), default=1)
     title = f"{name}, on {'one' if num_devices == 1 else f'{num_devices} of'} {chosen.name}"
@@ -271,15 +279,14 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         _show_device(own_name, on_mesh)
     if spread:
         page().print(COMPILED)
-    if fits:
-        page().print(f"It fits: a device needs {units.as_bytes(memory)} of its {chosen.memory / 1e9:.0f} GB.")
-    else:
-        too_much = f"It needs more than the {chosen.memory / 1e9:.0f} GB of {chosen.name}: {units.as_bytes(memory)}."
-        page().print(f"{too_much} A run needs less with more --devices-per-worker, or smaller batches.", style="red")
+    if stood_in:
+        page().print(f"Not on this machine: {', '.join(sorted(stood_in))}. Random data of that size were used instead.")
+    _show_fit(memory, chosen)
     record = {
         "accelerator": chosen.name,
         "programs": [need._asdict() | {"on_mesh": need.on_mesh and need.on_mesh._asdict()} for need in program_needs],
         "memory_bytes": memory,
+        "usable_bytes": usable,
         "fits": fits,
         "hours": hours,
         "is_complete": is_complete,
@@ -287,6 +294,40 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         "versions": provenance.versions(),
     }
     return record, int(not fits)
+
+
+@contextmanager
+def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
+    """Show what has been recorded so far: in one line of a terminal, or in a new line of a log now and then."""
+    console, start, is_over = Console(stderr=True), time.perf_counter(), threading.Event()
+
+    def tell(show: Callable[[Text], None], seconds: float) -> None:
+        while not is_over.wait(seconds):
+            last = f", the last {programs[-1].name}" if programs else ""
+            show(Text(texts.visible(f"{text}: {len(programs):,} in {time.perf_counter() - start:.0f} s{last}")))
+
+    with console.status(Text(texts.visible(text))) as status:
+        how = (status.update, 0.5) if console.is_terminal else (partial(console.print, soft_wrap=True), TOLD_EVERY)
+        thread = threading.Thread(target=tell, args=how)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+
+
+def _show_fit(memory: float, chosen: Accelerator) -> None:
+    whole, usable, needed = f"{chosen.memory / 1e9:.0f} GB", chosen.usable_memory, units.as_bytes(memory)
+    taken = f" JAX takes {usable / chosen.memory:.0%} of them, {units.as_bytes(usable)}." * (usable < chosen.memory)
+    less = "A run needs less with more --devices-per-worker, or smaller batches."
+    if memory <= usable:
+        page().print(f"It fits: a device needs {needed} of its {whole}.{taken}")
+    elif memory <= chosen.memory:
+        more = f"Set XLA_PYTHON_CLIENT_MEM_FRACTION={math.ceil(100 * memory / chosen.memory) / 100:g} or more."
+        page().print(f"It does not fit: a device needs {needed} of its {whole}.{taken} {more} {less}", style="red")
+    else:
+        page().print(f"It needs more than the {whole} of {chosen.name}: {needed}. {less}", style="red")
 
 
 def needs(programs: Iterable[Planned], accelerator: costs.Accelerator) -> list[Need]:

@@ -271,7 +271,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "gradients": float(row["gradients"].mean()),
             "loss": row["loss"],
             "decrease": None if row is plain else plain["loss"] - row["loss"],
-            "accuracy": row["accuracy"],
+            "accuracy": bands.of_accuracy(row["accuracy"]),
         }
         for row in results
     ]

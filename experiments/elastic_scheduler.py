@@ -279,7 +279,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             trained = control if row["kind"] in OTHERS else row
             line = {"": row["kind"], "β": row["share"], "layers awaited (%)": 100 * trained["awaited"].mean()}
             line |= {f"time, ρ = {rho:g}": np.mean(row[f"time_{rho:g}"]) for rho in config.ratios}
-            line |= {"training loss": trained["loss"], "test accuracy (%)": 100 * trained["test_accuracy"]}
+            line |= {
+                "training loss": trained["loss"],
+                "test accuracy (%)": bands.of_accuracy(100 * trained["test_accuracy"]),
+            }
             lines.append({**line, "B": np.sqrt((trained["B"] ** 2).mean())})
     caption = "time of an iteration in units of its compute time; ρ: time on the link in the same unit; 95 % bands"
     return [tables.titled(lines, title=f"{config.num_seeds} seeds", caption=caption)]
@@ -293,7 +296,9 @@ def plot(results: Results, config: Config) -> Figure:
     for kind, color, marker in zip(KINDS, figures.COLORS, figures.MARKERS, strict=False):
         own = of_kind(results, kind)
         figures.draw(axes[1, 0], own["share"], bands.of_mean(own["loss"]), color=color, marker=marker, label=kind)
-        figures.draw(axes[1, 1], own["share"], bands.of_mean(100 * own["test_accuracy"]), color=color, marker=marker)
+        figures.draw(
+            axes[1, 1], own["share"], bands.of_accuracy(100 * own["test_accuracy"]), color=color, marker=marker
+        )
     axes[1, 0].set(title="training loss, last quarter", xlabel="β")
     axes[1, 1].set(title="test accuracy (%)", xlabel="β")
     figures.legend(figure, axes, columns=4)

@@ -326,7 +326,7 @@ def plot(results: Results, config: Config) -> Figure:
             look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number]}
             look["label"] = "with memory" if row["memory"] else "without memory"
         figures.draw(axes[1, 0], shares, ratios.geometric(np.log(row["losses"])), **look)
-        figures.draw(axes[1, 1], shares, bands.of_mean(row["accuracies"]), **look)
+        figures.draw(axes[1, 1], shares, bands.of_accuracy(row["accuracies"]), **look)
     for axis, title, none in (
         (axes[0, 0], "training loss without / with memory", 1.0),
         (axes[0, 1], "test accuracy with − without memory (%)", 0.0),

@@ -133,7 +133,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     (run_dir / "table.md").write_text(table, encoding="utf-8")
     save_metrics(rows, run_dir / "metrics.csv")
     plot(rows, config, run_dir / "figure.png")
-    answer = Answer(QUESTION, size, claims(rows, config), time.perf_counter() - start, table=table)
+    answer = Answer.of_run(QUESTION, size, config, claims(rows, config), time.perf_counter() - start, table)
     answer.save(run_dir)
     answer.tell(console, run_dir, data="curves")
     return answer

@@ -304,7 +304,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "ζ²": row["zeta_sq"].mean(),
             "training loss": row["loss"],
             "above synchronous": row["above"] if row["above"].any() else None,
-            "test accuracy (%)": 100 * row["accuracy"],
+            "test accuracy (%)": bands.of_accuracy(100 * row["accuracy"]),
             "of workers (%)": 100 * row["workers"].mean(),
             "of the worst (%)": 100 * row["worst"].mean(),
         }
@@ -330,7 +330,8 @@ def plot(results: Results, _: Config) -> Figure:
             color = figures.COLORS[("synchronous", *KINDS).index(kind)]
             marker = figures.MARKERS[list(results.where(kind=kind).by("period")).index(period)]
             zeta_sq = own["zeta_sq"].mean(axis=0)
-            figures.draw(axis, zeta_sq, bands.of_mean(own[value]), color=color, marker=marker, label=method)
+            band = bands.of_mean(own[value]) if value == "above" else bands.of_accuracy(own[value])
+            figures.draw(axis, zeta_sq, band, color=color, marker=marker, label=method)
         axis.set(xscale="log", xlabel="heterogeneity ζ²", ylabel=label, title=title)
     figures.legend(figure, axes, columns=4)
     return figure

@@ -191,7 +191,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
     exact, *quantised = results
     near = [row for row in quantised if KINDS[row["kind"]].is_near]
     level, level_of_lost = bands.simultaneous(len(near)), bands.simultaneous(len(quantised) - len(near))
-    judged = [claim(f"{EXACT}: accuracy of x (%)", exact["accuracy"], at_least(LEARNT))]
+    judged = [claim(f"{EXACT}: accuracy of x (%)", bands.of_accuracy(exact["accuracy"]), at_least(LEARNT))]
     for row in near:
         kind, failures = row["kind"], row["failures"]
         for name, place in zip(("accuracy", "accuracy_of_node"), PLACES, strict=True):
@@ -239,7 +239,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "Mbit per worker": row["bits_of_worker"].mean() / 1e6,
             "decoded wrongly": f"{row['failures'].sum():.0f} of {row['messages'].sum():.0f}",
             "seconds": row["seconds_in_all"].mean(),
-            **{f"{title} (%)": row[name] for name, title in ACCURACIES.items()},
+            **{f"{title} (%)": bands.of_accuracy(row[name]) for name, title in ACCURACIES.items()},
             **{
                 f"loss of {place}": row[name] if np.isfinite(row[name]).all() else "not finite"
                 for name, place in zip(TEST_LOSSES[2:], PLACES, strict=True)
@@ -261,7 +261,7 @@ def plot(results: Results, _: Config) -> Figure:
     for axis, name in zip(axes, ("epochs", "simulated seconds"), strict=False):
         axis.set(xlabel=name, title="training loss of workers", ylim=(0, 1.1 * results.rows[0]["loss"].max()))
     for name, shift, look in (("accuracy", -0.1, {}), ("accuracy_of_node", 0.1, {"markerfacecolor": "white"})):
-        panels.bars(axes[2], bands.of_mean(results[name]), results["kind"], color=colors, shift=shift, **look)
+        panels.bars(axes[2], bands.of_accuracy(results[name]), results["kind"], color=colors, shift=shift, **look)
     axes[2].set(xlabel="accuracy (%)", title="held-out images: x full, one node hollow")
     figures.legend(figure, axes, columns=6)
     return figure

@@ -245,7 +245,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     for n, own in results.by("n").items():
         large, swarm = (own.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         text = f"n = {n}, {LARGE_BATCH}: accuracy of x (%)"
-        judged.append(claim(text, bands.of_mean(large["accuracy"], level), at_least(LEARNT)))
+        judged.append(claim(text, bands.of_accuracy(large["accuracy"], level), at_least(LEARNT)))
         band = bands.of_mean(swarm["accuracy"] - large["accuracy"], level)
         is_alike = band.low >= -ALLOWED and band.high <= ALLOWED
         text = f"n = {n}, equal epochs: accuracy of x, swarm minus large batch"
@@ -294,7 +294,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "step size": row["step_size"],
             "copies": row["copies"].mean(),
             "training loss": row["loss"][:, -1],
-            **{title: row[name] for name, title in ACCURACIES.items()},
+            **{title: bands.of_accuracy(row[name]) for name, title in ACCURACIES.items()},
         }
         for row in results
     ]
@@ -312,7 +312,7 @@ def plot(results: Results, config: Config) -> Figure:
         results.where(multiplier=1.0).by("way").items(), figures.COLORS, figures.MARKERS, strict=False
     ):
         look = {"color": color, "marker": marker}
-        figures.draw(axes[0], own["n"], bands.of_mean(own["accuracy"]), label=way, **look)
+        figures.draw(axes[0], own["n"], bands.of_accuracy(own["accuracy"]), label=way, **look)
         for time, style in (("half_way", "--"), ("accuracy", "-")):
             gap = bands.of_mean(own[f"{time}_of_node"] - own[time])
             figures.draw(axes[2], own["n"], gap, linestyle=style, **look)
@@ -324,7 +324,7 @@ def plot(results: Results, config: Config) -> Figure:
     shades = ("#9ECAE1", "#4292C6", "#08306B", "#777777")
     for (n, own), color, marker in zip(results.by("n").items(), shades, ("o", "s", "^", "D"), strict=False):
         swarm, large = own.where(way=SWARM), own.only(way=LARGE_BATCH)
-        band = bands.of_mean(swarm["accuracy"])
+        band = bands.of_accuracy(swarm["accuracy"])
         figures.draw(axes[1], swarm["multiplier"], band, color=color, marker=marker, label=f"swarm, n = {n}")
         axes[1].axhline(large["accuracy"].mean(), color=color, linestyle=":")
     axes[1].plot([], [], color=figures.GREY, linestyle=":", label="large batch, same n")

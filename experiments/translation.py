@@ -44,7 +44,9 @@ from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "1.7 BLEU points worse than with large-batch Adam, but as well after 1.5 times as many gradients."
+ANSWER = (
+    "1.7 BLEU points worse than with large-batch Adam; whether 1.5 times as many gradients make up for it is undecided."
+)
 
 LARGE_BATCH = "large-batch Adam"
 SWARM = "SwarmSGD, 8 bits"
@@ -463,7 +465,15 @@ def samples(config: Config, run_dir: Path) -> tuple[Sample, ...]:
     )
 
 
-judged = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+def show_samples(config: Config, run_dir: Path) -> None:
+    """Print some sentences, their references and their translations."""
+    for sample in samples(config, run_dir):
+        page().print(f"\n{sample.source}\n  = {sample.reference}")
+        for name, output in sample.outputs.items():
+            page().print(f"  > {output}  ({name})")
+
+
+judged = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, remarks=show_samples)
 
 
 def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
@@ -471,8 +481,4 @@ def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
     answer_fields = vars(judged(config, size=size, run_dir=run_dir))
     answer = TranslationAnswer(**answer_fields, samples=samples(config, run_dir), score=bleu.signature())
     answer.save(run_dir)
-    for sample in answer.samples:
-        page().print(f"\n{sample.source}\n  = {sample.reference}", markup=False)
-        for name, output in sample.outputs.items():
-            page().print(f"  > {output}  ({name})", markup=False)
     return answer

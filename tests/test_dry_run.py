@@ -1,7 +1,6 @@
 """A dry run executes no expensive program, records all of them, and has no lasting effect."""
 
 import json
-import typing
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +11,6 @@ from commands import exit_status
 
 from elastic_jax import costs, data, devices, dry_run, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.cli.reproduce import Reproduce
 from elastic_jax.problems import language_model, mlp
 
 GPU, TPU = costs.ACCELERATORS["h100"], costs.ACCELERATORS["tpu-v5e"]
@@ -160,9 +158,9 @@ def test_a_dry_run_of_an_experiment_on_a_mesh(tmp_path, monkeypatch):
     assert need["on_mesh"]["between_workers_bytes"] > need["on_mesh"]["between_workers_always_bytes"]
 
 
-def test_every_accelerator_can_be_chosen():
-    accelerator = typing.get_type_hints(Reproduce)["accelerator"]
-    assert typing.get_args(accelerator) == tuple(costs.ACCELERATORS)
+def test_the_help_names_every_accelerator(capsys):
+    exit_status("reproduce", "--help")
+    assert {*costs.ACCELERATORS} <= {*capsys.readouterr().out.replace(",", " ").split()}
 
 
 @pytest.mark.slow

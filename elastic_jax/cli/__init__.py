@@ -33,7 +33,7 @@ from elastic_jax.cli.flags import Distributed, quit_with
 from elastic_jax.cli.list import List
 from elastic_jax.cli.plan import Plan
 from elastic_jax.cli.prove import Prove, Tighten
-from elastic_jax.cli.reproduce import Reproduce
+from elastic_jax.cli.reproduce import Reproduce, show_fields
 from elastic_jax.cli.sweep import Sweep
 from elastic_jax.cli.train import Train
 
@@ -123,6 +123,10 @@ def _parse(argv: Sequence[str]) -> CommandLine:
                 args=argv,
                 config=(tyro.conf.OmitSubcommandPrefixes, tyro.conf.FlagCreatePairsOff),
             )
+        except SystemExit as end:
+            if not end.code and tuple(argv[:1]) == ("reproduce",):  # the help of an experiment ends with its fields
+                show_fields([word for word in argv[1:] if word not in ("-h", "--help")])
+            raise
         finally:
             print(end="", flush=True)  # a closed pipe raises here; a missing stdout does not
     except BrokenPipeError:  # the help was piped to `head` or a pager that has exited
@@ -147,6 +151,8 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
                 _refuse_addresses(value, argv)
             elif isinstance(value, Path):
                 files.check_local(name, typed.get(value, value))
+            elif isinstance(command, Reproduce) and field.name == "name":  # it may be the address of a paper
+                continue
             elif isinstance(value, str) and field.name not in _NOT_PATHS:
                 files.check_local(name, value)
 

@@ -305,7 +305,7 @@ def _record(
     table = Table("after the last step", f"mean over {len(scores)} seeds [95 % band]" if len(scores) > 1 else "value")
     table.add_row("steps", str(result.num_steps))
     for name, value in final.items():
-        band = bands.of_mean(np.atleast_1d(np.asarray(value, float)))
+        band = bands.of_metric(name, np.atleast_1d(np.asarray(value, float)))
         if name in WITH_BANDS and len(scores) == 1:
             band = bands.Band(*result.history[name][1][-1])
         is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock

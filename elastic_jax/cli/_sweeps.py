@@ -267,7 +267,9 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
     names = list(result.points[0])
     labels = [result.texts(place) for place in range(len(result.points))]
     last = result.last(metric)
-    values = [bands.of_mean(row) if np.isfinite(row).all() else Band(*(np.array(np.inf),) * 3) for row in last]
+    values = [
+        bands.of_metric(metric, row) if np.isfinite(row).all() else Band(*(np.array(np.inf),) * 3) for row in last
+    ]
     order = np.argsort([float(value.middle) for value in values], kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 

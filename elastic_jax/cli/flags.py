@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import MISSING, asdict, dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import tyro
 
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from jax.sharding import Mesh
 
 
-AcceleratorName = Literal["a100", "h100", "h200", "tpu-v5e", "tpu-v6e"]
-"""The keys of `costs.ACCELERATORS`, which `--help` must not import."""
+AcceleratorName = Annotated[str, tyro.conf.arg(metavar="NAME|MEMORY,RATE")]
+"""A text for `costs.accelerator`, which `--help` must not import."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +36,8 @@ class DryRun:
     """Train nothing and write no run folder: estimate the memory of a device, its traffic, and the hours.
     The devices are virtual, so any machine can plan for many. Exits with 1 if the run does not fit."""
     accelerator: AcceleratorName = "h100"
-    """The accelerator for --dry-run."""
+    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its rate of
+    float32 products, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,57 +3,114 @@
 from __future__ import annotations
 
 import dataclasses
+import difflib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import tyro
 
+from elastic_jax._core import texts
 from elastic_jax.cli.flags import AcceleratorName, Distributed
 
 
 @dataclass(frozen=True)
 class Reproduce(Distributed):
-    """Run an experiment; exits with 1 if one of its claims does not hold."""
+    """Run an experiment, or list those of a paper; exits with 1 if a claim fails."""
 
-    name: tyro.conf.Positional[str]
-    """The experiment, e.g. families_on_digits."""
-    size: Literal["smoke", "small", "paper"] = "small"
-    """smoke: a minute, to see whether it runs; small: for two cores; paper: for an accelerator."""
+    name: tyro.conf.Positional[str] = ""
+    """An experiment, e.g. families_on_digits; or a paper, by its title or arXiv number, e.g. SwarmSGD or 1910.12308.
+    A paper alone lists its experiments. With --size, --set or another flag of a run, it stands for its main one."""
+    size: Literal["smoke", "small", "paper"] | None = None
+    """smoke: a minute, to see whether it runs, and judges nothing; small, the default: for two cores; paper: for an
+    accelerator."""
     smoke: bool = False
     """The same as --size smoke."""
     all: bool = False
     """Run every registered variant instead of one for each family, if the experiment offers this choice."""
     run_dir: Path | None = None
-    """Folder for the results; default runs/NAME-SIZE."""
+    """Folder for the results; default runs/NAME-SIZE, followed by what --set changes."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
-    """Write {question, size, claims: [{claim, expected, measured, low, high, holds}], seconds, machine, commit,
-    versions} to this file; with --dry-run {accelerator, programs, memory_bytes, hours, is_complete, ...}."""
+    """Write {question, size, claims: [{claim, expected, measured, low, high, holds, verdict}], words, changes, seconds,
+    machine, commit, versions} to this file; with --dry-run {accelerator, programs, memory_bytes, hours, ...}."""
     dry_run: bool = False
     """Run nothing: lower every program for an accelerator, and estimate the memory, operations and hours it needs.
-    With --num-devices, which are then virtual, the memory is that of one device. Exits with 1 if it does not fit."""
+    It does not need the data set. With --num-devices, which are then virtual, the memory is that of one device.
+    Exits with 1 if it does not fit."""
     accelerator: AcceleratorName = "h100"
-    """The accelerator for --dry-run."""
+    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its rate of
+    float32 products, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
+    set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
+    """Change fields of the experiment's configuration, e.g. --set num_workers=4 dataset=mine.npz.
+    `elastic-jax reproduce NAME --help` lists them."""
+    list: bool = False
+    """List the experiments of all papers, with the figures that they reproduce and what each size costs."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
-        """Print the answer; return the record, and status 0 if all claims hold."""
+        """Print the answer; return the record, and status 0 unless a claim fails."""
         from elastic_jax._core import arguments, registry
 
         mesh = self.mesh()  # before an experiment is imported, which may start JAX
         with registry.bundled_package("experiments") as experiments:
-            size = "smoke" if self.smoke else self.size
-            module = experiments.experiment(self.name)
+            from experiments.parts import answer, listing, settings
+
+            is_run = any((self.size, self.smoke, self.all, self.run_dir, self.dry_run, self.set))
+            if (self.list and is_run) or (not self.name and is_run):
+                problem = "--list runs nothing" if self.list else "the experiment is missing"
+                raise ValueError(
+                    f"{problem}; e.g. elastic-jax reproduce families_on_digits --smoke, or reproduce --list"
+                )
+            name, papers = _find(experiments, self.name) if self.name else ("", ())
+            if not is_run and (self.list or name != self.name or not name):
+                return listing.show(papers), 0
+            if name != self.name and len(papers) > 1:
+                raise ValueError(f"{self.name} may mean {' or '.join(each.title for each in papers)}; name one of them")
+            size, module = "smoke" if self.smoke else self.size or "small", experiments.experiment(name)
             config = module.SIZES[size]
             if self.all:
                 if not hasattr(config, "is_complete"):
-                    raise ValueError(f"--all does not apply: {self.name} has no choice of variants")
+                    raise ValueError(f"--all does not apply: {name} has no choice of variants")
                 config = dataclasses.replace(config, is_complete=True)
+            unchanged, config = config, settings.changed(config, self.set)
+            if name != self.name:
+                print(f"The main experiment of {papers[0].title} is {name}.")
+            if changes := settings.differences(config, unchanged):
+                print(answer.as_changed(changes, size))
             if self.dry_run:
                 from elastic_jax import dry_run
 
                 with self.spreading(mesh):
-                    return dry_run.plan(module.main, config, size=size, name=self.name, accelerator=self.accelerator)
-            folder = arguments.folder("--run-dir", self.run_dir or Path("runs") / f"{self.name}-{size}")
-            with self.shared(folder) as run_dir:
-                answer = module.main(config, size=size, run_dir=run_dir)
-            return answer.as_json(), 0 if all(claim.holds for claim in answer.claims) else 1
+                    return dry_run.plan(module.main, config, size=size, name=name, accelerator=self.accelerator)
+            default = Path("runs") / f"{name}-{size}{settings.label(changes)}"
+            with self.shared(arguments.folder("--run-dir", self.run_dir or default)) as run_dir:
+                found = module.main(config, size=size, run_dir=run_dir)
+            return found.as_json(), found.status
+
+
+def show_fields(words: Sequence[str]) -> None:
+    """Print the configuration of the experiment or paper that the first of these words names, if it names one."""
+    from elastic_jax._core import registry
+
+    if not words or words[0].startswith("-"):
+        return
+    with registry.bundled_package("experiments") as experiments:
+        from experiments.parts import listing
+
+        try:
+            listing.show_fields(_find(experiments, words[0])[0])
+        except ValueError as error:
+            print(texts.visible(error))
+
+
+def _find(experiments: Any, text: str) -> tuple[str, Sequence[Any]]:
+    """Return the experiment that a text names, or the main one of the first paper that it names; and the papers."""
+    from experiments.parts import papers
+
+    if text in experiments.names():
+        return text, papers.of_experiment(text)
+    if found := papers.find(text):
+        return next(iter(found[0].experiments)), found
+    known = {each.lower(): each for each in (*experiments.names(), *(paper.title for paper in papers.PAPERS))}
+    close = "".join(f" did you mean {known[each]!r}?" for each in difflib.get_close_matches(text.lower(), known, n=1))
+    raise ValueError(f"there is no experiment or paper {text!r};{close} elastic-jax reproduce --list shows all")

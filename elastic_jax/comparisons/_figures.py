@@ -67,7 +67,7 @@ def draw(
         for style, (label, (_, values)) in zip(itertools.cycle(figures.CURVES), curves.items(), strict=False):
             if label in places:
                 positions = _visible(axis, places[label])
-                figures.draw(axis, positions, bands.of_mean(values), label=figures.plain_text(label), **style)
+                figures.draw(axis, positions, bands.of_metric(name, values), label=figures.plain_text(label), **style)
         axis.set(xlabel=title)
         place = axis.get_subplotspec()
         if first.setdefault(name, axis) is axis or place is None or place.is_first_col():
@@ -154,7 +154,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
         positions = np.array([number if across is None else sweep.points[place][across] for place in places], float)
         order = np.argsort(positions)
         values = np.where(np.isfinite(last[places]), last[places], np.nan)[order]
-        band = bands.of_mean(values.T)
+        band = bands.of_metric(metric, values.T)
         if ends.get_yscale() == "log":
             band = bands.of_logarithm(band)
         lengths = np.nan_to_num([band.middle - band.low, band.high - band.middle])
@@ -162,7 +162,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
         diverged += [(position, style["color"]) for position in positions[np.isinf(means[places])]]
         if np.isfinite(means[best[label]]):
             shown, course = _runs.subsample(steps, curves[best[label]], _MAX_POINTS)
-            figures.draw(courses, shown, bands.of_mean(course), **style)
+            figures.draw(courses, shown, bands.of_metric(metric, course), **style)
     ends.set(
         xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(f"{metric} after {sweep.num_steps} steps")
     )

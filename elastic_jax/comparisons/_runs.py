@@ -136,7 +136,7 @@ def last(run: StoredRun, metric: str) -> Band:
     """Return a metric's last mean over seeds with its band; NaN if the run diverged, and did not measure it then."""
     (steps, values), lost = measured(run, metric), _doubts.diverged_at(run)
     is_outdated = lost is not None and (steps[-1] < lost or run.divergence is not None)
-    return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_mean(values[:, -1])
+    return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_metric(metric, values[:, -1])
 
 
 def is_finite(run: StoredRun) -> bool:
@@ -174,7 +174,7 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     rows = zip(np.broadcast_to(places, values.shape), heights, strict=True)
     reached = np.array([_interpolated(amount, own_places, own_heights) for own_places, own_heights in rows])
     reached = np.exp(reached) if is_positive else reached
-    return bands.of_mean(reached) if np.isfinite(reached).all() else Band(*(np.asarray(np.inf),) * 3)
+    return bands.of_metric(metric, reached) if np.isfinite(reached).all() else Band(*(np.asarray(np.inf),) * 3)
 
 
 def _interpolated(place: float, places: np.ndarray, values: np.ndarray) -> float:

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from elastic_jax._core import arguments, files
-from elastic_jax.data import archives, checksums, cifar, digits, idx, libsvm, text, translation
+from elastic_jax.data import archives, checksums, cifar, digits, idx, libsvm, stand_ins, text, translation
 from elastic_jax.data.dataset import Dataset, default_root
 
 
@@ -15,6 +15,7 @@ def names() -> tuple[str, ...]:
     return tuple(sorted(["digits", text.GCIDE, translation.HELP, *idx.FOLDERS, *cifar.VARIANTS, *checksums.LIBSVM]))
 
 
+@stand_ins.in_dry_runs(stand_ins.dataset)
 def load(
     name: str | os.PathLike[str],
     root: str | os.PathLike[str] | None = None,

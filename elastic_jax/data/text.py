@@ -5,12 +5,12 @@ from __future__ import annotations
 import hashlib
 import os
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
 from elastic_jax._core import arguments, texts
-from elastic_jax.data import dictionary, subwords
+from elastic_jax.data import dictionary, stand_ins, subwords
 from elastic_jax.data.dataset import Dataset, check_limit, default_root, find_file
 from elastic_jax.data.subwords import Subwords
 
@@ -34,6 +34,16 @@ class Text(NamedTuple):
     between vocabularies."""
 
 
+def _stand_in(name: Any, num_subwords: int, root: Any, **sizes: Any) -> Text | None:
+    """Return as many random tokens as the dictionary has with 4,000 subwords."""
+    del root
+    if name != GCIDE:
+        return None
+    dataset = from_tokens(stand_ins.tokens((11_300_000,), num_subwords), num_tokens=num_subwords, **sizes)
+    return Text(dataset._replace(name=GCIDE), cast(Subwords, stand_ins.Numbers(num_subwords)), 2.76)
+
+
+@stand_ins.in_dry_runs(_stand_in)
 def load_text(
     name: str | os.PathLike[str] = GCIDE,
     root: str | os.PathLike[str] | None = None,

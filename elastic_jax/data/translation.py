@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax.data import help_pages, pairs, subwords, wmt
+from elastic_jax.data import help_pages, pairs, stand_ins, subwords, wmt
 from elastic_jax.data.dataset import Dataset, check_limit, default_root, fetch_hint, find_file
 from elastic_jax.data.help_pages import Pair
 from elastic_jax.data.subwords import Subwords
@@ -35,6 +35,19 @@ class Translation(NamedTuple):
     """The pair of each test row."""
 
 
+def _stand_in(
+    name: Any, num_subwords: int, max_length: int, num_train: Any, num_test: Any, **_: Any
+) -> Translation | None:
+    """Return as many random pairs as the help pages have with the default arguments."""
+    if name != HELP:
+        return None
+    words, counts = stand_ins.Numbers(num_subwords), zip((num_train, num_test), (30_103, 1_963), strict=True)
+    train, test = (stand_ins.tokens((min(limit or whole, whole), max_length), num_subwords) for limit, whole in counts)
+    pairs = ([Pair("", text, text) for text in words.decode(rows)] for rows in (train, test))
+    return Translation(Dataset(HELP, train, train, test, test, num_subwords), cast(Subwords, words), *pairs)
+
+
+@stand_ins.in_dry_runs(_stand_in)
 def load_translation(
     name: str | os.PathLike[str] = HELP,
     root: str | os.PathLike[str] | None = None,

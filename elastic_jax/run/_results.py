@@ -185,7 +185,7 @@ class Sweep(NamedTuple):
             has_range = kinds <= {int, float} and len(set(tried)) > (1 if float in kinds else 2)
             if has_range and value in (min(tried), max(tried)) and value not in self.limits.get(name, ()):
                 edges.append(name)
-        value, low, high = map(float, bands.of_mean(last[place]))
+        value, low, high = map(float, bands.of_metric(metric, last[place]))
         others = [other for other in np.argsort(means, kind="stable") if other != place and np.isfinite(means[other])]
         excess = bands.of_mean((last[others] - last[place]).T)
         ties = [other for other, least in zip(others, np.fmin(excess.low, excess.middle), strict=True) if least <= 0]

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 
+import experiments
 from elastic_jax._core import texts
 from elastic_jax._reports import provenance
+from experiments.parts import catalogue, settings
+from experiments.parts.judging import FAILS, HOLDS, OURS, UNDECIDED
 from experiments.parts.judging import Claim as Claim
+
+SMOKE = "smoke"
+"""The size that is too small to judge anything."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +35,41 @@ class Answer:
     versions: dict[str, str] = field(default_factory=provenance.versions)
     table: str = ""
     """In Markdown."""
+    changes: dict[str, Any] = field(default_factory=dict)
+    """{field: value} where the configuration is not that of the size."""
+    known_to_fail: tuple[int, ...] = ()
+    """The places of the claims that fail in the stored run, too."""
+    words: str = ""
+    """The answer to the question."""
+
+    @classmethod
+    def of_run(
+        cls, question: str, size: str, config: Any, claims: Sequence[Claim], seconds: float, table: str
+    ) -> Answer:
+        """Make the answer of a run that was asked for with `config`, and compare it with the stored one."""
+        name, script = _script(question)
+        changes = changes_of(question, size, config)
+        if changes:  # a paper has claimed nothing about this set-up
+            claims = [replace(claim, source=OURS) for claim in claims]
+        stored = catalogue.read().get(name, {}).get("verdicts", "").split()
+        is_repeated = size == "small" and not changes and len(stored) == len(claims)
+        pairs = list(zip(stored, claims, strict=True)) if is_repeated else []
+        known = tuple(place for place, (old, claim) in enumerate(pairs) if old == claim.verdict == FAILS)
+        if size == SMOKE:
+            words = "Size smoke shows that the experiment runs, and judges nothing. For an answer, use --size small."
+        elif is_repeated and all((old != FAILS) == claim.holds for old, claim in pairs):
+            words = f"{_counted(claims, len(known))} {script.ANSWER}"
+        else:
+            before = f" For comparison, the stored run of size small gave: {script.ANSWER}" if stored else ""
+            words = _counted(claims, len(known)) + before
+        return cls(
+            question, size, tuple(claims), seconds, table=table, changes=changes, known_to_fail=known, words=words
+        )
+
+    @property
+    def status(self) -> int:
+        """Return the exit status: 1 if a claim is judged and fails, else 0."""
+        return int(self.size != SMOKE and not all(claim.holds for claim in self.claims))
 
     def as_json(self) -> dict[str, Any]:
         """Return {question, size, claims: [{claim, expected, ...}], seconds, machine, commit, versions, table}."""
@@ -37,10 +81,43 @@ class Answer:
         (run_dir / "answer.json").write_text(texts.as_json(self.as_json()), encoding="utf-8")
 
     def tell(self, console: Console, run_dir: Path, *, data: str = "points") -> None:
-        """Print each claim and the location of all files; `data` is the word for the points of the figure."""
-        for claim in self.claims:
-            console.print(claim.line, markup=False)
-        console.print(
-            f"{self.question}\nTable, {data}, figure and answer are in {texts.visible(run_dir)} ({self.seconds:.0f} s)",
-            markup=False,
-        )
+        """Print the claims, the place of all files, and the answer; `data` is the word for the points of the figure."""
+        for place, claim in enumerate(self.claims):
+            known = "; known to fail at size small" * (place in self.known_to_fail)
+            console.print(f"not judged  {claim.figures}" if self.size == SMOKE else claim.line + known)
+        console.print(f"\nTable, {data}, figure and answer are in {texts.visible(run_dir)} ({self.seconds:.0f} s)")
+        if self.changes:
+            console.print(f"{as_changed(self.changes, self.size)} The result does not count for or against a paper.")
+        console.print(f"\n{self.question}", style="bold", highlight=False)
+        console.print(self.words, highlight=False)
+
+
+def changes_of(question: str, size: str, config: Any) -> dict[str, Any]:
+    """Return {field: value} where `config` differs from that size of the experiment with this question."""
+    original = getattr(_script(question)[1], "SIZES", {}).get(size)
+    return {} if original is None else settings.differences(config, original)
+
+
+def as_changed(changes: dict[str, Any], size: str) -> str:
+    """Return a sentence that names the changes."""
+    return f"Changed from size {size}: {' '.join(f'{name}={settings.as_text(new)}' for name, new in changes.items())}."
+
+
+def _script(question: str) -> tuple[str, Any]:
+    """Return the name and the module of a running experiment; "" and None if it is not registered."""
+    scripts = ((name, sys.modules.get(f"experiments.{name}")) for name in experiments.names())
+    return next((each for each in scripts if getattr(each[1], "QUESTION", None) == question), ("", None))
+
+
+def _counted(claims: Sequence[Claim], num_known: int) -> str:
+    counts = Counter(claim.verdict for claim in claims)
+    known = (
+        "" if not num_known else " (as known at this size)" if num_known == counts[FAILS] else f" ({num_known} known)"
+    )
+    parts = {
+        HOLDS: ("holds", "hold"),
+        UNDECIDED: ("is undecided, since its band is too wide", "are undecided, since their bands are too wide"),
+        FAILS: (f"fails{known}", f"fail{known}"),
+    }
+    found = "; ".join(f"{counts[each]} {words[counts[each] > 1]}" for each, words in parts.items() if counts[each])
+    return f"Of {len(claims)} claim{'s' * (len(claims) != 1)}, {found}." if claims else "No claim applies."

@@ -21,7 +21,7 @@ from jax import Array, lax
 
 from elastic_jax import base, clocks, compressors, data, links, optimizers, run, stacked
 from elastic_jax.algorithms import fedbuff_sgd, noloco_sgd, outer_optimizer_sgd, swarm_sgd
-from elastic_jax.data import help_pages
+from elastic_jax.data import help_pages, stand_ins
 from elastic_jax.data.dataset import default_root, find_file
 from elastic_jax.problems import language_model, sequences
 from elastic_jax.run._folder import write_atomically
@@ -153,9 +153,10 @@ WAYS: Mapping[str, Way] = {
 }
 
 
-def two_languages() -> Path:
+@stand_ins.in_dry_runs(lambda **_: "gcide")
+def two_languages(name: str = LANGUAGES) -> Path:
     """Write the sentences of LibreOffice's help next to its pairs, first all English and then all German ones."""
-    pairs = find_file(LANGUAGES, default_root(), LANGUAGES, help_pages.PAIRS, "a file of pairs")
+    pairs = find_file(name, default_root(), LANGUAGES, help_pages.PAIRS, "a file of pairs")
     path = pairs.with_name("languages.txt")
     if not path.exists():
         fields = [line.split("\t") for line in pairs.read_text(encoding="utf-8").splitlines()]

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import experiments
-from experiments.parts import papers, tables
+from experiments.parts import catalogue, judging, papers, settings, tables
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
 TABLE = "<!-- experiments: begin (made by `make docs`) -->", "<!-- experiments: end -->"
@@ -28,11 +28,12 @@ TABLE = "<!-- experiments: begin (made by `make docs`) -->", "<!-- experiments: 
 def write(root: Path) -> None:
     """Write all pages, and the table in experiments/README.md, of the checkout at `root`."""
     folder = root / "docs" / "experiments"
+    answers = {name: _read(folder, name) for name in experiments.names()}
+    catalogue.write(catalogue.of_answers(answers))
     for name in experiments.names():
         path = folder / f"{name}.md"
         before = path.read_text(encoding="utf-8") if path.exists() else ""
-        path.write_text(page(name, _read(folder, name), before), encoding="utf-8")
-    answers = {name: _read(folder, name) for name in experiments.names()}
+        path.write_text(page(name, answers[name], before), encoding="utf-8")
     (root / "docs" / "papers.md").write_text(papers.page(answers), encoding="utf-8")
     overview = root / "experiments" / "README.md"
     overview.write_text(with_table(overview.read_text(encoding="utf-8")), encoding="utf-8")
@@ -67,11 +68,13 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     parts = [
         f"# {script.QUESTION}",
         f"**{script.ANSWER}**",
+        _sources(name),
         f"![{described}]({name}.png)",
         answer["table"].strip(),
         f"{begin}\n{words}\n{end}",
         f"## Claims\n\n{claims_table(name, answer['claims'])}",
         f"## Repeat it\n\n```\n{command}\n```\n\n{_provenance(name, answer)}",
+        _configuration(name),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
@@ -84,7 +87,7 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
             papers.source(name, each),
             _escaped(each["expected"]),
             _measured(each),
-            "holds" if each["holds"] else "**fails**",
+            {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}.get(judging.verdict(each), judging.HOLDS),
         )
         for each in claims
     ]
@@ -101,6 +104,26 @@ def with_table(text: str) -> str:
     ]
     rows = tables.as_markdown(("question", "answer"), lines, numbers=False)
     return text.partition(begin)[0] + f"{begin}\n{rows}{end}" + text.partition(end)[2]
+
+
+def _sources(name: str) -> str:
+    """Return the papers of an experiment, with what it reproduces of each."""
+    found = (
+        f"Paper: [{paper.title}]({paper.link}) ({paper.mark}). Reproduced here: {'; '.join(paper.experiments[name])}."
+        for paper in papers.of_experiment(name)
+    )
+    return "\n\n".join(found) or "This question is our own; the experiment does not reproduce a figure of a paper."
+
+
+def _configuration(name: str) -> str:
+    """Return the cost of size paper, and the table of all fields."""
+    sizes, (hours, memory) = experiments.experiment(name).SIZES, catalogue.cost_of_paper(catalogue.read()[name])
+    lines = [(f"`{field}`", *map(_escaped, others)) for field, *others in settings.lines(sizes)]
+    table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
+    return (
+        f"## Configuration\n\nA dry run estimates size `paper` at {hours} hours and {memory} GB on one NVIDIA H100. "
+        f"`--set NAME=VALUE` changes any field.\n\n{table}"
+    ).strip()
 
 
 def _body(docstring: str) -> str:

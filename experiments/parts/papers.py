@@ -7,7 +7,7 @@ published values could be results of ours.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from experiments.parts import judging, tables
@@ -39,6 +39,14 @@ class Paper(NamedTuple):
     mark: str
     """The mark of the paper, as in docs/sources.md."""
     rows: tuple[Row, ...]
+    main: str = ""
+    """The experiment with its main result; default that of the first row."""
+
+    @property
+    def experiments(self) -> dict[str, list[str]]:
+        """Return {experiment: the figures and statements that it reproduces}, the main one first."""
+        names = filter(None, (self.main, *(row.experiment for row in self.rows)))
+        return {name: [row.name for row in self.rows if row.experiment == name] for name in names}
 
 
 OWN = "our own"
@@ -114,6 +122,7 @@ PAPERS = (
             Row("Figure 12: K-sync by time", "how_many_to_wait_for", "after .* s:", size="by seconds, K = .*published"),
             Row("Figures 13 and 14: mini-batch sizes", set_up="AlexNet on ImageNet, and the step size is not given"),
         ),
+        main="error_against_time",
     ),
     Paper(
         "Elastic Consistency",
@@ -137,6 +146,7 @@ PAPERS = (
                 is_ours=True,
             ),
         ),
+        main="elastic_scheduler",
     ),
     Paper(
         "Cooperative SGD",
@@ -147,6 +157,7 @@ PAPERS = (
             Row("Error over run time", "error_runtime_trade_off", "last quarter of all steps", SMALL, LARGE),
             Row("When gossip is ahead of longer periods", "local_against_gossip", "where it says gossip", OWN, LARGE),
         ),
+        main="error_runtime_trade_off",
     ),
     Paper(
         "SwarmSGD",
@@ -179,6 +190,7 @@ PAPERS = (
                 SMALL,
             ),
         ),
+        main="swarm_against_others",
     ),
     Paper(
         "AdaSync",
@@ -245,12 +257,32 @@ Answers = Mapping[str, Mapping[str, Any]]
 """{experiment: its answer, as `Answer.as_json` gives it}."""
 
 
+def of_experiment(name: str) -> list[Paper]:
+    """Return the papers of which an experiment reproduces something."""
+    return [paper for paper in PAPERS if name in paper.experiments]
+
+
+def find(text: str) -> list[Paper]:
+    """Return the paper with this title or arXiv number; if there is none, all whose titles contain the text.
+
+    Case, blanks and punctuation do not count.
+    """
+    if number := re.search(r"(?<![\d.])\d{4}\.\d{4,5}(?!\d)", text):
+        return [paper for paper in PAPERS if paper.link.endswith(f"/{number[0]}")]
+    wanted, *titles = (re.sub(r"[\W_]", "", each).lower() for each in (text, *(paper.title for paper in PAPERS)))
+    if wanted in titles:
+        return [PAPERS[titles.index(wanted)]]
+    return [paper for paper, title in zip(PAPERS, titles, strict=True) if len(wanted) > 2 and wanted in title]
+
+
 def page(answers: Answers) -> str:
     """Write the page: all papers, figure by figure, and the claims of papers that fail here."""
     parts = [
         "# The papers, figure by figure",
         "A figure agrees in sign if each of its claims holds here by its 95 % band. It agrees in size if its published "
         "values are in our band, or could be those of one more run, up to the error of reading them off the figure.",
+        "A claim is *undecided* if it holds only because its band is wide "
+        "([the rule](../experiments/README.md#verdicts)). `elastic-jax reproduce TITLE` lists a paper's experiments.",
         "The theorems and lemmas of these papers are among the [statements of the theory](statements.md). The mark "
         "after each title says [how the paper is known](sources.md).",
     ]
@@ -276,8 +308,8 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     sign_claims = matching(claims, row.sign)
     size_claims = matching(claims, row.size)
     reason = row.size if row.size == LARGE else f"unknown: {row.size}"
-    size = _verdict([is_of_our_size(each) for each in size_claims]) if size_claims else reason
-    sign = _verdict([each["holds"] for each in sign_claims])
+    size = _verdict(size_claims, is_of_our_size) if size_claims else reason
+    sign = _verdict(sign_claims, lambda claim: claim["holds"])
     return row.name, _link(row.experiment), row.set_up, "unknown; with our expectations: " * row.is_ours + sign, size
 
 
@@ -305,10 +337,12 @@ def is_of_our_size(claim: Mapping[str, Any]) -> bool:
     return bool(claim["low"] <= float(published[1]) <= claim["high"] if published else claim["holds"])
 
 
-def _verdict(judged: Sequence[bool]) -> str:
-    if all(judged):
-        return "yes"
-    return f"{sum(judged)} of {len(judged)}" if any(judged) else "no"
+def _verdict(claims: Sequence[Mapping[str, Any]], agrees: Callable[[Mapping[str, Any]], bool]) -> str:
+    verdicts = [judging.verdict({**claim, "holds": agrees(claim)}) for claim in claims]
+    if len(set(verdicts)) == 1:
+        return {judging.HOLDS: "yes", judging.FAILS: "no"}.get(verdicts[0], verdicts[0])
+    undecided = verdicts.count(judging.UNDECIDED)
+    return f"{verdicts.count(judging.HOLDS)} of {len(verdicts)}" + f", {undecided} undecided" * bool(undecided)
 
 
 def _link(name: str) -> str:

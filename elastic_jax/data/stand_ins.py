@@ -1,0 +1,81 @@
+"""Random data with the shapes of a published data set, so that a dry run does not need a download."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+import numpy as np
+
+from elastic_jax import dry_run
+from elastic_jax.data import checksums
+from elastic_jax.data.dataset import Dataset
+
+Load = TypeVar("Load", bound=Callable[..., Any])
+
+IMAGES = {
+    "mnist": (60_000, (28, 28, 1), 10),
+    "fashion_mnist": (60_000, (28, 28, 1), 10),
+    "cifar10": (50_000, (32, 32, 3), 10),
+    "cifar100": (50_000, (32, 32, 3), 100),
+}
+"""{name: training examples, shape of an image, classes}; each has 10,000 test examples."""
+
+
+def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
+    """Let a loader return `make(**its arguments)` if a file is missing in a dry run, unless that is None."""
+
+    def decorate(load: Load) -> Load:
+        @functools.wraps(load)
+        def loaded(*given: Any, **named: Any) -> Any:
+            try:
+                return load(*given, **named)
+            except FileNotFoundError:
+                bound = inspect.signature(load).bind(*given, **named)
+                bound.apply_defaults()
+                if (recorder := dry_run.recorder()) is None or (made := make(**bound.arguments)) is None:
+                    raise
+                recorder.stood_in.add(bound.arguments["name"])
+                return made
+
+        return cast(Load, loaded)
+
+    return decorate
+
+
+def dataset(name: Any, **_: Any) -> Dataset | None:
+    """Return random examples for a set of images or of the LIBSVM site; None for other names."""
+    random = np.random.default_rng(0)
+    if name in IMAGES:
+        num_train, shape, num_classes = IMAGES[name]
+        inputs: Any = random.integers(256, size=(num_train + 10_000, *shape), dtype=np.uint8)
+    elif known := checksums.LIBSVM.get(name):
+        total, num_classes = sum(known.num_examples), 2
+        num_train = known.num_examples[0] if len(known.num_examples) > 1 else total - total // 5
+        inputs = (random.random((total, known.num_features), np.float32) < 0.1).astype(np.float32)
+    else:
+        return None
+    labels = np.arange(len(inputs), dtype=np.int32) % num_classes
+    return Dataset(name, inputs[:num_train], labels[:num_train], inputs[num_train:], labels[num_train:], num_classes)
+
+
+def tokens(shape: tuple[int, ...], num_subwords: int) -> np.ndarray:
+    """Return int32[shape], without the four special tokens."""
+    return np.random.default_rng(0).integers(4, num_subwords, size=shape, dtype=np.int32)
+
+
+@dataclass(frozen=True)
+class Numbers:
+    """A vocabulary in which each token is written as its number."""
+
+    num_subwords: int
+
+    def __len__(self) -> int:
+        return self.num_subwords
+
+    def decode(self, rows: np.ndarray) -> list[str]:
+        """Return the texts of rows int[m, t]."""
+        return [" ".join(map(str, row)) for row in rows.tolist()]

@@ -1,0 +1,81 @@
+"""What each experiment costs and how its stored run ended: `catalogue.json`, which is part of the wheel.
+
+    python -m experiments.parts.catalogue NAME ...      plans size paper again, after its configuration has changed
+
+`experiments.parts.pages` writes the other entries, from the stored answers.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import experiments
+from experiments.parts import judging, settings
+
+FILE = Path(__file__).parents[1] / "catalogue.json"
+ACCELERATOR = "h100"
+
+
+def read() -> dict[str, dict[str, Any]]:
+    """Return {name: {question, minutes, verdicts, paper: {hours, memory_bytes, is_complete, config}}}.
+
+    `minutes` and `verdicts` are those of the stored run of size small. `paper` is a dry run for `ACCELERATOR`.
+    """
+    found: dict[str, dict[str, Any]] = json.loads(FILE.read_text(encoding="utf-8"))
+    return found
+
+
+def of_answers(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the catalogue for these stored answers, with the dry runs that it has."""
+    before = read()
+    return {
+        name: {
+            "question": experiments.experiment(name).QUESTION,
+            "minutes": max(1, round(answer["seconds"] / 60)),
+            "verdicts": " ".join(map(judging.verdict, answer["claims"])),
+            "paper": before.get(name, {}).get("paper"),
+        }
+        for name, answer in answers.items()
+    }
+
+
+def write(entries: Mapping[str, Mapping[str, Any]]) -> None:
+    """Write a line for each experiment."""
+    lines = (f"{json.dumps(name)}: {json.dumps(entry, ensure_ascii=False)}" for name, entry in entries.items())
+    FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+
+
+def checksum(name: str) -> str:
+    """Return a checksum of the configuration of size paper."""
+    fields = settings.of(experiments.experiment(name).SIZES["paper"])
+    return f"{zlib.crc32(ascii({key: field.value for key, field in fields.items()}).encode()):08x}"
+
+
+def plan(name: str) -> dict[str, Any]:
+    """Return the entry `paper` of an experiment, from a dry run."""
+    from elastic_jax import dry_run
+
+    script = experiments.experiment(name)
+    found, _ = dry_run.plan(script.main, script.SIZES["paper"], size="paper", name=name, accelerator=ACCELERATOR)
+    rounded = {key: float(f"{found[key]:.2g}") for key in ("hours", "memory_bytes")}
+    return {**rounded, "is_complete": found["is_complete"], "config": checksum(name)}
+
+
+def cost_of_paper(entry: Mapping[str, Any]) -> tuple[str, str]:
+    """Return hours and GB of size paper, in words."""
+    if not (planned := entry["paper"]):
+        return "–", "–"
+    hours, memory = planned["hours"], planned["memory_bytes"] / 1e9
+    least = "" if planned["is_complete"] else "≥ "
+    return f"{least}{hours:,g}" if hours >= 0.1 or least else "< 0.1", f"{memory:g}" if memory >= 0.1 else "< 0.1"
+
+
+if __name__ == "__main__":
+    for each in sys.argv[1:]:
+        paper, known = plan(each), read()
+        write({**known, each: {**known[each], "paper": paper}})

@@ -1,0 +1,68 @@
+"""Show the experiments of papers with their costs, and the fields of one experiment, in the terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from rich.table import Table
+
+import experiments
+from elastic_jax._reports.console import page
+from experiments.parts import catalogue, papers, settings
+
+OURS = "Our own questions"
+
+
+def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
+    """Print the experiments of these papers, or all; return {papers: [{title, link, experiments: [...]}]}."""
+    entries, groups = catalogue.read(), [(each.title, each.link, each.experiments) for each in chosen or papers.PAPERS]
+    if not chosen:
+        groups.append((OURS, "", {name: () for name in experiments.names() if not papers.of_experiment(name)}))
+    found = []
+    for title, link, figures in groups:
+        own = [{"name": name, "reproduces": list(rows), **_costs(entries[name])} for name, rows in figures.items()]
+        found.append({"title": title, "link": link, "experiments": own})
+        table = Table(title=f"{title}  {link}".strip(), title_justify="left", show_lines=len(chosen) == 1)
+        table.add_column("experiment", no_wrap=True)
+        table.add_column("reproduces" if link else "question")
+        for heading in ("small:\nminutes", "paper:\nhours", "paper:\nGB"):
+            table.add_column(heading, justify="right", no_wrap=True)
+        for place, (name, rows) in enumerate(figures.items()):
+            shown, entry = name + "\n(the main one)" * (bool(link) and not place and len(figures) > 1), entries[name]
+            table.add_row(
+                shown, "\n".join(rows) or entry["question"], str(entry["minutes"]), *catalogue.cost_of_paper(entry)
+            )
+        page().print(table)
+    first = next(iter(groups[0][2]))
+    page().print(
+        "Minutes were measured on two cores. Hours and memory are estimates for one NVIDIA H100, not measurements.\n"
+        f"  elastic-jax reproduce {first}                           runs it at size small\n"
+        f"  elastic-jax reproduce {first} --help                    shows what --set can change\n"
+        f"  elastic-jax reproduce {first} --size paper --dry-run    estimates it, for any --accelerator",
+        highlight=False,
+        soft_wrap=True,
+    )
+    return {"papers": found}
+
+
+def _costs(entry: dict[str, Any]) -> dict[str, Any]:
+    planned = entry["paper"] or {}
+    return {key: entry[key] for key in ("question", "minutes")} | {
+        key: planned.get(key) for key in ("hours", "memory_bytes")
+    }
+
+
+def show_fields(name: str) -> None:
+    """Print the question of an experiment, its papers, and its configuration at each size."""
+    script = experiments.experiment(name)
+    page().print(f"\n{name}: {script.QUESTION}", style="bold", highlight=False)
+    for paper in papers.of_experiment(name):
+        page().print(f"{paper.title} ({paper.link}): {'; '.join(paper.experiments[name])}", highlight=False)
+    table = Table(caption="Change any of them with --set NAME=VALUE ...; the part of a name after its dot is enough.")
+    table.add_column("field", no_wrap=True)
+    for heading in (*script.SIZES, "meaning"):
+        table.add_column(heading, overflow="fold", max_width=None if heading == "meaning" else 24)
+    for line in settings.lines(script.SIZES):
+        table.add_row(*line)
+    page().print(table)

@@ -1,0 +1,191 @@
+"""The fields of an experiment's configuration: show them, change them by `NAME=VALUE`, and tell what was changed."""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import difflib
+import functools
+import inspect
+import itertools
+import math
+import re
+import textwrap
+import types
+import typing
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+Config = TypeVar("Config")
+
+WORDS = {int: "an integer", float: "a finite number", bool: "true or false", str: "a text", type(None): "None"}
+LONGEST_LABEL = 40
+"""Characters of the changes in the name of a folder."""
+
+
+class Field(NamedTuple):
+    """A field that is not a dataclass itself."""
+
+    value: Any
+    kind: Any
+    """Its type."""
+    owner: type
+    """The dataclass that has it."""
+
+
+def of(config: Any, prefix: str = "") -> dict[str, Field]:
+    """Return all fields by name; those of a nested dataclass have names such as "network.dataset"."""
+    found, kinds = {}, typing.get_type_hints(type(config))
+    for each in dataclasses.fields(config):
+        value = getattr(config, each.name)
+        if dataclasses.is_dataclass(value):
+            found |= of(value, f"{prefix}{each.name}.")
+        else:
+            found[prefix + each.name] = Field(value, kinds[each.name], type(config))
+    return found
+
+
+def changed(config: Config, given: Sequence[str]) -> Config:
+    """Return the configuration with other values.
+
+    Args:
+        config: of one size.
+        given: each NAME=VALUE. The last part of a nested name is enough if only one field has it. A list is written
+            4,8 and a list of pairs a:1,b:2.
+
+    Raises:
+        ValueError: naming the field, the value and what it must be; for an unknown name, the closest one.
+    """
+    fields, done = of(config), set()
+    for text in given:
+        short, is_set, value = text.partition("=")
+        if not is_set:
+            raise ValueError(f"--set {text} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=...")
+        if (name := _full_name(short.replace("-", "_"), fields)) in done:
+            raise ValueError(f"--set has {name} twice; give it once, and write a list as {name}=1,2")
+        done.add(name)
+        config = _replaced(config, name, _checked(name, value, fields[name]))
+    return config
+
+
+def differences(config: Any, original: Any) -> dict[str, Any]:
+    """Return {name: value} for the fields in which `config` differs from `original`."""
+    before = of(original)
+    return {
+        name: own.value for name, own in of(config).items() if name not in before or own.value != before[name].value
+    }
+
+
+def as_text(value: Any, separators: str = ",:") -> str:
+    """Return a value as `changed` reads it."""
+    if isinstance(value, tuple | list):
+        return separators[0].join(as_text(each, separators[1:]) for each in value)
+    return f"{value:.12g}" if isinstance(value, float) else str(value)
+
+
+def label(changes: Mapping[str, Any]) -> str:
+    """Return the end of a folder's name, which differs for other changes, and for another content of a named file."""
+    whole = ",".join(f"{name.rpartition('.')[2]}={as_text(value)}" for name, value in changes.items())
+    short, crc = re.sub(r"[^\w=,.-]+", "_", whole, flags=re.ASCII)[:LONGEST_LABEL], zlib.crc32(ascii(changes).encode())
+    files = [path for value in changes.values() if isinstance(value, str) and (path := Path(value)).is_file()]
+    for path in files:
+        with path.open("rb") as file:
+            crc = functools.reduce(lambda crc, part: zlib.crc32(part, crc), iter(lambda: file.read(2**20), b""), crc)
+    is_plain = short == whole and not files and not any("." in name for name in changes)
+    return "" if not changes else f"-{short}" if is_plain else f"-{short}-{crc:08x}"
+
+
+def lines(sizes: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
+    """Yield for each field its name, its value at each size, and its meaning."""
+    fields = [of(config) for config in sizes.values()]
+    for name, field in {name: field for each in fields for name, field in each.items()}.items():
+        values = (as_text(each[name].value) or "–" if name in each else "–" for each in fields)
+        yield name, *values, _meanings(field.owner).get(name.rpartition(".")[2], "")
+
+
+def _full_name(short: str, fields: Mapping[str, Field]) -> str:
+    if short in fields:
+        return short
+    matching = [name for name in fields if name.endswith(f".{short}")]
+    if len(matching) == 1:
+        return matching[0]
+    if matching:
+        raise ValueError(f"--set {short} may mean {' or '.join(matching)}; write the whole name")
+    ends = {name.rpartition(".")[2]: name for name in reversed(list(fields))}
+    close = "".join(f" did you mean {ends[each]}?" for each in difflib.get_close_matches(short, ends, n=1))
+    raise ValueError(f"--set {short} is not a field of this experiment;{close} Its fields are {', '.join(fields)}")
+
+
+def _replaced(config: Any, name: str, value: Any) -> Any:
+    first, _, rest = name.partition(".")
+    return dataclasses.replace(config, **{first: _replaced(getattr(config, first), rest, value) if rest else value})
+
+
+def _checked(name: str, text: str, field: Field) -> Any:
+    try:
+        value = _read(text, field.kind, ",:")
+    except ValueError:
+        raise ValueError(f"--set {name}={text} is not valid; it must be {_in_words(field.kind)}") from None
+    # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
+    old, new = (each if isinstance(each, tuple) else (each,) for each in (field.value, value))
+    if new == () != old:
+        raise ValueError(f"--set {name}={text} is empty; it must be {_in_words(field.kind)}")
+    if re.search(r"(^|\.)(num_|numbers_|batch_size)", name):
+        least = 2 if name.endswith("num_seeds") and field.value != 1 else 0 if 0 in old else 1
+        if any(isinstance(each, int) and each < least for each in new):
+            why = ", since claims are judged by bands over seeds" * (least == 2)
+            raise ValueError(f"--set {name}={text} is out of range; it must be at least {least}{why}")
+    return value
+
+
+def _read(text: str, kind: Any, separators: str) -> Any:
+    """Return the value of a text; raise `ValueError` if it is not of this type."""
+    text, origin, parts = text.strip(), typing.get_origin(kind), typing.get_args(kind)
+    if origin in (types.UnionType, typing.Union):
+        for each in sorted(parts, key=lambda each: each is str):  # any text is a str
+            try:
+                return _read(text, each, separators)
+            except ValueError:
+                continue
+    elif origin is tuple:
+        inner = text[1:-1] if text[:1] + text[-1:] in ("()", "[]") else text
+        if not inner:
+            return ()
+        # names of methods may have a comma and a blank in them, as in "swarm, ring"
+        pieces = re.split(f"{separators[0]}(?! )" if parts[0] is str else separators[0], inner.rstrip(","))
+        kinds = parts[:1] * len(pieces) if ... in parts else parts
+        return tuple(_read(piece, each, separators[1:]) for piece, each in zip(pieces, kinds, strict=True))
+    elif origin is typing.Literal and (known := {str(each): each for each in parts}).keys() >= {text}:
+        return known[text]
+    elif kind is type(None) and text.lower() == "none":
+        return None
+    elif kind is bool and text.lower() in ("true", "false"):
+        return text.lower() == "true"
+    elif kind in (int, float) and math.isfinite(number := float(text)) and (kind is float or number.is_integer()):
+        return int(text) if kind is int and text.isdigit() else kind(number)
+    elif kind is str and text:
+        return text.strip("'\"")
+    raise ValueError(text)
+
+
+def _in_words(kind: Any, separators: str = ",:") -> str:
+    origin, parts = typing.get_origin(kind), typing.get_args(kind)
+    if origin is tuple:
+        each = (_in_words(part, separators[1:]) for part in parts if part is not ...)
+        number = "one or more values" if ... in parts else f"{len(parts)} values"
+        return f"{number} separated by '{separators[0]}' ({'; '.join(dict.fromkeys(each))})"
+    return " or ".join(_in_words(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))
+
+
+@functools.cache
+def _meanings(owner: type) -> dict[str, str]:
+    """Return the docstrings of the fields of a dataclass and of its bases, which Python keeps only in the source."""
+    found = {}
+    for each in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):
+        source: Any = ast.parse(textwrap.dedent(inspect.getsource(each))).body[0]
+        for line, after in itertools.pairwise(source.body):
+            if isinstance(line, ast.AnnAssign) and isinstance(after, ast.Expr):
+                found[ast.unparse(line.target)] = " ".join(ast.literal_eval(after.value).split())
+    return found
