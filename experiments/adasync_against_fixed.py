@@ -69,9 +69,10 @@ class Config(images.Images):
     step_size: float = 0.05
     """α."""
     fixed: tuple[int, ...] = (1, 2, 4, 8)
-    """K."""
+    """The fixed numbers K of awaited gradients."""
     clocks: tuple[str, ...] = tuple(CLOCKS)
     waiting: tuple[str, ...] = tuple(WAITING)
+    """The ways of waiting that are compared."""
     window: float = 60.0
     """Simulated seconds between two evaluations of the loss by AdaSync."""
     horizon: float = 30_000.0

@@ -96,10 +96,14 @@ class Config:
     exponents: tuple[int, ...] = (0, 1, 2, 3, 4, 5)
     """Step sizes 2^-k."""
     copies: float = 200.0
+    """Budget of a worker, in copies of all parameters."""
     fast_seconds: float = 400.0
+    """Budget of simulated seconds on the fast network."""
     slow_seconds: float = 4000.0
+    """Budget of simulated seconds on the slow network."""
     num_steps: int = 1600
     every: int = 10
+    """Steps between two measurements."""
     num_splits: int = 5
     num_tuning_splits: int = 2
     seed: int = 0

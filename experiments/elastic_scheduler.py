@@ -79,7 +79,7 @@ class Config:
     num_steps: int = 250
     batch_size: int = 16
     shares: tuple[float, ...] = (0.0, 0.25, 0.5, 1.0)
-    """β."""
+    """The thresholds β of the scheduler."""
     ratios: tuple[float, ...] = (0.5, 1.0, 2.0)
     """ρ: time on the link / compute time, for one iteration."""
     step_size: float = 0.1

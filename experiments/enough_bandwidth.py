@@ -122,6 +122,7 @@ class Config:
     """Configuration of the experiment, which takes a second at any size."""
 
     bits_sent: float = SENT
+    """Factor on the bits that each method sends."""
 
 
 SIZES: Mapping[str, Config] = {"smoke": Config(), "small": Config(), "paper": Config()}

@@ -63,6 +63,7 @@ class Config:
     num_evaluations: int = 40
     """Points of a curve."""
     accuracy_goal: float = 0.9
+    """Test accuracy that each method must reach, in [0, 1]."""
     seed: int = 0
     is_complete: bool = False
     """Run every registered variant instead of one for each family."""

@@ -68,8 +68,11 @@ class Config(language_training.Sizes):
     inner_rate: float = 0.004
     outer_rate: float = 0.7
     pruned: tuple[float, ...] = (0.25, 0.5, 0.75)
+    """Shares of the entries of an outer gradient that are pruned."""
     lost: tuple[float, ...] = (0.1, 0.3, 0.5)
+    """Shares of the outer gradients that are lost."""
     pretrained: tuple[float, ...] = (0.0, 0.15, 0.55)
+    """Shares of the steps that are pretraining."""
     usual: float = 0.27
     """Share of pretraining in all other settings."""
 

@@ -89,6 +89,7 @@ class Config(language_training.Sizes):
     other_workers: tuple[int, ...] = (4, 16)
     """Other numbers of workers for DiLoCo, a smaller and a larger one."""
     other_period: int = 100
+    """A longer period, for comparison."""
     inner_rate: float = 0.008
     """Initial inner learning rate of searches."""
 

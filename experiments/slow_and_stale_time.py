@@ -93,7 +93,7 @@ class Config:
     step_size: float = 0.1
     """α of figure 7, as are the following constants."""
     smoothness: float = 1.0
-    """L."""
+    """L, the smoothness in the error bounds."""
     convexity: float = 0.1
     """c: 2c(f - f*) <= ‖∇f‖²."""
     variance: float = 1.0
@@ -107,7 +107,7 @@ class Config:
     start: float = 10.0
     """Δ: f(x_0) - f*."""
     horizon: float = 2000.0
-    """Seconds."""
+    """Seconds for which the error bounds are drawn."""
     num_seeds: int = 32
     seed: int = 0
 

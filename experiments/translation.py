@@ -109,6 +109,7 @@ class Config:
     warm_up: int = 300
     """Steps of an optimiser until the highest step size."""
     label_smoothing: float = 0.1
+    """Label smoothing of the loss."""
     num_test: int = 2000
     """Largest number of test sentences."""
     num_points: int = 50

@@ -21,6 +21,57 @@ from typing import Any, NamedTuple, TypeVar
 Config = TypeVar("Config")
 
 WORDS = {int: "an integer", float: "a finite number", bool: "true or false", str: "a text", type(None): "None"}
+USUAL = {
+    "num_workers": "Number of workers.",
+    "numbers_of_workers": "Numbers of workers.",
+    "batch_size": "Examples in the mini-batch of a worker.",
+    "batch_sizes": "Examples in the mini-batch of a worker.",
+    "step_size": "Step size of a worker.",
+    "step_sizes": "Step sizes that are tried.",
+    "momentum": "Momentum of a worker's SGD.",
+    "weight_decay": "Weight decay of the optimiser.",
+    "inner_rate": "Learning rate of the workers' optimiser.",
+    "outer_rate": "Learning rate of the outer optimiser.",
+    "num_steps": "Steps of a run.",
+    "epochs": "Passes over the training examples.",
+    "period": "Local steps between two averages.",
+    "periods": "Local steps between two averages.",
+    "local_steps": "Steps of a worker between two exchanges.",
+    "num_fragments": "Fragments of the model that are averaged in turn.",
+    "overlap": "Steps that an average is on its way.",
+    "merge": "Weight with which a late average is merged.",
+    "gossip_periods": "Local steps between two exchanges with neighbours.",
+    "ring_periods": "Local steps between two exchanges on a ring.",
+    "elastic_period": "Local steps between two exchanges with the anchor.",
+    "pulls": "Strengths with which the anchor pulls.",
+    "delays": "Longest delays, in steps.",
+    "seed": "All random numbers derive from it.",
+    "num_seeds": "Independent runs, over which bands are taken.",
+    "num_search_seeds": "Other runs, on which step sizes are chosen.",
+    "num_tuning_seeds": "Other runs, on which step sizes are chosen.",
+    "num_splits": "Random splits of the data, over which bands are taken.",
+    "num_tuning_splits": "Other splits, on which step sizes are chosen.",
+    "num_examples": "Number of training examples.",
+    "num_test": "Number of test examples.",
+    "is_augmented": "Whether training images are augmented.",
+    "dim": "Dimension of the problem.",
+    "noise": "Size of the gradient noise.",
+    "reg": "Weight of the regulariser.",
+    "channels": "Channels of the convolutional layers.",
+    "depth": "Layers of the residual network.",
+    "widths": "Units of the hidden layers.",
+    "width": "Width of the model.",
+    "hidden_width": "Width of the feed-forward layers.",
+    "num_heads": "Attention heads in a layer.",
+    "num_layers": "Layers of the transformer.",
+    "num_subwords": "Size of the vocabulary.",
+    **dict.fromkeys(("methods", "ways", "kinds", "families", "settings", "variants"), "The methods that are compared."),
+    **dict.fromkeys(("clocks", "laws"), "Distributions of the compute times."),
+    **dict.fromkeys(("graphs", "topologies"), "The graphs that are compared."),
+    "optimizers": "The optimisers that are compared.",
+    "problems": "The objectives that are minimised.",
+}
+"""Meanings of the fields that many experiments have, for those without a docstring or with only a symbol in it."""
 LONGEST_LABEL = 40
 """Characters of the changes in the name of a folder."""
 
@@ -102,7 +153,7 @@ def lines(sizes: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
     fields = [of(config) for config in sizes.values()]
     for name, field in {name: field for each in fields for name, field in each.items()}.items():
         values = (as_text(each[name].value) or "–" if name in each else "–" for each in fields)
-        yield name, *values, _meanings(field.owner).get(name.rpartition(".")[2], "")
+        yield name, *values, _meaning(name.rpartition(".")[2], field.owner)
 
 
 def _full_name(short: str, fields: Mapping[str, Field]) -> str:
@@ -179,8 +230,16 @@ def _in_words(kind: Any, separators: str = ",:") -> str:
     return " or ".join(_in_words(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))
 
 
+def _meaning(name: str, owner: type) -> str:
+    own, usual = _docstrings(owner).get(name, ""), USUAL.get(name.replace("network_", ""), "")
+    if " " in own or not usual:
+        return own
+    usual = usual[:-1] + ", for the neural network." if "network_" in name else usual
+    return f"{own[:-1]}: {usual[0].lower()}{usual[1:]}" if own else usual
+
+
 @functools.cache
-def _meanings(owner: type) -> dict[str, str]:
+def _docstrings(owner: type) -> dict[str, str]:
     """Return the docstrings of the fields of a dataclass and of its bases, which Python keeps only in the source."""
     found = {}
     for each in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):

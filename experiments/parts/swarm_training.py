@@ -57,9 +57,9 @@ class Network(images.Images):
     step_size: float = 0.02
     """α, the highest, for `reference_batch` examples in a round."""
     reference_batch: int = 64
-    """B."""
+    """B, examples in a round for which the step size is α."""
     scaling: float = 0.5
-    """p."""
+    """p: the step size grows with this power of the examples in a round."""
     momentum: float = 0.9
     warm_up: float = 0.1
     """w > 0."""
