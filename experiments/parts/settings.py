@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 
 Config = TypeVar("Config")
 
-WORDS = {int: "an integer", float: "a finite number", bool: "true or false", str: "a text", type(None): "None"}
+WORDS = {int: "an integer", float: "a number", bool: "true or false", str: "a text", type(None): "None"}
 USUAL = {
     "num_workers": "Number of workers.",
     "numbers_of_workers": "Numbers of workers.",
@@ -181,6 +181,8 @@ def _checked(name: str, text: str, field: Field) -> Any:
         raise ValueError(f"--set {name}={text} is not valid; it must be {_in_words(field.kind)}") from None
     # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
     old, new = (each if isinstance(each, tuple) else (each,) for each in (field.value, value))
+    if any(each in (math.inf, -math.inf) for each in new) and "alpha" not in name and math.inf not in old:
+        raise ValueError(f"--set {name}={text} is out of range; it must be finite")  # α = ∞ is the i.i.d. split
     if new == () != old:
         raise ValueError(f"--set {name}={text} is empty; it must be {_in_words(field.kind)}")
     if re.search(r"(^|\.)(num_|numbers_|batch_size)", name):
@@ -214,7 +216,7 @@ def _read(text: str, kind: Any, separators: str) -> Any:
         return None
     elif kind is bool and text.lower() in ("true", "false"):
         return text.lower() == "true"
-    elif kind in (int, float) and math.isfinite(number := float(text)) and (kind is float or number.is_integer()):
+    elif kind in (int, float) and not math.isnan(number := float(text)) and (kind is float or number.is_integer()):
         return int(text) if kind is int and text.isdigit() else kind(number)
     elif kind is str and text:
         return text.strip("'\"")
