@@ -24,7 +24,7 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 from unittest import mock
 
 import jax
@@ -40,6 +40,7 @@ from elastic_jax._core.jax_internals import ClosedJaxpr
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import Console, page
 from elastic_jax.costs import Accelerator, Cost
+from elastic_jax.data import stand_ins
 
 CHEAP = 1e8
 """Number of floating-point operations, or of bytes, up to which a program is executed."""
@@ -104,8 +105,6 @@ class Recorder:
     """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
     devices_per_worker: int = field(default=1, kw_only=True)
     """Devices per worker of the last mesh; results that were not allocated are taken to be split over so many."""
-    stood_in: set[str] = field(default_factory=set, kw_only=True)
-    """Names of the data sets that are not on this machine; random data of their size took their place."""
     _lowered: set[Hashable] = field(default_factory=set)
 
     def lower(self, kind: Hashable, make: Callable[[], ClosedJaxpr]) -> None:
@@ -167,6 +166,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
     backend = "gpu" if accelerator.platform == "cuda" else accelerator.platform
     with (
         jax_internals.intercept_calls(new_recorder.answer),
+        stand_ins.allowed(),
         mock.patch.object(jax, "default_backend", return_value=backend),
         mock.patch.object(limits, "of_device", return_value=limits.Memory(math.inf, "a dry run")),  # another machine's
     ):
@@ -258,14 +258,14 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         accelerator: a name, or a memory and a rate, see `costs.accelerator`.
     """
     chosen = costs.accelerator(arguments.instance("accelerator", accelerator, str, 'e.g. "h100"'))
-    usable, stood_in = chosen.usable_memory, set[str]()
+    usable = chosen.usable_memory
     with (
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
         recording(chosen) as programs,
+        stand_ins.allowed() as stood_in,
         _progress(f"lowering all programs of {name} for {chosen.name}", programs),
     ):
-        stood_in = cast(Recorder, _recorder).stood_in
         work()
     program_needs = needs(programs, chosen)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from elastic_jax import dry_run
 from elastic_jax.data import checksums
 from elastic_jax.data.dataset import Dataset
 
@@ -25,6 +25,19 @@ IMAGES = {
 """{name: training examples, shape of an image, classes}; each has 10,000 test examples."""
 
 
+_allowed: list[set[str]] = []
+
+
+@contextmanager
+def allowed() -> Iterator[set[str]]:
+    """Replace missing data sets within this context; yield the names of those that were replaced."""
+    _allowed.append(set())
+    try:
+        yield _allowed[-1]
+    finally:
+        _allowed.pop()
+
+
 def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
     """Let a loader return `make(**its arguments)` if a file is missing in a dry run, unless that is None."""
 
@@ -36,9 +49,9 @@ def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
             except FileNotFoundError:
                 bound = inspect.signature(load).bind(*given, **named)
                 bound.apply_defaults()
-                if (recorder := dry_run.recorder()) is None or (made := make(**bound.arguments)) is None:
+                if not _allowed or (made := make(**bound.arguments)) is None:
                     raise
-                recorder.stood_in.add(bound.arguments["name"])
+                _allowed[-1].add(bound.arguments["name"])
                 return made
 
         return cast(Load, loaded)
