@@ -24,6 +24,7 @@ from elastic_jax.problems import (
     sequences,
     supervised,
     transformer,
+    vgg,
     wide_resnet,
 )
 from elastic_jax.problems.sequences import END, FIRST_WORD, PADDING
@@ -184,7 +185,7 @@ def test_wrong_arguments_are_named(wrong, message):
 
 @pytest.mark.parametrize(
     "name",
-    ["mlp", "cnn", *(pytest.param(name, marks=pytest.mark.slow) for name in ("resnet", "wide_resnet", "transformer"))],
+    ["mlp", "cnn", "resnet", "wide_resnet", "vgg", "transformer"],
 )
 @pytest.mark.slow
 def test_every_model_builds_on_defaults(name):
@@ -234,6 +235,25 @@ def test_wide_resnets_have_the_published_number_of_parameters(depth, widen_facto
     assert f"{num_parameters(problem) / 1e6:.1f}" == published
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("depth", "published"), [(11, 133), (13, 133), (16, 138), (19, 144)])
+def test_vggs_have_the_published_number_of_parameters(depth, published):
+    """With the source's three dense layers for ImageNet, they agree with arXiv 1409.1556, Table 2, in millions."""
+    count = num_parameters(vgg.build(num_workers=1, dataset=CIFAR, batch_size=1, depth=depth, norm="none"))
+    dense = sum((inputs + 1) * outputs for inputs, outputs in [(7 * 7 * 512, 4096), (4096, 4096), (4096, 1000)])
+    assert round((count - (512 + 1) * 10 + dense) / 1e6) == published
+
+
+@pytest.mark.slow
+def test_a_stage_of_a_vgg_ends_with_the_maximum_over_squares():
+    """With layers that pass their input on, the logits are the maxima; the odd last row and column count, too."""
+    kernel = np.zeros((3, 3, 1, 1))
+    kernel[1, 1] = 1.0
+    layers = {"Conv_0": {"kernel": kernel, "bias": np.zeros(1)}, "Dense_0": {"kernel": np.eye(4), "bias": np.zeros(4)}}
+    image = np.array([[1.0, 5.0, 2.0], [3.0, 4.0, 6.0], [8.0, 7.0, -9.0]]).reshape(1, 3, 3, 1)
+    assert_array_equal(vgg.VGG(11, (1,), 4, "none").apply({"params": layers}, image), [[5.0, 6.0, 8.0, 0.0]])
+
+
 @pytest.mark.parametrize("norm", normalization.KINDS)
 @pytest.mark.parametrize(
     "module",
@@ -241,6 +261,7 @@ def test_wide_resnets_have_the_published_number_of_parameters(depth, widen_facto
         cnn.CNN((4, 6, 8), 7, "none"),
         resnet.ResNet(8, 7, "none", 4),
         wide_resnet.WideResNet(10, 1, 7, "none"),
+        vgg.VGG(11, (2, 3), 7, "none"),
         mlp.MLP((5,), 7),
     ],
 )
@@ -269,6 +290,8 @@ def test_a_residual_block_with_zero_kernels_is_its_shortcut(key):
     [
         (resnet.build, {"depth": 21}, "depth = 21 .* 6 k"),
         (wide_resnet.build, {"depth": 20}, "depth = 20 .* 6 j"),
+        (vgg.build, {"depth": 20}, "depth = 20 .* 11, 13, 16 or 19"),
+        (vgg.build, {"channels": (1,) * 6}, "has 6 numbers; it must have at most 5"),
         (cnn.build, {"norm": "grup"}, "did you mean 'group'"),
         (mlp.build, {"widths": (3, 0)}, r"widths\[1\] = 0"),
         (mlp.build, {"dataset": CIFAR._replace(num_classes=0)}, "num_classes = 0"),
@@ -654,13 +677,13 @@ def test_positions_are_the_published_sinusoids():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["mlp", "cnn", "resnet", "wide_resnet", "transformer"])
+@pytest.mark.parametrize("name", ["mlp", "cnn", "resnet", "wide_resnet", "vgg", "transformer"])
 def test_only_layers_compute_in_bfloat16(name):
     """Factors of products are bfloat16. Losses and gradients are close to those in float32 and have that dtype.
 
     Evaluation is the same program on the same data.
     """
-    given = {"depth": 10} if name == "wide_resnet" else {"depth": 8} if name == "resnet" else {}
+    given = {"wide_resnet": {"depth": 10}, "resnet": {"depth": 8}, "vgg": {"channels": (16,)}}.get(name, {})
     build = partial(problems.problem(name).build, num_workers=2, batch_size=16, **given)
     exact, rounded = build(), build(is_bfloat16=True)
     params = exact.init(jax.random.key(0))

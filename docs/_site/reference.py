@@ -27,6 +27,7 @@ TOPICS: dict[str, tuple[str, ...]] = {
         *(
             "problems.resnet",
             "problems.wide_resnet",
+            "problems.vgg",
             "problems.transformer",
             "problems.language_model",
             "oracles",

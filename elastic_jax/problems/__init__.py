@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from elastic_jax.problems import quadratic as quadratic
     from elastic_jax.problems import resnet as resnet
     from elastic_jax.problems import transformer as transformer
+    from elastic_jax.problems import vgg as vgg
     from elastic_jax.problems import wide_resnet as wide_resnet
 
 registry.import_on_demand(__name__)
