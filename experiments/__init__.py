@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from experiments import outer_momentum as outer_momentum
     from experiments import pipeline_delay as pipeline_delay
     from experiments import quantised_swarm as quantised_swarm
+    from experiments import run_time_by_period as run_time_by_period
     from experiments import slow_and_stale_time as slow_and_stale_time
     from experiments import speed_up_in_n as speed_up_in_n
     from experiments import swarm_against_others as swarm_against_others

@@ -8,7 +8,8 @@ same samples, as means over blocks of steps that every τ divides.
 
 On a quadratic with equal workers, both losses are known exactly at every step (`mixing_floors`), and so are the times
 at which curves cross. At x no falling curves cross: x takes the same path for any τ, and on the common floor only
-chance decides. A convolutional network is also trained on CIFAR-10.
+chance decides. A convolutional network is also trained on CIFAR-10. At size paper it is VGG-16, as in figures 5 and 6
+of Cooperative SGD, arXiv 1808.07576 (read), and is judged by their values (`cooperative_figures`).
 
 Answer (small: 32 workers on a quadratic, 16 seeds; 8 workers with a CNN on CIFAR-10, 5 seeds; 95 % bands). At the
 workers' parameters, each period is overtaken by the next shorter one, within 7 % of the expected time: with ρ = 1, τ =
@@ -31,9 +32,19 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures
 from elastic_jax._reports.console import page
-from experiments.parts import averaging_time, mixing_floors, panels, record, runs, tables, workers_and_mean
+from experiments.parts import (
+    averaging_time,
+    cooperative_figures,
+    mixing_floors,
+    panels,
+    record,
+    runs,
+    tables,
+    workers_and_mean,
+)
+from experiments.parts.cooperative_figures import AS_PUBLISHED, VGG, Network
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.images import LARGE, TINY, Images
+from experiments.parts.images import LARGE, TINY
 from experiments.parts.judging import PAPER, Claim, above, claim, near
 from experiments.parts.ways_of_mixing import Way
 
@@ -48,14 +59,18 @@ TOLERANCE = 0.05
 """Tolerance of a loss, beyond its band: single precision."""
 CLOSE = 0.1
 """Tolerance of a crossing, which is larger because curves cross at a small angle."""
+COMPUTING = 1.84 / 200
+"""Minutes for which an epoch of the paper's figure 5 computes, with ρ = 8; see `run_time_by_period`."""
 
 
 @dataclass(frozen=True)
-class Config(Images):
+class Config(Network):
     """Configuration of the experiment."""
 
     periods: tuple[int, ...] = (1, 2, 5, 10, 20, 50)
+    """Periods τ, in ascending order."""
     families: tuple[str, ...] = FAMILIES
+    """local, gossip (on a ring) or both."""
     ratios: tuple[float, ...] = (0.1, 1.0, 10.0)
     """ρ: time of an all-reduce / compute time of a step."""
     latency_share: float = 0.5
@@ -65,21 +80,31 @@ class Config(Images):
     num_workers: int = 32
     """Workers on the quadratic; with more of them, more of the floor comes from their differences."""
     dim: int = 10
+    """Dimension of the quadratic."""
     noise: float = 1.0
+    """σ of the gradients of the quadratic."""
     low_curvature: float = 0.05
-    """The highest is 1."""
+    """Lowest curvature of the quadratic; the highest is 1."""
     step_size: float = 0.05
     """α on the quadratic."""
     num_steps: int = 6000
+    """Steps on the quadratic."""
     num_seeds: int = 16
-    num_network_workers: int = 8
-    batch_size: int = 4
-    network_step_size: float = 0.1
+    """Runs of each method on the quadratic."""
     num_network_steps: int = 800
-    num_network_seeds: int = 5
+    """For cnn: steps of a run."""
     every: int = 3
-    """Steps between two losses of the network; not a divisor of the block, so that all phases are sampled."""
-    seed: int = 0
+    """For cnn: steps between two losses; not a divisor of the block, so that all phases are sampled."""
+    second_step_size: float = 0.04
+    """For vgg: the other step size of local SGD in figure 5."""
+    zeta: float = 0.75
+    """For vgg: ζ of gossip in figure 6."""
+    zeta_periods: tuple[int, ...] = (1, 10)
+    """For vgg: periods of both families in figure 6."""
+
+    def replaced(self) -> Config | None:
+        """Return the configuration with which older folders of size paper go on."""
+        return EARLIER_PAPER if self == SIZES["paper"] else None
 
 
 SIZES: Mapping[str, Config] = {
@@ -99,29 +124,56 @@ SIZES: Mapping[str, Config] = {
         num_network_steps=100,
     ),
     "small": Config(),
-    "paper": Config(
-        ratios=(0.01, 0.1, 1.0, 10.0, 100.0),
-        num_steps=20_000,
-        num_seeds=64,
-        **LARGE,
-        batch_size=16,
-        num_network_steps=40_000,
-        num_network_seeds=10,
-        every=7,
-        block=1000,
-    ),
+    "paper": Config(periods=(1, 4, 24), ratios=(8.0,), block=120, every=7, num_seeds=64, **AS_PUBLISHED),
 }
+EARLIER_PAPER = Config(
+    ratios=(0.01, 0.1, 1.0, 10.0, 100.0),
+    num_steps=20_000,
+    num_seeds=64,
+    **LARGE,
+    batch_size=16,
+    num_network_steps=40_000,
+    num_network_seeds=10,
+    every=7,
+    block=1000,
+)
 
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all periods; each run gives a result for every ρ, with the corresponding seconds."""
     rows = []
-    for problem in PROBLEMS:
+    for problem in ("quadratic",) if config.model == VGG else PROBLEMS:
         for family in config.families:
             page().print(f"{problem}, {family}")
             for way in ways(config, family):
                 rows += run_one(config, problem, way, run_dir)
-    return Results(rows)
+    return Results(rows + (on_vgg(config, run_dir) if config.model == VGG else []))
+
+
+def on_vgg(config: Config, run_dir: Path) -> list[Result]:
+    """Train the runs of figures 5 and 6; 5c and 5d show those of 5a and 5b in simulated minutes, at the largest ρ."""
+    shown = {
+        figure: [(way, step_size) for way in ways(config, "local")]
+        for figure, step_size in (("5a", config.second_step_size), ("5b", config.network_step_size))
+    }
+    both = (
+        Way(family, period, zeta=zeta)
+        for family, zeta in (("local", None), ("gossip", config.zeta))
+        for period in config.zeta_periods
+    )
+    rows = cooperative_figures.train(config, shown | {"6": [(way, config.network_step_size) for way in both]}, run_dir)
+    timed = [
+        {**row, "figure": figure, "minutes": (row["epoch"] + 1) * epoch_minutes(config, row["period"])}
+        for by_epochs, figure in (("5a", "5c"), ("5b", "5d"))
+        for row in rows
+        if row["figure"] == by_epochs
+    ]
+    return sorted(rows + timed, key=lambda row: row["figure"])
+
+
+def epoch_minutes(config: Config, period: int) -> float:
+    """Return the duration of an epoch of local SGD on the paper's machines."""
+    return COMPUTING * (1 + max(config.ratios) / period)
 
 
 def ways(config: Config, family: str) -> list[Way]:
@@ -212,7 +264,7 @@ def crossings(results: Results, config: Config) -> Results:
     for all pairs of one column together. `expected` is the same, exactly, on the quadratic; NaN on the network.
     """
     level, rows = bands.simultaneous(len(config.periods)), []
-    for (problem, family, rho), own in results.by("problem", "family", "ρ").items():
+    for (problem, family, rho), own in results.where(problem=PROBLEMS).by("problem", "family", "ρ").items():
         pairs = list(pairwise(own)) + ([(own.rows[0], own.rows[-1])] if len(own) > 2 else [])
         for place in PLACES:
             for shorter, longer in pairs:
@@ -261,8 +313,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
                 names = [row[""].partition(", ")[2] for row in known]
                 text = f"{family}, quadratic, ρ = {rho:g}: crossing / expected, farthest from 1, of {{}}"
                 judged.append(claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_factor), names))
-        judged += network_claims(results.where(problem="network", family=family, ρ=max(config.ratios)))
-    return judged
+        if config.model != VGG:
+            judged += network_claims(results.where(problem="network", family=family, ρ=max(config.ratios)))
+    return judged + cooperative_figures.claims(results.where(problem=VGG))
 
 
 def _factor(ratios: np.ndarray) -> np.ndarray:
@@ -300,7 +353,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for labels, own in crossings(results, config).by(*names).items()
     ]
     caption = "when the shorter period stays ahead, in compute times of a step; simultaneous bands; (expected)"
-    return [tables.titled(lines, title="crossings", caption=caption)]
+    beside = cooperative_figures.table(results.where(problem=VGG), config)
+    return [tables.titled(lines, title="crossings", caption=caption), *beside]
 
 
 def in_words(row: Result) -> str:
@@ -314,6 +368,8 @@ def in_words(row: Result) -> str:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw losses against time at the largest ρ: a row for each problem, a column for each family."""
+    if config.model == VGG:
+        return cooperative_figures.plot(results.where(problem=VGG))
     rho = max(config.ratios)
     figure, axes = figures.panels(len(PROBLEMS), len(config.families), height=5.2, sharey="row")
     groups = results.where(ρ=rho).by("problem", "family").items()
@@ -322,7 +378,10 @@ def plot(results: Results, config: Config) -> Figure:
             times = row["seconds"][0]
             figures.draw(axis, times, bands.of_mean(row["workers"]), color=color, label=f"τ = {row['period']}")
             axis.plot(times, row["mean"].mean(axis=0), color=color, linestyle=":", linewidth=0.8)
-        axis.plot([], [], color=figures.GREY, linestyle=":", linewidth=0.8, label="dotted: at the mean x")
+        axis.plot([], [], color=figures.GREY, label="at the workers' parameters")
+        axis.plot(
+            [], [], color=figures.GREY, linestyle=":", linewidth=0.8, label="at their mean x (hidden for local, τ = 1)"
+        )
         panels.logarithmic(axis, title=f"{problem}, {family}, ρ = {rho:g}")
     panels.label(axes, x="time, in compute times of a step", y=("loss minus minimum", "training loss"))
     figures.legend(figure, axes, columns=4)

@@ -72,7 +72,9 @@ def _pipeline(name: str, compared: str) -> Row:
 
 IN_TABLE = "^(?!drops,? sent again|messages late and lost|error feedback, (late|shared)).*"
 """The beginning of claims about a row of Table 1 of Elastic Consistency; the other constants are ours."""
-LARGE = "not reproduced: VGG-16 for 200 epochs"
+LARGE = r"^figure .*published"
+"""The claims that only the size paper of an experiment on Cooperative SGD has."""
+NOT_RUN = "not run: size `paper` judges it, with VGG-16 for 200 epochs"
 SENT = "12.8 bits for each parameter instead of 16"
 
 
@@ -153,9 +155,34 @@ PAPERS = (
         "https://arxiv.org/abs/1808.07576",
         "read",
         (
-            Row("The network error of its theorem", "error_floors", "theorem's network error", OWN, LARGE),
-            Row("Error over run time", "error_runtime_trade_off", "last quarter of all steps", SMALL, LARGE),
-            Row("When gossip is ahead of longer periods", "local_against_gossip", "where it says gossip", OWN, LARGE),
+            Row(
+                "Theorem 1, figures 3b and 4: error floors",
+                "error_floors",
+                "theorem's network error|over that of",
+                f"{OWN}; the paper's at size `paper`",
+                LARGE,
+            ),
+            Row(
+                "Figures 5 and 6: error over run time",
+                "error_runtime_trade_off",
+                "last quarter of all steps|over that of",
+                f"{SMALL}; the paper's at size `paper`",
+                LARGE,
+            ),
+            Row(
+                "Figure 5: run times, 1.84 + 14.73/τ minutes",
+                "run_time_by_period",
+                "simulated minutes",
+                "simulated seconds, fitted to two of its six runs",
+                "simulated minutes",
+            ),
+            Row(
+                "Equation 30: when gossip is ahead of longer periods",
+                "local_against_gossip",
+                "where it says gossip",
+                OWN,
+                "the paper compares two bounds, not runs",
+            ),
         ),
         main="error_runtime_trade_off",
     ),
@@ -307,7 +334,7 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     claims = answers[row.experiment]["claims"]
     sign_claims = matching(claims, row.sign)
     size_claims = matching(claims, row.size)
-    reason = row.size if row.size == LARGE else f"unknown: {row.size}"
+    reason = NOT_RUN if row.size == LARGE else f"unknown: {row.size}"
     size = _verdict(size_claims, is_of_our_size) if size_claims else reason
     sign = _verdict(sign_claims, lambda claim: claim["holds"])
     return row.name, _link(row.experiment), row.set_up, "unknown; with our expectations: " * row.is_ours + sign, size

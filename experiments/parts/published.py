@@ -43,9 +43,9 @@ class Curve(NamedTuple):
 
 
 @cache
-def curve(figure: int, name: str) -> Curve:
-    """Return one curve of the file."""
-    with FILE.open(encoding="utf-8") as file:
+def curve(figure: int | str, name: str, path: Path = FILE) -> Curve:
+    """Return one curve of a file."""
+    with path.open(encoding="utf-8") as file:
         rows = [row for row in csv.DictReader(file) if (row["figure"], row["curve"]) == (str(figure), name)]
     if not rows:
         raise KeyError(f"no points of figure {figure}, {name}")

@@ -11,8 +11,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import optax
 
 from elastic_jax import algorithms, mixings, topologies
+from elastic_jax._core import arguments
 from elastic_jax.base import Algorithm, Oracle
 
 FAMILIES = ("local", "gossip", "elastic")
@@ -31,29 +33,36 @@ class Way:
     """One of `TOPOLOGIES`, for gossip."""
     pull: float = 1.0
     """For elastic averaging: a over 2 / (n + 2)."""
+    zeta: float | None = None
+    """For gossip, instead of a topology: ζ of `ring_with`."""
 
     @property
     def title(self) -> str:
         """Name in tables."""
-        part = {"local": "", "gossip": f", {self.topology}", "elastic": f", a = {self.pull:g} a*"}[self.family]
+        graph = self.topology or f"ζ = {self.zeta}"
+        part = {"local": "", "gossip": f", {graph}", "elastic": f", a = {self.pull:g} a*"}[self.family]
         return f"{self.family}{part}, τ = {self.period}"
 
     @property
     def name(self) -> str:
         """Name in files."""
-        part = {"local": "", "gossip": f"_{self.topology}", "elastic": f"_{self.pull:g}"}[self.family]
+        part = {"local": "", "gossip": f"_{self.topology or self.zeta}", "elastic": f"_{self.pull:g}"}[self.family]
         return f"{self.family}{part}_{self.period}"
 
     def elasticity(self, num_workers: int) -> float:
         """Return the pull a between workers and anchor."""
         return self.pull * 2 / (num_workers + 2)
 
+    def graph(self, num_workers: int) -> topologies.Topology:
+        """Return the topology of gossip."""
+        return topology(self.topology, num_workers) if self.zeta is None else ring_with(self.zeta, num_workers)
+
     def matrix(self, num_workers: int) -> np.ndarray:
         """Return W: float64[r, r]."""
         if self.family == "local":
             return np.full((num_workers, num_workers), 1 / num_workers)
         if self.family == "gossip":
-            return topology(self.topology, num_workers).mixing_matrix
+            return self.graph(num_workers).mixing_matrix
         found = mixings.elastic(num_workers, self.elasticity(num_workers)).constant_matrix
         assert found is not None
         return found
@@ -64,13 +73,19 @@ class Way:
 
     def build(self, oracle: Oracle, *, num_workers: int, effective: float) -> Algorithm:
         """Build the algorithm."""
-        others: dict[str, Any] = {"period": self.period, "step_size": self.step_size(effective, num_workers)}
+        return self._build(oracle, num_workers, step_size=self.step_size(effective, num_workers))
+
+    def with_optimizer(self, oracle: Oracle, optimizer: optax.GradientTransformation, *, num_workers: int) -> Algorithm:
+        """Build the algorithm with this optimiser for each worker, also if there is an anchor."""
+        return self._build(oracle, num_workers, optimizer=optimizer)
+
+    def _build(self, oracle: Oracle, num_workers: int, **others: Any) -> Algorithm:
         if self.family == "gossip":
-            others["mixing"] = mixings.constant(topology(self.topology, num_workers))
+            others["mixing"] = mixings.constant(self.graph(num_workers))
         if self.family == "elastic":
             others["elasticity"] = self.elasticity(num_workers)
         variant = algorithms.variant("elastic_averaging_sgd" if self.family == "elastic" else f"{self.family}_sgd")
-        algorithm: Algorithm = variant.build(oracle, num_workers=num_workers, **others)
+        algorithm: Algorithm = variant.build(oracle, num_workers=num_workers, period=self.period, **others)
         return algorithm
 
 
@@ -81,3 +96,12 @@ def topology(name: str, num_workers: int) -> topologies.Topology:
         return topologies.torus(rows, num_workers // rows)
     makers = {"ring": topologies.ring, "exponential": topologies.exponential, "star": topologies.star}
     return makers[name](num_workers)
+
+
+def ring_with(zeta: float, num_workers: int) -> topologies.Topology:
+    """Build a ring with this ζ in (0, 1): its matrix is blended with J to mix faster, or with I to mix more slowly."""
+    zeta, ring = arguments.real("zeta", zeta, above=0.0, below=1.0), topologies.ring(num_workers)
+    own = topologies.zeta(ring)
+    if zeta >= own:
+        return topologies.lazy(ring, (1 - zeta) / (1 - own))
+    return topologies.from_matrix(zeta / own * ring.mixing_matrix + (1 - zeta / own) / num_workers)

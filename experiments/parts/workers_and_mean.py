@@ -25,12 +25,16 @@ def grad_norms_sq(problem: base.Problem, every: int) -> metrics.Metric:
     return metrics.metric(partial(_grad_norms_sq, problem=problem), every)
 
 
-def _losses(moment: metrics.Moment, *, problem: base.Problem) -> Array:
+def losses_at(params: base.Params, moment: metrics.Moment, problem: base.Problem) -> Array:
+    """Return the losses of `params` on the samples of each worker in this step: float[k]."""
     assert moment.key is not None
     workers = moment.info.workers
     keys = stacked.worker_keys(base.split_key(moment.key).samples, workers)
-    at_mean = problem.oracle(keys, stacked.broadcast(moment.params, workers.shape[0]), moment.data, workers)[0]
-    return jnp.stack([jnp.mean(moment.info.losses), jnp.mean(at_mean)])
+    return problem.oracle(keys, stacked.broadcast(params, workers.shape[0]), moment.data, workers)[0]
+
+
+def _losses(moment: metrics.Moment, *, problem: base.Problem) -> Array:
+    return jnp.stack([jnp.mean(moment.info.losses), jnp.mean(losses_at(moment.params, moment, problem))])
 
 
 def _grad_norms_sq(moment: metrics.Moment, *, problem: base.Problem) -> Array:

@@ -1,0 +1,232 @@
+"""Train VGG-16 as in the figures of Cooperative SGD, and compare the curves with the published ones.
+
+Wang, Joshi, Cooperative SGD, JMLR 22(213), 2021, arXiv 1808.07576 (read). published/cooperative_sgd.csv has values from
+the vector drawings of https://jmlr.org/papers/v22/20-147.html, which is licensed under CC BY 4.0. Losses are our means
+of the drawn points over x ± `half_window`, which is ten epochs. Each curve is taken to be a single run.
+
+    3b, 4a, 5a, 5b, 6   x: epoch, from 0;  y: training loss of the workers
+    4b                  x: epoch;  y: its difference to the loss of the anchor
+    5c, 5d              x: minutes;  y: training loss
+    5e, 5f              x: minutes of the whole run;  y: test accuracy at its end, %
+
+Given: VGG-16, CIFAR-10, 8 workers, batches of 128, 200 epochs, the step size with its two drops, and each τ, ζ and a.
+Inferred: an epoch has 49 steps; in figure 4, τ = 1, the step size is that of a worker, and the difference is the
+absolute one between the means of an epoch, on the same samples; figure 6 has the step size 0.4.
+Not given, and taken from the first author's code for MATCHA, arXiv 1905.09435 (second hand): no momentum, weight decay
+5e-4, random crops and flips, and a loss that is the mean cross-entropy of an epoch's mini-batches.
+Not given, and chosen here: batch normalisation, one dense layer, flax's initial values, mini-batches drawn with
+replacement, and the graph for each ζ, see `ways_of_mixing.ring_with`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array
+from matplotlib.figure import Figure
+
+from elastic_jax import bands, base, figures, metrics
+from elastic_jax._core import arguments
+from elastic_jax._reports.console import page
+from elastic_jax.problems import vgg
+from experiments.parts import published, record, runs, tables, workers_and_mean
+from experiments.parts.experiment import Result, Results
+from experiments.parts.images import Images
+from experiments.parts.judging import PAPER, Claim, above, claim, near
+from experiments.parts.ways_of_mixing import Way
+
+FILE = published.FILE.with_name("cooperative_sgd.csv")
+VGG = "vgg"
+AS_PUBLISHED: dict[str, Any] = {
+    "model": VGG,
+    "reduce": 1,
+    "channels": vgg.CHANNELS,
+    "batch_size": 128,
+    "network_step_size": 0.4,
+}
+"""Fields of `Network` in the size paper."""
+STRETCHES = (range(90, 100), range(190, 200))
+"""The epochs that are judged: those before the first drop, and the last ones."""
+TOLERANCE = 0.4
+"""Of the logarithm of a loss, a factor of 1.5. The paper's own runs differ by a factor of 1.4: before the first drop,
+synchronous SGD has a loss of 0.066 in figure 3b, and of 0.094 in figure 6."""
+POINTS = 1.0
+"""Tolerance of a test accuracy, in percentage points; the six published ones are within 0.7."""
+ACCURACIES = {"5a": "5e", "5b": "5f"}
+"""{figure: the one with the test accuracies of its runs}."""
+
+Run = tuple[Way, float]
+"""A method, and the step size of a worker before the first drop."""
+
+
+@dataclass(frozen=True)
+class Network(Images):
+    """The network of an experiment on Cooperative SGD: a base class for its `Config`."""
+
+    model: str = "cnn"
+    """The network: cnn, a small one at a constant step size; or vgg, VGG-16 with `channels` in its stages, trained by
+    epochs and compared with the paper's figures."""
+    num_network_workers: int = 8
+    """Workers that train the network."""
+    batch_size: int = 4
+    """Examples in a mini-batch of one worker."""
+    network_step_size: float = 0.1
+    """α of the network: the effective one for cnn, that of a worker before the first drop for vgg."""
+    num_network_seeds: int = 5
+    """Runs of each method on the network."""
+    num_epochs: int = 200
+    """For vgg: passes of all workers together over the training data."""
+    drops: tuple[int, ...] = (100, 150)
+    """For vgg: epochs after which the step size is divided by 10."""
+    momentum: float = 0.0
+    """For vgg: momentum of each worker; not given in the paper."""
+    weight_decay: float = 5e-4
+    """For vgg: weight decay, which the loss does not include; not given in the paper."""
+    is_augmented: bool = True
+    """For vgg: random crops and flips; not given in the paper."""
+    seed: int = 0
+    """Seed of starting points and samples."""
+
+    def __post_init__(self) -> None:
+        arguments.one_of("model", self.model, ("cnn", VGG))
+
+
+def train(config: Network, shown: Mapping[str, Sequence[Run]], run_dir: Path) -> list[Result]:
+    """Return a result for each curve of {figure: its runs}, with a `loss` [S, E] for each epoch."""
+    n, dataset = config.num_network_workers, config.load()
+    network: dict[str, Any] = {"channels": config.channels, "norm": "batch", "is_augmented": config.is_augmented}
+    problem = vgg.build(num_workers=n, dataset=dataset, batch_size=config.batch_size, **network)
+    epoch_length = math.ceil(len(dataset.train_targets) / (n * config.batch_size))
+    rows: list[Result] = []
+    for figure, own in shown.items():
+        for way, step_size in own:
+            page().print(f"VGG-16, figure {figure}: {way.title}, step size {step_size:g}")
+            compute = trainer(config, problem, way, step_size, epoch_length)
+            kept = record.kept_seeds(run_dir, f"vgg_{way.name}_{step_size:g}", config.num_network_seeds, compute)
+            labels = {"problem": VGG, "figure": figure, "curve": curve_name(way, n)}
+            settings = {"family": way.family, "period": way.period, "step size": step_size}
+            measured = {"epoch": np.arange(config.num_epochs)[None], "accuracy": kept["accuracy"]}
+            loss = np.abs(kept["workers"] - kept["anchor"]) if figure == "4b" else kept["workers"]
+            rows.append({**labels, **settings, **measured, "loss": loss})
+    return rows
+
+
+def curve_name(way: Way, num_workers: int) -> str:
+    """Return the name of a method in the paper's legends."""
+    if way.family == "elastic":
+        return f"a = {way.elasticity(num_workers):.4g}" + f", τ = {way.period}" * (way.period > 1)
+    return f"τ = {way.period}" + (f", ζ = {way.zeta:g}" if way.zeta else f", {way.topology}" * bool(way.topology))
+
+
+def trainer(
+    config: Network, problem: base.Problem, way: Way, step_size: float, epoch_length: int
+) -> Callable[[int], dict[str, np.ndarray]]:
+    """Return `train(seed) -> {workers, and anchor if there is one: float[E], losses; accuracy: float[], %, at x}`."""
+    num_steps = epoch_length * arguments.integer("num_epochs", config.num_epochs, low=1)
+    losses = {"workers": metrics.loss(1)}
+    if way.family == "elastic":
+        losses["anchor"] = metrics.metric(partial(_at_anchor, problem=problem), 1)
+    sgd = optimizer(config, step_size, epoch_length)
+    algorithm = way.with_optimizer(problem.oracle, sgd, num_workers=problem.num_workers)
+    measured = {**losses, "test": metrics.evaluate(problem, num_steps)}
+    given = {"num_steps": num_steps, "metrics": measured, "on_divergence": "continue"}
+
+    def train_seed(number: int) -> dict[str, np.ndarray]:
+        history = runs.of_one(algorithm, problem, number, seed=config.seed, **given).history
+        means = {name: history[name][1].reshape(-1, epoch_length).mean(axis=1, dtype=np.float64) for name in losses}
+        return means | {"accuracy": np.asarray(100.0 * history["test"][1]["test_accuracy"][-1])}
+
+    return train_seed
+
+
+def optimizer(config: Network, step_size: float, epoch_length: int) -> optax.GradientTransformation:
+    """Return the SGD of a worker, for epochs of so many steps."""
+    schedule = optax.piecewise_constant_schedule(step_size, {epoch * epoch_length: 0.1 for epoch in config.drops})
+    return optax.chain(optax.add_decayed_weights(config.weight_decay), optax.sgd(schedule, config.momentum or None))
+
+
+def _at_anchor(moment: metrics.Moment, *, problem: base.Problem) -> Array:
+    return jnp.mean(workers_and_mean.losses_at(moment.state.anchor_params, moment, problem))
+
+
+def their_curve(figure: str, name: str) -> published.Curve | None:
+    """Return the published points of a curve; None if the paper does not have it."""
+    try:
+        return published.curve(figure, name, FILE)
+    except KeyError:
+        return None
+
+
+def compared(results: Results) -> Results:
+    """Return our value [S] and the published one for each curve and stretch of epochs that both have."""
+    rows = []
+    for row in results:
+        labels = {name: row[name] for name in ("figure", "curve", "family")}
+        theirs = their_curve(row["figure"], row["curve"])
+        if theirs is None or "minutes" in row:
+            continue
+        value = "difference to the anchor" if row["figure"] == "4b" else "loss"
+        for epochs in (each for each in STRETCHES if each.stop <= row["loss"].shape[1]):
+            what, ours = f"{value}, epochs {epochs[0]} to {epochs[-1]}", row["loss"][:, epochs].mean(axis=1)
+            points = published.at(theirs, [float(np.mean(epochs))]).y
+            rows += [{**labels, "value": what, "ours": ours, "published": float(y)} for y in points]
+        last = their_curve(ACCURACIES.get(row["figure"], ""), row["curve"])
+        if last is not None and row["loss"].shape[1] == STRETCHES[-1].stop:
+            labels["figure"] = ACCURACIES[row["figure"]]
+            rows.append({**labels, "value": "test accuracy", "ours": row["accuracy"], "published": float(last.y[0])})
+    return Results(rows)
+
+
+def claims(results: Results) -> list[Claim]:
+    """Judge that the values of each figure are the published ones, and that its outermost curves are in their order."""
+    judged = []
+    for (figure, value), own in compared(results).by("figure", "value").items():
+        name = f"figure {figure}, {value}"
+        if figure in ACCURACIES.values():
+            text, rule = f"{name}: ours minus published, farthest for {{}}", near(0, POINTS)
+            judged.append(claim(text, own["ours"] - own["published"], rule, own["curve"].tolist(), source=PAPER))
+            continue
+        for family, some in own.by("family").items():  # gossip apart, since a miss may be that of our graph
+            text = f"{name}{', our graphs' * (family == 'gossip')}: ln(ours / published), farthest for {{}}"
+            ratios = np.log(some["ours"] / some["published"])
+            judged.append(claim(text, ratios, near(0, TOLERANCE), some["curve"].tolist(), source=PAPER))
+        if len(own) > 1:
+            low, *_, high = sorted(own, key=lambda row: row["published"])
+            text = f"{name}: ln of that of {high['curve']} over that of {low['curve']}"
+            judged.append(claim(text, np.log(high["ours"] / low["ours"]), above(0), source=PAPER))
+    return judged
+
+
+def table(results: Results, config: Network) -> list[tables.Titled]:
+    """Show our values beside the published ones; nothing if there are none."""
+    lines = [{name: row[name] for name in row if name != "family"} for row in compared(results)]
+    caption = "beside the figures of Cooperative SGD; 95 % bands"
+    return [tables.titled(lines, title=f"VGG-16, {config.num_network_seeds} seeds", caption=caption)] if lines else []
+
+
+def plot(results: Results) -> Figure:
+    """Draw a panel for each figure of the paper: our curves, and the published points."""
+    groups = results.by("figure")
+    figure, axes = figures.flat_panels(len(groups), height=2.3)
+    for axis, (name, own) in zip(axes, groups.items(), strict=True):
+        unit = "minutes" if "minutes" in own.rows[0] else "epoch"
+        for number, row in enumerate(own):
+            look = figures.CURVES[number]  # dashes show a curve that lies on another
+            figures.draw(axis, row[unit][0], bands.of_mean(row["loss"]), label=row["curve"], **look)
+            if (theirs := their_curve(name, row["curve"])) is not None:
+                axis.plot(theirs.x, theirs.y, "o", markersize=4, markerfacecolor="none", color=look["color"])
+        axis.set(yscale="log", xlabel=unit + " (ours are simulated)" * (unit == "minutes"))
+        axis.set_ylabel("|loss of workers - loss of anchor|" if name == "4b" else "training loss")
+        axis.set_title(f"figure {name}: step size {own['step size'][0]:g}")
+        axis.legend()
+        figures.plain_decades(axis)
+    figure.supxlabel("lines: ours, with 95 % bands; circles: published, means of ten epochs", fontsize="medium")
+    return figure

@@ -1,0 +1,137 @@
+"""Do simulated seconds predict the measured run times of local SGD?
+
+Cooperative SGD, arXiv 1808.07576 (read), trains VGG-16 on 8 machines for 200 epochs, about 9800 steps. Its figures 5e
+and 5f end at the minutes of six runs: τ = 1, 4 and 24, each with two step sizes. Two of them, τ = 1 and 24 at the step
+size 0.04, determine the compute time of a step and the bandwidth. `local_sgd` then runs with this clock and link, and
+`metrics.total_seconds` predicts the other four. Only τ = 4 tests how the time depends on τ; the others repeat a period.
+
+Answer (every size). The simulated minutes are 1.85 + 14.72/τ, so an all-reduce takes as long as 8.0 steps. They are
+within 0.02 minutes of the published ones for τ = 4, and within 0.08 for all runs. The bandwidth has to be measured: it
+is 9.1 Gbit/s, on links of nominally 40. Two other figures do not fit these constants: in figure 6 the run with τ = 1
+takes twice as long, and in figure 4c overlapping saves 8.5 minutes, more than all the computing here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from matplotlib.figure import Figure
+
+from elastic_jax import clocks, figures, links, metrics, oracles, run
+from elastic_jax._core import arguments
+from elastic_jax.algorithms import local_sgd
+from experiments.parts import cooperative_figures, panels, published, record, tables
+from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.judging import PAPER, Claim
+
+QUESTION = (__doc__ or "").splitlines()[0]
+ANSWER = "Yes: fitted to two runs of Cooperative SGD, they are within 0.1 minutes of its four others."
+
+FIGURES = {0.04: "5e", 0.4: "5f"}
+"""{step size: its figure}."""
+PERIODS = (1, 4, 24)
+FITTED = ((0.04, 1), (0.04, 24))
+"""Step size and period of the runs that determine clock and link."""
+NUM_WORKERS, NUM_STEPS = 8, 9800
+BITS = 32 * 14_724_042
+"""Of the parameters of `problems.vgg` for CIFAR-10."""
+TOLERANCE = 0.1
+"""Minutes; the paper's two runs with τ = 24 differ by 0.08."""
+
+
+@dataclass(frozen=True)
+class Config:
+    """Configuration of the experiment."""
+
+    periods: tuple[int, ...] = (1, 2, 4, 8, 24)
+    """Periods that are simulated; the paper has 1, 4 and 24."""
+    num_workers: int = NUM_WORKERS
+    """Simulated workers, with the clock and link that fit the paper's 8."""
+    num_steps: int = NUM_STEPS
+    """Simulated steps."""
+
+
+SIZES: Mapping[str, Config] = {"smoke": Config(periods=PERIODS), "small": Config(), "paper": Config()}
+
+
+def their_minutes(step_size: float, period: int) -> float:
+    """Return the duration of a published run."""
+    return float(published.curve(FIGURES[step_size], f"τ = {period}", cooperative_figures.FILE).x[0])
+
+
+def fit() -> tuple[float, float]:
+    """Return the seconds of a step's computing and the bits per second with which the `FITTED` runs take their time."""
+    counts = [(NUM_STEPS, NUM_STEPS // period) for _, period in FITTED]
+    computing, all_reduce = np.linalg.solve(counts, [60 * their_minutes(*each) for each in FITTED])
+    return float(computing), float(2 * (NUM_WORKERS - 1) / NUM_WORKERS * BITS / all_reduce)
+
+
+def simulate(config: Config, period: int) -> dict[str, np.ndarray]:
+    """Return {minutes: float[]}. One parameter of 32 bits stands for all, on a link that is slower by their number."""
+    n, (computing, bandwidth) = arguments.integer("num_workers", config.num_workers, low=1), fit()
+    algorithm = local_sgd.build(oracles.from_loss(lambda x, _: jnp.sum(x**2)), num_workers=n, period=period)
+    times: dict[str, Any] = {"clock": clocks.constant(computing), "link": links.link(bandwidth=bandwidth * 32 / BITS)}
+    given: dict[str, Any] = {"num_steps": config.num_steps, "key": jax.random.key(0)}
+    measured = {"seconds": metrics.total_seconds(config.num_steps, **times)}
+    result = run.run(algorithm, jnp.zeros(1, jnp.float32), jnp.zeros((n, 1)), metrics=measured, **given)
+    return {"minutes": np.asarray(result.history["seconds"][1][-1] / 60)}
+
+
+def measure(config: Config, run_dir: Path) -> Results:
+    """Simulate each period; a period of the paper has a result for each of its runs."""
+    rows: list[Result] = []
+    for period in config.periods:
+        ours = float(record.kept(run_dir, f"period_{period}", partial(simulate, config, period))["minutes"])
+        row = {"τ": period, "simulated": ours}
+        for step_size in FIGURES if period in PERIODS else ():
+            use = "fitted" if (step_size, period) in FITTED else "predicted"
+            rows.append({**row, "published": their_minutes(step_size, period), "step size": step_size, "run": use})
+        rows += [] if period in PERIODS else [row]
+    return Results(rows)
+
+
+def claims(results: Results, _: Config) -> list[Claim]:
+    """Judge the runs that were not fitted."""
+    return [
+        Claim.exact(
+            f"τ = {row['τ']}, step size {row['step size']:g}: simulated minutes",
+            f"{row['published']:g}, within {TOLERANCE:g}",
+            row["simulated"],
+            holds=abs(row["simulated"] - row["published"]) <= TOLERANCE,
+            source=PAPER,
+        )
+        for row in results
+        if row.get("run") == "predicted"
+    ]
+
+
+def table(results: Results, _: Config) -> list[tables.Titled]:
+    """Show all minutes, and the fitted constants."""
+    computing, bandwidth = fit()
+    caption = f"a step computes for {1e3 * computing:.1f} ms, and links carry {bandwidth / 1e9:.1f} Gbit/s"
+    return [tables.titled(results.rows, title="Minutes for a run", caption=caption)]
+
+
+def plot(results: Results, _: Config) -> Figure:
+    """Draw simulated and published minutes against the period."""
+    figure, axes = figures.panels(1, 1, height=2.8)
+    axis = axes[0, 0]
+    axis.plot(results["τ"], results["simulated"], ".-", color=figures.GREY, label="simulated")
+    for step_size, marker, color in zip(FIGURES, "o+", figures.COLORS, strict=False):
+        look: dict[str, Any] = {"color": color, "markersize": 8, "markerfacecolor": "none"}
+        minutes = [their_minutes(step_size, period) for period in PERIODS]
+        axis.plot(PERIODS, minutes, marker, label=f"published, step size {step_size:g}", **look)
+    panels.logarithmic(axis, sorted({*results["τ"], *PERIODS}), xlabel="period τ", ylabel="minutes for the run")
+    axis.set_title("VGG-16 on 8 machines; fitted to the first and the last circle")
+    figures.legend(figure, axes, columns=3)
+    return figure
+
+
+main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
