@@ -9,12 +9,13 @@ import numpy as np
 import offered
 import pytest
 from commands import exit_status
+from matplotlib import pyplot
 
 import experiments
-from elastic_jax import bands, costs, data, dry_run
+from elastic_jax import bands, costs, data, dry_run, figures
 from elastic_jax._reports.console import page
 from experiments import swarm_against_others, swarm_spread
-from experiments.parts import catalogue, judging, papers, settings
+from experiments.parts import catalogue, hidden, judging, papers, settings
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import Results, experiment
 from experiments.parts.judging import FAILS, HOLDS, PAPER, UNDECIDED, Claim
@@ -250,3 +251,15 @@ def test_random_data_have_the_shapes_of_the_real_ones(name, tmp_path):
     with dry_run.recording(costs.accelerator("h100")):
         random = data.load(name, tmp_path)
     assert [(each.shape, each.dtype) for each in random[1:5]] == [(each.shape, each.dtype) for each in real[1:5]]
+
+
+@pytest.mark.slow
+def test_a_curve_that_lies_under_another_is_named():
+    with figures.paper():
+        figure, [[axis]] = figures.panels(1, 1, height=2)
+        for label, factor, style in (("first", 1, "-"), ("second", 1.001, "-"), ("third", 2, "-"), ("fourth", 2, ":")):
+            axis.plot([1, 2, 3], factor * np.array([1e-6, 1e-3, 1]), style, label=label)
+        axis.set(yscale="log", title="loss")
+        hidden.tell(figure)
+        pyplot.close(figure)
+    assert axis.get_title() == "loss\n“first” lies under “second”"

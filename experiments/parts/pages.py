@@ -57,11 +57,12 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     Args:
         name: of the experiment.
         answer: the stored answer, in the form of `Answer.as_json`.
-        before: the existing page, whose text and description of the figure are kept.
+        before: the existing page, whose text is kept, and so are the figure's description and its caption in italics.
     """
     script = experiments.experiment(name)
     figure = re.search(r"!\[(.*?)\]\(", before)
     described = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
+    caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
     words = before.partition(begin)[2].partition(end)[0].strip() or _escaped(_body(script.__doc__ or ""))
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
@@ -70,6 +71,7 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
         f"**{script.ANSWER}**",
         _sources(name),
         f"![{described}]({name}.png)",
+        caption[1] if caption else "",
         answer["table"].strip(),
         f"{begin}\n{words}\n{end}",
         f"## Claims\n\n{claims_table(name, answer['claims'])}",

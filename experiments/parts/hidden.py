@@ -1,0 +1,48 @@
+"""Say in the title of a panel which of its curves lie under others."""
+
+from __future__ import annotations
+
+import textwrap
+
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+
+NEAR = 0.005
+"""Share of a panel's height within which one line covers another."""
+
+
+def tell(figure: Figure) -> Figure:
+    """Add a line to the title of each panel for each curve that a later one hides, and return the figure."""
+    for axis in figure.axes:
+        axis.autoscale_view()
+        curves = [line for line in axis.get_lines() if line.get_linestyle() != "None" and len(_points(line)) > 2]
+        notes = (
+            f"{_name(line)} lies under {_name(cover)}"
+            for place, line in enumerate(curves)
+            if (cover := next((other for other in curves[:place:-1] if _covers(other, line)), None))
+        )
+        width = int(22 * figure.get_figwidth() * axis.get_position().width)
+        if lines := [textwrap.fill(note, width) for note in dict.fromkeys(notes)]:
+            axis.set_title("\n".join(filter(None, (axis.get_title(), *lines))))
+    return figure
+
+
+def _name(line: Line2D) -> str:
+    label = str(line.get_label())
+    return "a line" if label.startswith("_") else f"“{label}”"
+
+
+def _points(line: Line2D) -> np.ndarray:
+    """Return float[m, 2], the finite points as shares of the panel."""
+    assert line.axes is not None
+    points = (line.get_transform() - line.axes.transAxes).transform(np.asarray(line.get_xydata(), float))
+    return points[np.isfinite(points).all(axis=1)]
+
+
+def _covers(upper: Line2D, lower: Line2D) -> bool:
+    """Return whether a line is near another all along, and leaves no gaps in which that one shows."""
+    (x, y), (own_x, own_y) = _points(upper).T, _points(lower).T
+    if upper.get_linestyle() not in ("-", lower.get_linestyle()) or upper.get_color() == lower.get_color():
+        return False
+    return bool(np.all(np.diff(x) >= 0) and np.all(np.abs(np.interp(own_x, x, y, np.inf, np.inf) - own_y) < NEAR))
