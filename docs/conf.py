@@ -84,6 +84,8 @@ def _link(app: Any, name: str, text: list[str]) -> None:
     page = Path(app.env.doc2path(name))
     if page.suffix == ".md" and page.parent.name != "reference":
         text[0] = links.rewritten(text[0], page, page)
+    if name in links.BELOW:
+        text[0] += f"\n```{{toctree}}\n:hidden:\n:glob:\n\n{links.BELOW[name]}\n```\n"
 
 
 def _link_proofs(app: Any, error: Exception | None) -> None:

@@ -19,6 +19,17 @@ def sentence(module: ModuleType) -> str:
     return (module.__doc__ or "").partition("\n")[0].removeprefix(f"{module.ID}. ")
 
 
+def name(id: str) -> str:
+    """Return the name of a statement, such as "global step" for EC:I1; "" for one that is not registered."""
+    module = proofs_check.statements().get(id)
+    return "" if module is None else str(module.NAME)
+
+
+def named(id: str) -> str:
+    """Return an id with the name of its statement, as in "EC:I1 (global step)"; any other id as it is."""
+    return f"{id} ({name(id)})" if name(id) else id
+
+
 def marks(module: ModuleType) -> list[str]:
     """Return how the sources of a statement are known, in their order, and "ours" if a result was worked out here."""
     source = " ".join((module.__doc__ or "").partition("\nSource\n")[2].split())
@@ -37,9 +48,9 @@ def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
     If all words are ids, return these statements alone. Raises `ValueError` if there are none.
     """
     words = [word.casefold() for word in words]
-    named = {id: module for id, module in proofs_check.statements().items() if id.casefold() in words}
-    if words and len(named) == len(set(words)):
-        return named
+    by_id = {id: module for id, module in proofs_check.statements().items() if id.casefold() in words}
+    if words and len(by_id) == len(set(words)):
+        return by_id
     found = {
         id: module
         for family, members in proofs_check.families().items()
@@ -52,13 +63,13 @@ def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
 
 
 def _searched(family: str, module: ModuleType) -> str:
-    """Return the family's name as in Python and as in headings, and the text on one line, all in lower case."""
-    return " ".join([family, family.replace("_", " "), *(module.__doc__ or "").split()]).casefold()
+    """Return the family as in Python and as in headings, the name, and the text on one line, all in lower case."""
+    return " ".join([family, family.replace("_", " "), module.NAME, *(module.__doc__ or "").split()]).casefold()
 
 
 def table(statements: Mapping[str, ModuleType]) -> Table:
-    """Return a table of ids, sentences and the marks of their sources."""
-    rows = Table("id", "statement", "source", title="Statements of the theory")
+    """Return a table of ids, names, sentences and the marks of their sources."""
+    rows = Table("id", "name", "statement", "source", title="Statements of the theory")
     for id, module in statements.items():
-        rows.add_row(id, sentence(module), ", ".join(marks(module)))
+        rows.add_row(id, module.NAME, sentence(module), ", ".join(marks(module)))
     return rows

@@ -261,21 +261,21 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
     caption = RECORDED_CAPTION if is_recorded else CAPTION
     output = Table(title="Statements of the theory, measured", caption=caption, caption_justify="left")
     if is_recorded:
-        for heading in ("id", "form", "kind", "verdict", "closest call", "where"):
+        for heading in ("statement", "form", "kind", "verdict", "closest call", "where"):
             output.add_column(heading)
         for check in sorted(checks, key=lambda check: check.verdict != "violated"):
             closest_call = "" if check.ratio is None else closeness(check)
             where = "; ".join(filter(None, (check.where, check.reason)))
-            cells = check.id, listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call
-            output.add_row(*cells, Text(texts.visible(where)))
+            cells = listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call
+            output.add_row(listing.named(check.id), *cells, Text(texts.visible(where)))
         return output
-    for heading in ("id", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"):
+    for heading in ("statement", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"):
         output.add_column(heading)
     groups: dict[tuple[str, ...], list[Check]] = {}
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)
     for (id, name, kind, _), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
-        output.add_row(id, listing.form(id, name), KINDS[kind], *_row(members))
+        output.add_row(listing.named(id), listing.form(id, name), KINDS[kind], *_row(members))
     return output
 
 

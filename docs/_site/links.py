@@ -18,8 +18,8 @@ COPIES = {
     "README.md": "index.md",
 }
 """{file outside docs/: its page}."""
-BELOW = {"experiments/README.md": "\n```{toctree}\n:hidden:\n:glob:\n\n../experiments/*\n```\n"}
-"""Entries below such a page in the navigation."""
+BELOW = {"reference/experiments": "../experiments/*", "statements": "statements/*"}
+"""{page: the pages below it in the navigation}."""
 LINK = re.compile(r"\]\(([^)#:\s]+)(#[^)]*)?\)")
 
 
@@ -47,5 +47,5 @@ def write_copies() -> None:
     """Write pages from files outside docs/."""
     for name, page in COPIES.items():
         if page.startswith("reference/"):
-            text = rewritten((ROOT / name).read_text(encoding="utf-8"), ROOT / name, DOCS / page) + BELOW.get(name, "")
+            text = rewritten((ROOT / name).read_text(encoding="utf-8"), ROOT / name, DOCS / page)
             reference.write_page(DOCS / page, text)

@@ -70,6 +70,6 @@ def _what(path: Path, tree: ast.Module) -> tuple[str, str]:
     for node in tree.body:
         if isinstance(node, ast.Assign) and getattr(node.targets[0], "id", "") == "ID":
             id = str(ast.literal_eval(node.value))
-            return "statements", f"[{id}](../statements.md#{statements.anchor(id)})"
+            return "statements", statements.link(id, "../statements/")
     parts = path.relative_to(ROOT).with_suffix("").parts[1:]
     return "parts", f"`{parts[0]}`"

@@ -55,7 +55,7 @@ def _row(row: Closest) -> str:
     schedules = ", mean over schedules" if row.rate.averages_schedules else ""
     shown = f"{ratio:.3f}" if ratio >= 0.001 else f"{ratio:.0e}"
     shown = f"**{shown}**, exact" if row.is_exact else shown if row.check.is_exact else f"{shown}, an estimate"
-    link = f"[{row.rate.id}](statements.md#{statements.anchor(row.rate.id)})"
+    link = statements.link(row.rate.id, "statements/")
     run = f"`{row.rate.variant}` | {row.rate.given['step_size']:.3g} | {row.check.steps} | {row.rate.num_workers}"
     form = listing.form(row.rate.id, row.form)
     return f"| {link} | {form} | {kind}{noisy}{different}{schedules} | {run} | {shown} |"

@@ -1,4 +1,4 @@
-"""Write docs/statements.md, which says what each statement of the theory claims, from the statements' docstrings."""
+"""Write docs/statements.md and a page for each family in docs/statements/, from the statements' docstrings."""
 
 from __future__ import annotations
 
@@ -16,13 +16,20 @@ from proofs_check.page import articles
 from proofs_check.page.words import file_of
 
 PAGE = Path(__file__).parents[1] / "statements.md"
+FOLDER = PAGE.with_suffix("")
 ID = re.compile(r"(?<![\[\w])[A-Z]{2}:[A-Z]+\d+(?:\.\d)?'?(?!\])")
 INTRODUCTION = """# Statements of the theory
 
-`elastic-jax prove` checks {number} statements numerically, at every step of many runs. In the terminal,
-`elastic-jax prove --list staleness` finds those about a word, a group or a paper, such as SwarmSGD;
-`elastic-jax prove --list EC:E2` shows one with its proof, and `elastic-jax prove EC:E2` checks it
-([how to read the result](proof_page.md)).
+`elastic-jax prove` checks {number} statements numerically, at every step of many runs. Each has a name and a code, whose
+first letters [stand for its source](json.md#ids-of-statements). In the terminal, `elastic-jax prove --list staleness` finds
+those about a word, a family or a paper, such as SwarmSGD; `elastic-jax prove --list EC:E2` shows the bound for stale
+reads with its proof, and `elastic-jax prove EC:E2` checks it ([how to read the result](proof_page.md)).
+
+| family | about | statements |
+|---|---|---|
+{families}
+
+## Symbols
 
 | symbol | meaning |
 |---|---|
@@ -49,18 +56,26 @@ LABEL = re.compile(
 
 
 def write() -> None:
-    """Write the page."""
-    PAGE.write_text(page(), encoding="utf-8")
+    """Write the pages, and delete those of families that no longer exist."""
+    FOLDER.mkdir(exist_ok=True)
+    for path in FOLDER.glob("*.md"):
+        path.unlink()
+    for path, text in pages().items():
+        path.write_text(text, encoding="utf-8")
 
 
-def page() -> str:
-    """Return the page in Markdown."""
-    parts = [INTRODUCTION.format(number=len(proofs_check.statements()))]
+def pages() -> dict[Path, str]:
+    """Return {file: Markdown} of the overview and of each family."""
+    rows, written = [], {}
     for family, members in proofs_check.families().items():
-        about = inspect.cleandoc(getattr(proofs_check.theory, family).__doc__ or "")
-        parts.append(f"\n## {family.replace('_', ' ').capitalize()}\n\n{_prose(about)}\n")
-        parts += map(_entry, members.values())
-    return "".join(parts)
+        title = family.replace("_", " ").capitalize()
+        about = _prose(inspect.cleandoc(getattr(proofs_check.theory, family).__doc__ or ""))
+        # with the anchors of statements.md#eci1, which other documents may link to
+        links = (f'<span id="{_code(id)}"></span>{link(id, "statements/")}' for id in members)
+        rows.append(f"| [{title}](statements/{family}.md) | {about} | {' · '.join(links)} |")
+        head = f"# {title}\n\n{about} See also [the symbols](../statements.md#symbols).\n"
+        written[FOLDER / f"{family}.md"] = head + "".join(map(_entry, members.values()))
+    return {PAGE: INTRODUCTION.format(number=len(proofs_check.statements()), families="\n".join(rows)), **written}
 
 
 def _entry(module: ModuleType) -> str:
@@ -71,13 +86,13 @@ def _entry(module: ModuleType) -> str:
     forms = [_form(form) for form in _forms(statement)]
     return "\n\n".join(
         [
-            f"\n### {module.ID}",
+            f"\n## {listing.named(module.ID)}",
             _prose(listing.sentence(module)),
             *([_prose(condition[0].upper() + condition[1:]) + ":"] if condition else []),
             "\n".join(f"- {form}" for form in forms) if len(forms) > 1 else forms[0],
             f"<details><summary>Setting and source: {', '.join(listing.marks(module))}</summary>",
             *map(_prose, setting.split("\n\n")),
-            f"{_prose(source)} [Code](../{file_of(module.__name__)})",
+            f"{_prose(source)} [Code](../../{file_of(module.__name__)})",
             "</details>\n",
         ]
     )
@@ -89,11 +104,18 @@ def _prose(text: str) -> str:
 
 
 def _link(id: re.Match[str]) -> str:
-    return f"[{id[0]}](#{anchor(id[0])})"
+    return link(id[0], "")
 
 
-def anchor(id: str) -> str:
-    """Return the anchor of a statement's heading: "ece1" for EC:E1, and "ece1-1" for EC:E1', its second."""
+def link(id: str, folder: str) -> str:
+    """Return a link to a statement, with its code and name; `folder` leads to docs/statements/ and ends with "/"."""
+    family = next(family for family, members in proofs_check.families().items() if id in members)
+    anchor = re.sub(r"[^\w -]", "", listing.named(id).lower()).replace(" ", "-")
+    return f"[{listing.named(id)}]({folder}{family}.md#{anchor})"
+
+
+def _code(id: str) -> str:
+    """Return "ece1" for EC:E1, and "ece1-1" for EC:E1', its second."""
     return re.sub(r"\W", "", id.lower()) + "-1" * id.endswith("'")
 
 

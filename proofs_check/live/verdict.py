@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from rich.table import Table
 
+from proofs_check import listing
 from proofs_check.live import rounding
 from proofs_check.live.carried import Check, Record
 
@@ -81,7 +82,7 @@ def describe_violation(found: Verdict) -> str:
 def table(found: Sequence[Verdict]) -> Table:
     """Return a table with one row for each check."""
     rows = Table(title="Checked at every step of this run", caption=CAPTION, caption_justify="left")
-    for heading in ("id", "what", "steps", "worst", "at step", "verdict"):
+    for heading in ("statement", "what", "steps", "worst", "at step", "verdict"):
         rows.add_column(heading)
     for each in found:
         worst = "" if each.worst is None else f"{each.worst:.3g}"
@@ -89,7 +90,7 @@ def table(found: Sequence[Verdict]) -> Table:
         text = f"{each.verdict}: {each.reason}" if each.reason else each.verdict
         if each.first_violated is not None:
             text += f" from step {each.first_violated} on"
-        rows.add_row(each.statement, each.what, str(each.num_steps), worst, where, text)
+        rows.add_row(listing.named(each.statement), each.what, str(each.num_steps), worst, where, text)
     return rows
 
 

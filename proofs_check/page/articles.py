@@ -76,6 +76,7 @@ def article(outcome: Outcome, by_id: Mapping[str, Outcome], source: Source) -> s
         text = f'<div class="wide"><h4>The file</h4><p class="typed small">{escape(rest)}</p>'
         text += f"<pre>{escape(source.code)}</pre></div>" if source.code else "</div>"
     else:
+        title = title.replace(outcome.id, listing.named(outcome.id), 1)
         text = "".join(_section(part, by_id) for part in parts)
     members = sorted(forms(outcome.checks).values(), key=lambda checks: not report.is_violated(checks))
     wording = WITHOUT_PROOF if source.is_own and verdict == "holds" else ""

@@ -1,4 +1,4 @@
-"""The list of statements says what each claims, in the terminal and in docs/statements.md, with formulas in LaTeX."""
+"""The list of statements says what each claims, in the terminal and in docs/statements/, with formulas in LaTeX."""
 
 import os
 import re
@@ -9,7 +9,7 @@ import pytest
 from commands import exit_status
 
 import proofs_check
-from proofs_check import listing
+from proofs_check import listing, record, report
 
 sys.path.append(str(Path(__file__).parents[2] / "docs/_site"))
 import proofs
@@ -19,24 +19,47 @@ STATEMENTS = proofs_check.statements()
 
 
 @pytest.fixture(scope="module")
-def page():
-    """The page of statements, as the docstrings are now."""
-    return statements.page()
+def pages():
+    """The pages of statements, as the docstrings are now."""
+    return statements.pages()
+
+
+@pytest.fixture(scope="module")
+def page(pages):
+    """The text of all of them."""
+    return "".join(pages.values())
 
 
 @pytest.mark.slow
-def test_the_page_of_statements_is_up_to_date(page):
-    assert page == statements.PAGE.read_text(encoding="utf-8"), "run `make docs`"
+def test_the_pages_of_statements_are_up_to_date(pages):
+    stored = {path: path.read_text(encoding="utf-8") for path in (statements.PAGE, *statements.FOLDER.glob("*.md"))}
+    assert pages == stored, "run `make docs`"
 
 
 @pytest.mark.slow
-def test_the_page_has_every_statement_in_a_sentence(page):
-    """The sentence is the first line of the docstring; links between statements lead to their headings."""
-    assert re.findall(r"^### (.*)$", page, re.MULTILINE) == list(STATEMENTS)
+def test_the_pages_have_every_statement_in_a_sentence(pages, page):
+    """The sentence is the first line of the docstring; links to statements lead to their headings."""
+    assert re.findall(r"^## (\w\w:.*)$", page, re.MULTILINE) == list(map(listing.named, STATEMENTS))
     sentences = [listing.sentence(module) for module in STATEMENTS.values()]
     assert len(set(sentences)) == len(sentences)
     assert all(re.fullmatch(r"[^a-z].*\.", sentence) for sentence in sentences)
-    assert set(re.findall(r"\(#(.*?)\)", page)) <= set(map(statements.anchor, STATEMENTS))
+    links = re.findall(r"\[(\w\w:[^]]*)\]\((?:statements/)?(\w+\.md)#(.*?)\)", page)
+    assert len(links) > len(STATEMENTS)
+    for heading, file, anchor in links:
+        assert f"\n## {heading}\n" in pages[statements.FOLDER / file]
+        assert re.fullmatch(r"[a-z0-9-]+", anchor)
+
+
+def test_every_code_is_shown_with_a_name_of_its_own():
+    """A statement of the user's own has only the name of its file."""
+    names = [module.NAME for module in STATEMENTS.values()]
+    assert len(set(names)) == len(names)
+    assert max(map(len, names)) <= 45
+    assert list(listing.about(["co-coercivity"])) == ["EC:P3"]
+    checks = [record.skip(id, "a form", "upper", "a setting", "a reason") for id in ("EC:I1", "my_theorem")]
+    for is_recorded in (False, True):
+        cells = report.table(checks, is_recorded=is_recorded).columns[0].cells
+        assert list(cells) == ["EC:I1 (global step)", "my_theorem"]
 
 
 def test_no_formula_of_the_page_is_left_in_unicode(page):

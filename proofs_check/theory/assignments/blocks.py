@@ -54,6 +54,7 @@ from proofs_check.theory.assignments.runs import SMOOTHNESS, Runs
 from proofs_check.trajectory import norms_sq
 
 ID = "AS:T2"
+NAME = "rate of assignment in blocks"
 
 NUM_WORKERS = 4
 """n, which is also the length τ of a block."""

@@ -33,6 +33,7 @@ from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import Runs
 
 ID = "AS:E1"
+NAME = "bound by jobs in flight"
 
 
 def tried() -> Iterator[Recording]:

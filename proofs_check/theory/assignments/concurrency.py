@@ -38,6 +38,7 @@ from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import Runs
 
 ID = "AS:I2"
+NAME = "mean delay from concurrency"
 
 TICKS = 64
 NUM_NUMBERS = 400

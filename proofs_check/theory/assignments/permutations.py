@@ -38,6 +38,7 @@ from proofs_check.theory.assignments.runs import NUM_WORKERS, Runs
 from proofs_check.trajectory import norms_sq
 
 ID = "AS:P1"
+NAME = "variance of shuffling"
 
 LABELS = ("shuffled", "shuffled, b = 3", "shuffled_once, b = 2 of c = 3")
 """Fresh and fixed permutations."""

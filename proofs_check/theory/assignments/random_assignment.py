@@ -38,6 +38,7 @@ from proofs_check.theory.assignments.runs import SMOOTHNESS, Runs
 from proofs_check.trajectory import norms_sq
 
 ID = "AS:T1"
+NAME = "rate of random assignment"
 
 
 def tried() -> Iterator[Recording]:

@@ -38,6 +38,7 @@ from proofs_check.theory.assignments.runs import Runs
 from proofs_check.trajectory import norms_sq
 
 ID = "AS:F1"
+NAME = "floor from unequal speeds"
 
 SPEEDS = np.array((1.0, 2.0, 3.0, 4.0, 6.0))
 SHARES = SPEEDS / SPEEDS.sum()

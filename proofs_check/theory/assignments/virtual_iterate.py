@@ -32,6 +32,7 @@ from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import Runs
 
 ID = "AS:I1"
+NAME = "virtual iterate"
 
 
 def tried() -> Iterator[Recording]:

@@ -36,6 +36,7 @@ from proofs_check.theory.compression import specimens
 from proofs_check.trajectory import norms_sq
 
 ID = "EC:P6"
+NAME = "compressor contraction"
 
 COMPRESSORS: Mapping[str, Compressor] = {
     "identity": compressors.identity(),

@@ -49,6 +49,7 @@ from proofs_check.theory.compression.specimens import NUM_ENTRIES, NUM_MILD, sen
 from proofs_check.trajectory import norms_sq
 
 ID = "EC:I14"
+NAME = "compression error"
 
 NUM_DRAWS = 4096
 

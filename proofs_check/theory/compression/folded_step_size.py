@@ -43,6 +43,7 @@ from proofs_check.theory.compression import specimens
 from proofs_check.trajectory import Trajectory
 
 ID = "EC:I15"
+NAME = "step size inside the memory"
 
 CURVED = ("quadratic", "rational")
 """Objectives of `two_samples` whose gradients depend on the view."""

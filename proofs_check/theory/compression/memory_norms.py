@@ -30,6 +30,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.theory.compression import specimens
 
 ID = "EC:P7"
+NAME = "norm of the memory"
 
 
 def next_memories(run: Run) -> Array:

@@ -36,6 +36,7 @@ from proofs_check.theory.consistency.error_feedback import minkowski_constant, p
 from proofs_check.trajectory import norms_sq
 
 ID = "EC:X4"
+NAME = "memory recursion"
 
 GRID = np.sort(np.append(np.linspace(0.01, 0.99, 99), ((5**0.5 - 1) / 2) ** 2))
 """Values of γ, with the one for which both constants are equal."""

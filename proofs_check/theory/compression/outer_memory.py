@@ -39,6 +39,7 @@ from proofs_check.theory.compression import specimens
 from proofs_check.watched import Watched
 
 ID = "EC:I17"
+NAME = "memory of outer gradients"
 
 NUM_WORKERS, DIM, NUM_RUNS, NUM_ROUNDS, PERIOD = 3, 4, 3, 12, 2
 OUTER_STEP_SIZE = 0.5

@@ -32,6 +32,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.theory.compression import specimens
 
 ID = "EC:E13"
+NAME = "unbiased quantisation"
 
 TIGHT = compressors.random_k(0.5, is_scaled=True)
 """Its variance equals ω ‖w‖²."""

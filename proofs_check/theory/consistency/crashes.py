@@ -26,6 +26,7 @@ from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.consistency import lost_messages, within
 
 ID = "EC:E4"
+NAME = "bound for crashes"
 CLAIMS = lost_messages.forms("oblivious")
 tried = within.tried(missing_messages.can_crash, "linear", "quadratic", is_default=None, max_tosses=9, num_workers=3)
 

@@ -30,6 +30,7 @@ from proofs_check.settings import Setting
 from proofs_check.worst_cases.bounds import kinds
 
 ID = "EC:X1"
+NAME = "declared bound"
 GIVEN = "for any gradients"
 tried = claims.tried("rational", "linear", "quadratic", seeds=("nonconvex_logistic",))
 

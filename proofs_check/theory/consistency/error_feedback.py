@@ -28,6 +28,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.identities.unsent_memory import has_error_feedback
 
 ID = "EC:E7"
+NAME = "bound for error feedback"
 
 
 def minkowski_constant(lost: float) -> float:

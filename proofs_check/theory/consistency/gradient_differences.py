@@ -33,6 +33,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.record import Hypothesis
 
 ID = "EC:X5"
+NAME = "differences of gradients"
 tried = claims.tried("isotropic", "rational", seeds=("nonconvex_logistic",), applies_to=cases.takes_all)
 
 

@@ -28,6 +28,7 @@ from proofs_check.theory.consistency import lost_messages, within
 from proofs_check.theory.consistency.late_messages import has_delays_and_drops
 
 ID = "EC:E6"
+NAME = "bound for late and lost messages"
 
 MAX_TOSSES = 12
 """With two workers this is six steps, in which two messages are lost and others are late."""

@@ -28,6 +28,7 @@ from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.consistency import lost_messages, within
 
 ID = "EC:E1"
+NAME = "bound for late messages"
 
 
 def has_only_delays(algorithm: Algorithm) -> bool:

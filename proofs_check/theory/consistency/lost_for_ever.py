@@ -39,6 +39,7 @@ from proofs_check.record import Hypothesis
 from proofs_check.theory.identities.unseen_writes import writes_are_unseen
 
 ID = "EC:E14"
+NAME = "floor without error feedback"
 
 
 def loses_for_ever(algorithm: Algorithm) -> bool:

@@ -33,6 +33,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.identities.pending_messages import loses_for_ever
 
 ID = "EC:E5"
+NAME = "bound for lost messages"
 
 
 def share(run: Run) -> float:

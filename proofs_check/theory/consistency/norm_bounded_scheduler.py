@@ -32,6 +32,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.pathwise import barrier_rule
 
 ID = "EC:E10"
+NAME = "norm-bounded scheduler"
 
 
 def goes_on_without(algorithm: Algorithm) -> bool:

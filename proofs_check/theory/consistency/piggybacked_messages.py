@@ -38,6 +38,7 @@ from proofs_check.record import Hypothesis
 from proofs_check.theory.identities.pending_messages import has_pending
 
 ID = "EC:E5'"
+NAME = "bound for resent messages"
 NUM_WORKERS = 4
 NUM_SEEDS = 2048
 NUM_STEPS = 16

@@ -26,6 +26,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
 
 ID = "EC:E12"
+NAME = "bound for rounds in flight"
 
 
 def has_rounds_in_flight(algorithm: Algorithm) -> bool:

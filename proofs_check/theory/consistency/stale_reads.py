@@ -30,6 +30,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
 
 ID = "EC:E2"
+NAME = "bound for stale reads"
 CLAIMS = (
     within.moment("transient s M", "tight", lambda run: run.staleness, "oblivious"),
     within.moment("uniform τ M", "tight", lambda run: jnp.max(run.staleness), "oblivious"),

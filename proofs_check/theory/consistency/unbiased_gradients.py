@@ -41,6 +41,7 @@ from proofs_check.record import Check, Comparison
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
 
 ID = "EC:X6"
+NAME = "unbiased gradients"
 
 FINITE_SUM = "nonconvex_logistic"
 """The problem in `cases.SAMPLED_PROBLEMS` that draws one example for each gradient."""

@@ -31,6 +31,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.identities.unseen_writes import writes_are_unseen
 
 ID = "EC:E3"
+NAME = "bound for shared memory"
 CLAIMS = (
     within.moment("transient min(t, τ) M", "tight", lambda run: jnp.minimum(run.t, run.delay)[:, None], "single"),
     within.moment("τ M", "tight", lambda run: run.delay, "single"),

@@ -27,6 +27,7 @@ from proofs_check.theory.consistency.lost_messages import share
 from proofs_check.theory.identities.unsent_and_undelivered import is_ordered, remembers_behind_channels
 
 ID = "EC:E8"
+NAME = "bound for error feedback with delays"
 
 
 def in_order(run: Run) -> float:

@@ -30,6 +30,7 @@ from proofs_check.theory.consistency.error_feedback import minkowski_constant
 from proofs_check.theory.identities.unsent_and_unseen import has_both
 
 ID = "EC:E9"
+NAME = "bound for error feedback in shared memory"
 
 
 def constant(run: Run) -> Array:

@@ -32,6 +32,7 @@ from proofs_check.theory.consistency import within
 from proofs_check.theory.consistency.norm_bounded_scheduler import is_over_workers, of_others
 
 ID = "EC:E11"
+NAME = "variance-bounded scheduler"
 
 
 def goes_on_with_stand_ins(algorithm: Algorithm) -> bool:

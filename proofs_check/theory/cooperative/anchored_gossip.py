@@ -40,6 +40,7 @@ from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:S3"
+NAME = "gossip with an anchor"
 
 PERIOD = 2
 NUM_STEPS = 7

@@ -31,6 +31,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.theory.cooperative import planted, runs
 
 ID = "CO:I3"
+NAME = "contraction by the spectral norm"
 
 
 def tried() -> Iterator[Case]:

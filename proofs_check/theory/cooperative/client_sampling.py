@@ -39,6 +39,7 @@ from proofs_check.record import Check, Comparison
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:S2"
+NAME = "client sampling"
 
 NUMBERS = (2, 3, 5, 7)
 """Values of n, each with all c."""

@@ -36,6 +36,7 @@ from proofs_check.record import Check, Comparison
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:S1"
+NAME = "best elasticity"
 
 NUMBERS = (2, 3, 4, 8, 16)
 """Values of n."""

@@ -48,6 +48,7 @@ from proofs_check.record import Hypothesis
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:O1"
+NAME = "late averages"
 
 PARTS: Mapping[str, Mapping[str, Any]] = {
     "a weak pull, rounds of two": {"pull": 0.3, "period": 2},

@@ -27,6 +27,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:I1"
+NAME = "mixing preserves the mean"
 tried = runs.pathwise
 
 

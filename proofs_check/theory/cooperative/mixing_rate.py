@@ -40,6 +40,7 @@ from proofs_check.record import Check, Comparison
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:P1"
+NAME = "mixing rate"
 
 NUM_ROWS = 8
 NUM_DRAWS = 4096

@@ -39,6 +39,7 @@ from proofs_check.record import Check, Comparison, Hypothesis
 from proofs_check.theory.cooperative import noise, planted, runs
 
 ID = "CO:I5"
+NAME = "consensus error of pure noise"
 
 NUM_STEPS = 13
 DIM = 4096

@@ -32,6 +32,7 @@ from proofs_check.planted import Taken, bug
 from proofs_check.watched import Watched
 
 ID = "CO:E1"
+NAME = "bound for sparse averaging"
 
 NUM_RUNS, NUM_STEPS = 4096, 12
 FRACTION = 0.5

@@ -37,6 +37,7 @@ from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.identities.sgd_limit import synchronous
 
 ID = "CO:I4"
+NAME = "limits of cooperative SGD"
 
 OBJECTIVES = ("quadratic", "rational")
 MAX_TOSSES = 8

@@ -27,6 +27,7 @@ from proofs_check.record import Hypothesis
 from proofs_check.theory.cooperative import planted, runs
 
 ID = "CO:I2"
+NAME = "unrolled consensus error"
 tried = runs.pathwise
 
 

@@ -40,6 +40,7 @@ from proofs_check.theory.rates.descent_step import change, largest_value
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T1"
+NAME = "error decomposition"
 
 
 def tried() -> Iterator[Case]:

@@ -49,6 +49,7 @@ from proofs_check.theory.cooperative_rates.identical_data import (
 from proofs_check.theory.rates.contraction_step import before
 
 ID = "CO:T6"
+NAME = "convex local SGD, different data"
 
 SAMPLED_STEP_SIZE = 0.025
 """α: below 1/(24 L) for quadratics with curvatures of at most 1.5, for H = 4."""

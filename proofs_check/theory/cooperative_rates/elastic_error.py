@@ -42,6 +42,7 @@ from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T8"
+NAME = "error of elastic averaging"
 
 EXACT: Mapping[str, Mapping[str, Any]] = {
     "H = 1, a = 0.5": {"period": 1, "elasticity": 0.5},

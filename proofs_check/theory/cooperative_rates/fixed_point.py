@@ -43,6 +43,7 @@ from proofs_check.theory.cooperative import planted
 from proofs_check.theory.cooperative_rates import instances, mixed_runs
 
 ID = "CO:F1"
+NAME = "fixed point of local SGD"
 
 STEP_SIZE = 0.5
 NUM_STEPS = 240

@@ -41,6 +41,7 @@ from proofs_check.theory.cooperative_rates.network_error import noise_sharp
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T3"
+NAME = "network error on different data"
 
 
 def _applies_to(algorithm: Algorithm) -> bool:

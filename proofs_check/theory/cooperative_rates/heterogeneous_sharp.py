@@ -44,6 +44,7 @@ from proofs_check.theory.cooperative_rates import heterogeneous, instances, mixe
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T7"
+NAME = "network error for non-IID data and one matrix"
 
 EXACT: Mapping[str, Mapping[str, Any]] = {
     "H = 3": instances.EXACT["H = 3"],

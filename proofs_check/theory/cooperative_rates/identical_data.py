@@ -48,6 +48,7 @@ from proofs_check.theory.rates.contraction_step import after, before
 from proofs_check.theory.rates.convex import last_distance_sq
 
 ID = "CO:T5"
+NAME = "convex local SGD, identical data"
 
 STEP_SIZE = 0.125
 """α: 1/(4 L) for the steepest objective of the exact runs."""

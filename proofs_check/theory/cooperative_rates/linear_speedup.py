@@ -30,6 +30,7 @@ from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T9"
+NAME = "linear speed-up"
 
 SETTINGS: Mapping[str, Mapping[str, Any]] = {
     "H = 2": instances.EXACT["H = 2"],

@@ -55,6 +55,7 @@ from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T2"
+NAME = "network error"
 
 NUM_STEPS_OF_NOISE = 24
 

@@ -49,6 +49,7 @@ from proofs_check.theory.cooperative_rates import instances, mixed_runs
 from proofs_check.theory.cooperative_rates.network import noise_of
 
 ID = "CO:T4"
+NAME = "periodic averaging against gossip"
 
 NUM_WORKERS = 8
 NUM_STEPS = 60

@@ -30,6 +30,7 @@ from proofs_check.theory.duals.runs import STEP_SIZE
 from proofs_check.watched import Watched
 
 ID = "CM:T2"
+NAME = "bias from momentum"
 
 
 def tried() -> Iterator[Recording]:

@@ -33,6 +33,7 @@ from proofs_check.theory.corrected import runs
 from proofs_check.watched import Watched
 
 ID = "CM:I1"
+NAME = "corrections cancel"
 tried = runs.correcting
 bugs = partial(watched.in_all, tried, runs.HASTY)
 

@@ -28,6 +28,7 @@ from proofs_check.trajectory import norms_sq
 from proofs_check.watched import Watched
 
 ID = "CM:P1"
+NAME = "estimation error of EF21"
 tried = runs.correcting
 
 

@@ -28,6 +28,7 @@ from proofs_check.theory.corrected import runs
 from proofs_check.theory.duals.runs import optimum
 
 ID = "CM:T1"
+NAME = "exact convergence with corrections"
 CLAIMS = (Claim("at rest", "equality", lambda run: run.views[:, -1], optimum, axes=("i",)),)
 tried = partial(runs.correcting, **runs.AT_REST)
 bugs = partial(watched.in_all, tried, runs.FORGETFUL)

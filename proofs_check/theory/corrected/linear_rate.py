@@ -30,6 +30,7 @@ from proofs_check.theory.duals.runs import NUM_WORKERS, STEP_SIZE, optimum
 from proofs_check.watched import Watched
 
 ID = "CM:R1"
+NAME = "linear rate of corrected gossip"
 APART = np.eye(NUM_WORKERS) - 1 / NUM_WORKERS
 """I - J."""
 tried = partial(two_past_steps.tried, num_steps=60, noise=0.0, bend=0.0, is_alike=True)

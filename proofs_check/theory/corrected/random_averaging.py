@@ -35,6 +35,7 @@ from proofs_check.theory.duals.runs import DIM, NUM_WORKERS, draw, optimum
 from proofs_check.watched import Watched
 
 ID = "CM:R2"
+NAME = "rate of Scaffnew"
 NUM_POINTS = 500
 MEAN_PERIOD = 3.0
 NUM_RUNS = 64

@@ -40,6 +40,7 @@ from proofs_check.planted import Taken, bug
 from proofs_check.watched import Watched
 
 ID = "CM:P2"
+NAME = "rounds of Ringleader"
 NUM_WORKERS = 4
 NUM_STEPS = 1000
 LONGEST = 1.0

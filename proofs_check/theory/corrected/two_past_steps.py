@@ -35,6 +35,7 @@ from proofs_check.theory.corrected import runs
 from proofs_check.watched import Watched
 
 ID = "CM:I2"
+NAME = "two-step recursion"
 POWERS: Mapping[tuple[str, Any], tuple[int, int]] = {
     ("combine_first", False): (1, 1),
     ("combine_first", True): (1, 0),

@@ -28,6 +28,7 @@ from proofs_check.theory.duals import planted, runs
 from proofs_check.watched import Watched
 
 ID = "AD:I3"
+NAME = "duals as averaged gradients"
 PARTS = {
     **runs.PARTS,
     "no memory": {"rho": 2.0, "decay": 0.0, "epsilon": 0.5},

@@ -31,6 +31,7 @@ from proofs_check.theory.duals import planted, runs
 from proofs_check.watched import Watched
 
 ID = "AD:T1"
+NAME = "exact convergence of ADMM"
 PARTS = {
     **runs.PARTS,
     "second moments, weighted, with λ": {

@@ -28,6 +28,7 @@ from proofs_check.theory.duals import planted, runs
 from proofs_check.watched import Watched
 
 ID = "AD:I1"
+NAME = "duals as last gradients"
 tried = runs.every
 
 

@@ -28,6 +28,7 @@ from proofs_check.theory.duals import planted, runs
 from proofs_check.watched import Watched
 
 ID = "AD:I2"
+NAME = "ADMM as optimistic gradient"
 tried = runs.every
 
 

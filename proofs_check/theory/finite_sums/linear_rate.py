@@ -44,6 +44,7 @@ from proofs_check.trajectory import norms_sq
 from proofs_check.watched import Watched
 
 ID = "FS:T1"
+NAME = "linear rate of ADSAGA"
 STEP_SIZE = 0.2
 SIZE = (4, 4, 4)
 """(n, q, d)."""

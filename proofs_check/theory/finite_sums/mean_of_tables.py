@@ -33,6 +33,7 @@ from proofs_check.theory.finite_sums import planted, runs
 from proofs_check.watched import Watched
 
 ID = "FS:I1"
+NAME = "mean of gradient tables"
 STEP_SIZE = 0.1
 SIZES = {"4 machines, 3 functions each": (4, 3), "5 machines, one function each": (5, 1), "one machine": (1, 4)}
 

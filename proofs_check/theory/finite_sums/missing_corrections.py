@@ -43,6 +43,7 @@ from proofs_check.theory.finite_sums import planted, runs
 from proofs_check.watched import Watched
 
 ID = "FS:E1"
+NAME = "bound for ADSAGA"
 STEP_SIZE = 0.25
 SIZES = ((3, 2), (4, 1), (2, 4))
 NUM_STEPS = 40

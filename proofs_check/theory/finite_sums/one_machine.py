@@ -33,6 +33,7 @@ from proofs_check.theory.finite_sums import planted, runs
 from proofs_check.watched import Watched
 
 ID = "FS:I2"
+NAME = "ADSAGA on one machine"
 STEP_SIZE = 0.15
 NUM_FUNCTIONS = 6
 START = np.array([1.0, -2.0, 0.5])

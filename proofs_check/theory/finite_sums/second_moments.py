@@ -38,6 +38,7 @@ from proofs_check.trajectory import norms_sq
 from proofs_check.watched import Watched
 
 ID = "FS:P1"
+NAME = "second moments on least squares"
 STEP_SIZE = 0.2
 NUM_STEPS = 40
 SIZES = ((3, 2, 2), (2, 3, 1))

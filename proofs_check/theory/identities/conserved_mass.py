@@ -46,6 +46,7 @@ from proofs_check.record import Hypothesis
 from proofs_check.theory.identities import late_layers, unsent_and_undelivered, unsent_and_unseen
 
 ID = "EC:I11"
+NAME = "conservation of mass"
 tried = claims.tried("rational", losing=("rational",))
 
 ACCOUNTS = (

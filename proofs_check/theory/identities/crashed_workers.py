@@ -32,6 +32,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.theory.identities.missing_gradients import messages
 
 ID = "EC:I4"
+NAME = "views after crashes"
 
 
 def crashes_alone(algorithm: Algorithm) -> bool:

@@ -22,6 +22,7 @@ from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 
 ID = "EC:I1"
+NAME = "global step"
 tried = claims.tried("rational", losing=("rational",))
 
 

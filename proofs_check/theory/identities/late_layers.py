@@ -27,6 +27,7 @@ from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 
 ID = "EC:I10"
+NAME = "late layers"
 tried = claims.tried("rational", applies_to=cases.has_layer_barrier)
 
 

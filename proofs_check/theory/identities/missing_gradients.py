@@ -27,6 +27,7 @@ from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 
 ID = "EC:I2"
+NAME = "missing gradients"
 
 
 def reads_are_stale(algorithm: Algorithm) -> bool:

@@ -25,6 +25,7 @@ from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 
 ID = "EC:I12"
+NAME = "polarisation identity"
 tried = claims.tried("rational", seeds=("nonconvex_logistic",))
 
 

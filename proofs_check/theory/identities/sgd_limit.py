@@ -37,6 +37,7 @@ from proofs_check.trajectory import Trajectory
 from proofs_check.two_samples import Coefficients
 
 ID = "EC:I16"
+NAME = "SGD limit"
 
 OBJECTIVES = ("quadratic", "log_cosh", "rational")
 

@@ -24,6 +24,7 @@ from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, Side, norms_sq
 
 ID = "EC:I13"
+NAME = "squared distance after a step"
 _NAMES = ("rational", "quadratic")
 tried = claims.tried(*_NAMES, losing=_NAMES, seeds=("quadratic",))
 

@@ -24,6 +24,7 @@ from proofs_check.claims import Bug, Bugs, Claim
 from proofs_check.theory.identities.missing_gradients import messages
 
 ID = "EC:I3"
+NAME = "substituted gradients"
 tried = claims.tried(
     "rational",
     seeds=("nonconvex_logistic",),

@@ -30,6 +30,7 @@ from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 
 ID = "EC:I6"
+NAME = "unseen writes"
 
 
 def writes_are_unseen(algorithm: Algorithm) -> bool:

@@ -34,6 +34,7 @@ from proofs_check.record import Hypothesis
 from proofs_check.theory.identities.unsent_memory import held_back
 
 ID = "EC:I8"
+NAME = "error feedback over channels"
 
 
 def remembers_behind_channels(algorithm: Algorithm) -> bool:

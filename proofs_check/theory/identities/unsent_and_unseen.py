@@ -31,6 +31,7 @@ from proofs_check.claims import Array, Bugs, Claim, Run
 from proofs_check.theory.identities import unseen_writes
 
 ID = "EC:I9"
+NAME = "error feedback in shared memory"
 
 
 def has_both(algorithm: Algorithm) -> bool:

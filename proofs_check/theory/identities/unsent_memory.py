@@ -31,6 +31,7 @@ from proofs_check import cases, claims, planted
 from proofs_check.claims import Array, Bugs, Claim, Run
 
 ID = "EC:I7"
+NAME = "error memory in the view"
 
 
 def has_error_feedback(algorithm: Algorithm) -> bool:

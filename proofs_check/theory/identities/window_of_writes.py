@@ -25,6 +25,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.theory.identities.unseen_writes import writes_are_unseen
 
 ID = "EC:P5"
+NAME = "window of writes"
 tried = claims.tried("linear", "rational", "quadratic", applies_to=writes_are_unseen)
 
 

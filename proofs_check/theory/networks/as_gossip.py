@@ -30,6 +30,7 @@ from proofs_check.theory.networks import runs
 from proofs_check.watched import Watched
 
 ID = "CH:I2"
+NAME = "gossip between estimates"
 
 FIRST, SECOND = {"consensus_step_size": 1.0}, {"consensus_step_size": 1.0, "quantize_first": False}
 

@@ -32,6 +32,7 @@ from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
 ID = "CH:I1"
+NAME = "compressed gossip preserves the mean"
 
 TOP_K = {"compressor": compressors.top_k(0.25), "consensus_step_size": 0.4}
 PARTS: Mapping[str, Mapping[str, Any]] = {

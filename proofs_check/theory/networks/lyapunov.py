@@ -47,6 +47,7 @@ from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
 ID = "CH:P1"
+NAME = "consensus of compressed gossip"
 
 NUM_COORDINATES = 8
 NUM_STEPS = 60

@@ -35,6 +35,7 @@ from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
 ID = "PS:I1"
+NAME = "mass in push-sum"
 
 PARTS: Mapping[str, Mapping[str, Any]] = {
     "one peer": {},

@@ -28,6 +28,7 @@ from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 
 ID = "EC:P10"
+NAME = "barrier rule"
 
 
 def _barrier(algorithm: Algorithm) -> Barrier | None:

@@ -23,6 +23,7 @@ from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 
 ID = "EC:P3"
+NAME = "co-coercivity"
 tried = claims.tried("isotropic", "rational", "log_cosh", seeds=("nonconvex_logistic", "quadratic"))
 
 

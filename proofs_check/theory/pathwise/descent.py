@@ -25,6 +25,7 @@ from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 
 ID = "EC:P1"
+NAME = "descent lemma"
 tried = claims.tried("isotropic", "rational", "log_cosh", seeds=("nonconvex_logistic", "quadratic"))
 
 

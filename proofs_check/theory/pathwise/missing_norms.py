@@ -28,6 +28,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
 
 ID = "EC:P4"
+NAME = "norms of missing messages"
 
 
 def _is_whole(algorithm: Algorithm) -> bool:

@@ -23,6 +23,7 @@ from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.claims import Bug, Bugs, Claim
 
 ID = "EC:P8"
+NAME = "number of missing messages"
 
 
 def has_delay(algorithm: Algorithm) -> bool:

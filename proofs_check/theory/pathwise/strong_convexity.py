@@ -26,6 +26,7 @@ from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 
 ID = "EC:P9"
+NAME = "strong convexity"
 tried = claims.tried("isotropic", "quadratic", "log_cosh", seeds=("quadratic",))
 
 

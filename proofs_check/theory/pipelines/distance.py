@@ -28,6 +28,7 @@ from proofs_check.theory.pipelines.late_leaves import has_late_leaves, leaf_dela
 from proofs_check.trajectory import norms_sq
 
 ID = "PL:E1"
+NAME = "bound for pipelines"
 tried = claims.tried("linear", "rational", "quadratic", applies_to=has_late_leaves)
 
 

@@ -40,6 +40,7 @@ from proofs_check import planted, settings, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 
 ID = "PL:I2"
+NAME = "prediction as error feedback"
 
 DELAYS = (3, 0, 1)
 """τ_ℓ of three leaves."""

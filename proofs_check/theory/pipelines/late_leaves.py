@@ -29,6 +29,7 @@ from proofs_check.cases import Case
 from proofs_check.claims import Array, Bugs, Claim, Run
 
 ID = "PL:I1"
+NAME = "late leaves"
 
 
 def has_late_leaves(algorithm: Algorithm) -> bool:

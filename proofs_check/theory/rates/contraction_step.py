@@ -39,6 +39,7 @@ from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
 from proofs_check.theory.rates import steps
 
 ID = "EC:X3"
+NAME = "contraction in one step"
 _NAMES = ("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
 tried = claims.tried(*_NAMES, losing=_NAMES, seeds=("quadratic",))
 

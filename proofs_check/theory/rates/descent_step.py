@@ -37,6 +37,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.theory.rates import steps
 
 ID = "EC:X2"
+NAME = "descent in one step"
 _NAMES = ("isotropic", "rational", "quadratic")
 tried = claims.tried(*_NAMES, losing=_NAMES, seeds=("nonconvex_logistic",))
 

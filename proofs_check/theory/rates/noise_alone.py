@@ -36,6 +36,7 @@ from proofs_check.theory.identities.unsent_memory import has_error_feedback
 from proofs_check.theory.rates import nonconvex, steps
 
 ID = "EC:E1'"
+NAME = "rate with unbounded gradients"
 
 STEP_SIZE = 0.01
 """α: below every cap here; the cap for error feedback is the smallest."""

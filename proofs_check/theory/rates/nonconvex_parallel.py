@@ -37,6 +37,7 @@ from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.rates import nonconvex
 
 ID = "EC:T2.2"
+NAME = "non-convex rate, parallel steps"
 CLAIMS = nonconvex.forms(claims.prescribed("√(n/T)", lambda run: (run.num_workers / run.num_steps) ** 0.5))
 
 

@@ -33,6 +33,7 @@ from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.rates import nonconvex
 
 ID = "EC:T2.1"
+NAME = "non-convex rate, single steps"
 CLAIMS = nonconvex.forms(claims.prescribed("1/√T", lambda run: run.num_steps**-0.5))
 
 

@@ -40,6 +40,7 @@ from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.rates import convex
 
 ID = "EC:T2.4"
+NAME = "strongly convex rate, parallel steps"
 CLAIMS = convex.forms("2 log(T n) / (c T)", "final")
 
 

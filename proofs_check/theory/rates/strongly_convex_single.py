@@ -38,6 +38,7 @@ from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.rates import convex
 
 ID = "EC:T2.3"
+NAME = "strongly convex rate, single steps"
 CLAIMS = convex.forms("2 log T / (c T)", "paper, final")
 
 

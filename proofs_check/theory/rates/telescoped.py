@@ -45,6 +45,7 @@ from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
 from proofs_check.theory.rates import contraction_step, convex, nonconvex, steps
 
 ID = "EC:X7"
+NAME = "rates with measured distances"
 
 
 def sharp_slopes(run: Run) -> Array:

@@ -34,6 +34,7 @@ from proofs_check.theory.rounds import runs
 from proofs_check.watched import Watched
 
 ID = "RO:I2"
+NAME = "two levels as DiLoCo"
 STEP_SIZE, MOMENTUM = 0.7, 0.9
 NESTEROV = optax.sgd(STEP_SIZE, momentum=MOMENTUM, nesterov=True)
 FORMS: Mapping[str, Mapping[str, Any]] = {

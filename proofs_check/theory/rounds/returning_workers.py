@@ -33,6 +33,7 @@ from proofs_check.theory.rounds import runs
 from proofs_check.watched import Watched
 
 ID = "RO:I1"
+NAME = "returning workers"
 MIN_MEMBERS = 2
 WITHOUT_ONE = [[True] * (runs.NUM_WORKERS - 1) + [False]]
 

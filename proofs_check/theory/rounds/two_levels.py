@@ -34,6 +34,7 @@ from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.watched import Watched
 
 ID = "RO:E1"
+NAME = "bound for two levels"
 STEP_SIZE = 0.25
 SIZES = ((3, 6, 3, 4), (2, 4, 2, 3), (1, 3, 4, 2))
 """G, n, H₁ and H₂."""

@@ -36,6 +36,7 @@ from proofs_check.theory.stale_gradients.runs import Levels
 from proofs_check.theory.stale_gradients.settings import QUADRATICS
 
 ID = "SG:P2"
+NAME = "descent with stale gradients"
 tried = runs.tried
 
 

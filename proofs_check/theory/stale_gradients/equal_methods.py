@@ -51,6 +51,7 @@ from proofs_check.theory.stale_gradients.settings import Setting
 from proofs_check.watched import Watched
 
 ID = "SG:I2"
+NAME = "special cases of K-async"
 
 NUM_WORKERS = 4
 NUM_RUNS = 4

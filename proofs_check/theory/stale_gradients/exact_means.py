@@ -37,6 +37,7 @@ from proofs_check.theory.stale_gradients.runs import Levels
 from proofs_check.theory.stale_gradients.settings import QUADRATICS
 
 ID = "SG:I1"
+NAME = "exact means on a quadratic"
 
 
 def tried() -> Iterator[Recording]:

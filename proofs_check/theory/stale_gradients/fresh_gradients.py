@@ -35,6 +35,7 @@ from proofs_check.theory.stale_gradients import runs, settings
 from proofs_check.theory.stale_gradients.runs import Levels
 
 ID = "SG:P1"
+NAME = "gradient norms at stale views"
 
 SETTING = settings.QUADRATICS["asynchronous, from the optimum"]
 """Gradients at old views are small here."""

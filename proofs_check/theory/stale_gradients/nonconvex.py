@@ -33,6 +33,7 @@ from proofs_check.theory.stale_gradients.runs import Levels
 from proofs_check.theory.stale_gradients.settings import QUADRATICS, Setting
 
 ID = "SG:T2"
+NAME = "non-convex rate, K of n"
 
 LABELS = ("K-sync, twice as fast", "asynchronous", "K-async", "K-batch-async", "asynchronous, from the optimum")
 NONCONVEX = tuple(

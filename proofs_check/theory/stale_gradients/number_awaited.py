@@ -50,6 +50,7 @@ from elastic_jax import clocks, schedules
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 
 ID = "SG:X2"
+NAME = "choice of K"
 
 Times = Callable[[Any, int], Any]
 """`times(K, n)`: T(K), seconds of an update."""

@@ -37,6 +37,7 @@ from proofs_check.theory.stale_gradients.settings import Setting
 from proofs_check.theory.stale_gradients.strongly_convex import after, unrolled
 
 ID = "SG:X1"
+NAME = "step size limit of K-async"
 
 CORRECTED = 1 / 2
 """α L at the corrected limit; at the printed one it is K/2."""

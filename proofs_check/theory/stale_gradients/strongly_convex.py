@@ -35,6 +35,7 @@ from proofs_check.theory.stale_gradients.runs import Levels
 from proofs_check.theory.stale_gradients.settings import QUADRATICS
 
 ID = "SG:T1"
+NAME = "strongly convex rate, K of n"
 tried = runs.tried
 
 

@@ -40,6 +40,7 @@ from proofs_check.theory.stale_gradients.settings import Setting
 from proofs_check.watched import Watched
 
 ID = "SG:I3"
+NAME = "staleness thresholds"
 
 NUM_WORKERS = 6
 SETTING = Setting("ringmaster_sgd", NUM_WORKERS, 1, 0.15)

@@ -51,6 +51,7 @@ from proofs_check.theory.stale_gradients.settings import Setting
 from proofs_check.trajectory import Trajectory, norms_sq
 
 ID = "SG:T3"
+NAME = "variable step size"
 
 SETTINGS: Mapping[str, tuple[Setting, float]] = {
     "asynchronous": (Setting("k_async_sgd", 8, 1, 0.5), 0.02),

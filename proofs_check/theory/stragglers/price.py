@@ -32,6 +32,7 @@ from proofs_check.theory.stragglers import rounds
 from proofs_check.theory.stragglers.rounds import Round
 
 ID = "LS:X3"
+NAME = "variance of the layer correction"
 
 
 def squared_step(run: Round) -> np.ndarray:

@@ -30,6 +30,7 @@ from proofs_check.theory.stragglers import rounds
 from proofs_check.theory.stragglers.rounds import Round
 
 ID = "LS:X2"
+NAME = "shrunken layer steps"
 
 
 def mean_of_shares(run: Round) -> np.ndarray:

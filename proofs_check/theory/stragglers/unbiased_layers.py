@@ -32,6 +32,7 @@ from proofs_check.theory.stragglers import rounds
 from proofs_check.theory.stragglers.rounds import Round
 
 ID = "LS:X1"
+NAME = "unbiased layers"
 tried = partial(rounds.every, is_corrected=True)
 
 

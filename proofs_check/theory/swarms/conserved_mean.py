@@ -27,6 +27,7 @@ from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import Turns
 
 ID = "SW:I2"
+NAME = "meetings preserve the mean"
 tried = turns.every
 
 

@@ -41,6 +41,7 @@ from proofs_check.theory.swarms.turns import DIM, NUM_WORKERS, SECOND_MOMENT, TA
 from proofs_check.trajectory import norms_sq
 
 ID = "SW:T1"
+NAME = "rate of SwarmSGD"
 NUM_SEEDS = 40
 NUM_TURNS = 1500
 STEP_SIZE = 0.1

@@ -38,6 +38,7 @@ from proofs_check.theory.swarms import turns
 from proofs_check.theory.swarms.turns import Turns
 
 ID = "SW:Q2"
+NAME = "error of a quantised swarm"
 NUM_LEVELS = 2**10
 DISTANCE = 2.0
 NUM_SEEDS = 200

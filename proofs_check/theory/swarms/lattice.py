@@ -47,6 +47,7 @@ from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.record import Hypothesis
 
 ID = "SW:Q1"
+NAME = "lattice quantiser"
 
 NUM_DRAWS = 4096
 DISTANCE = 0.25

@@ -29,6 +29,7 @@ from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import Turns
 
 ID = "SW:I3"
+NAME = "one-sided averaging"
 START = 2.0 + np.arange(turns.NUM_WORKERS)[:, None] + np.random.default_rng(0).random((turns.NUM_WORKERS, turns.DIM))
 
 

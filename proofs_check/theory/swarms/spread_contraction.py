@@ -35,6 +35,7 @@ from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import Turns
 
 ID = "SW:P1"
+NAME = "contraction of the potential"
 NUM_WORKERS = 8
 NUM_SEEDS = 4000
 

@@ -30,6 +30,7 @@ from proofs_check.theory.swarms.turns import Turns
 from proofs_check.trajectory import norms_sq
 
 ID = "SW:I1"
+NAME = "potential after a meeting"
 tried = turns.every
 
 

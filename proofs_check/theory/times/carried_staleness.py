@@ -43,6 +43,7 @@ from proofs_check.theory.times import machine
 from proofs_check.theory.times.machine import NUM_WORKERS
 
 ID = "TI:I2"
+NAME = "staleness of views"
 
 NUM_SEEDS = 4
 NUM_STEPS = 120

@@ -49,6 +49,7 @@ from proofs_check.theory.times import machine, planted
 from proofs_check.theory.times.machine import NUM_WORKERS, Run
 
 ID = "TI:I1"
+NAME = "conservation of staleness"
 
 NUM_ROUNDS = 150
 NUM_SEEDS = 2

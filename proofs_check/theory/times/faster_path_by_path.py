@@ -42,6 +42,7 @@ from proofs_check.theory.times import machine, planted
 from proofs_check.theory.times.machine import NUM_AWAITED, NUM_WORKERS, Plant
 
 ID = "TI:R2"
+NAME = "batch variants are faster"
 
 NUM_ROUNDS = 200
 NUM_SEEDS = 4

@@ -33,6 +33,7 @@ from proofs_check.theory.times import machine, planted
 from proofs_check.theory.times.machine import NUM_WORKERS, Run
 
 ID = "TI:S2"
+NAME = "share of fresh gradients"
 
 CLOCKS = ("exponential", "shifted exponential", "gamma", "uniform", "hyper-exponential", "Weibull, new shorter")
 

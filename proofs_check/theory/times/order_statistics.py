@@ -49,6 +49,7 @@ from proofs_check import cases, trajectory
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 
 ID = "TI:M1"
+NAME = "order statistics"
 
 SIZES = (1, 2, 6)
 """Values of n."""

@@ -47,6 +47,7 @@ from proofs_check.theory.times import machine, planted
 from proofs_check.theory.times.machine import NUM_WORKERS, Plant, Run
 
 ID = "TI:R1"
+NAME = "time per update"
 
 CLOCKS = {
     "k_sync": ("exponential", "shifted exponential", "hyper-exponential", "Pareto"),

@@ -39,6 +39,7 @@ from proofs_check.theory.times import machine, planted
 from proofs_check.theory.times.machine import NUM_AWAITED, NUM_ROUNDS, NUM_SEEDS, NUM_WORKERS, Plant, Run
 
 ID = "TI:S1"
+NAME = "distribution of staleness"
 
 RAREST = 0.002
 """Rarer ages are not counted: their counts are too small for a normal approximation."""
