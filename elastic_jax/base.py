@@ -287,7 +287,7 @@ class Algorithm(NamedTuple):
     """The messages that workers wait for."""
     extra_traffic: str | None = None
     """Why the devices of a mesh exchange more than the method sends, and more than one dense average, if they must. The
-    law of traffic then asks that they do; see docs/devices.md."""
+    law of traffic then asks that they do; see docs/cost.md."""
     extra_cost: str | None = None
     """Why the work of a step grows with the number of workers, or with the longest delay, times the size of the model,
     if it must. The law of cost then asks that it does; see docs/cost.md."""

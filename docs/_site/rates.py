@@ -25,11 +25,20 @@ Each method is run with the largest step size that the rate allows. Unless the t
 smooth with $L = 1$, gradients are exact, and strongly convex functions have $c = 0.1$, or 0.9 where the rate prescribes
 the step size for T steps. Functions have d = 4 parameters.
 
+| in the name of a form | meaning |
+|---|---|
+| sharp, proved | the constants of this project's proof |
+| published | the constants of the source, which was [read or is known at second hand](sources.md) |
+| paper as recalled | the shape of a paper's theorem as quoted from memory; the paper's own constants may differ |
+| a-priori B, measured B | B is the variant's declared bound, or is measured in the run |
+| any α, prescribed α | for every small enough step size, or for the one that the theorem chooses for T steps |
+| all heard | every step uses the gradients of all n workers; none is lost |
+
 | rate | form | functions | method | $\\alpha$ | T | n | measured / claimed |
 |---|---|---|---|---|---|---|---|
 """
 END = """
-`python -m proofs_check.worst_cases.stored EC:T2.2` searches again for the worst cases of a statement.
+`python -m proofs_check.worst_cases.stored EC:T2.2` searches again for the worst cases of the statement with this code.
 """
 
 

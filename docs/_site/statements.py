@@ -20,10 +20,11 @@ FOLDER = PAGE.with_suffix("")
 ID = re.compile(r"(?<![\[\w])[A-Z]{2}:[A-Z]+\d+(?:\.\d)?'?(?!\])")
 INTRODUCTION = """# Statements of the theory
 
-`elastic-jax prove` checks {number} statements numerically, at every step of many runs. Each has a name and a code, whose
-first letters [stand for its source](json.md#ids-of-statements). In the terminal, `elastic-jax prove --list staleness` finds
-those about a word, a family or a paper, such as SwarmSGD; `elastic-jax prove --list EC:E2` shows the bound for stale
-reads with its proof, and `elastic-jax prove EC:E2` checks it ([how to read the result](proof_page.md)).
+`elastic-jax prove` checks {number} statements numerically, at every step of many runs. Each has a name, and a
+code whose first letters [stand for its source](json.md#ids-of-statements). In the terminal,
+`elastic-jax prove --list staleness` finds those about a word, a family or a paper, such as SwarmSGD;
+`elastic-jax prove --list EC:E2` shows the bound for stale reads with its proof, and `elastic-jax prove EC:E2` checks it
+([how to read the result](proof_page.md)).
 
 | family | about | statements |
 |---|---|---|

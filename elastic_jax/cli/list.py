@@ -33,7 +33,7 @@ class List:
     """Write {"variants": [{name, family, module, usual_name, paper, mark}], "presets": [{name, usual_name, variant,
     paper, equals, mark}]} to this file. The mark says how the paper is known: read, second hand or recalled."""
     write_tables: bool = False
-    """Update the tables in docs/variants.md, docs/presets.md and docs/devices.md of this directory."""
+    """Update the tables in docs/variants.md, docs/presets.md and docs/cost.md of this directory."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return {"variants": [...], "presets": [...]} and status 0."""
@@ -55,7 +55,7 @@ class List:
             of_presets.add_row(*preset[:3], _cited(preset))
         page().print(table, of_presets)
         if self.write_tables:
-            for name, updated in {"variants": with_table, "presets": with_presets, "devices": with_traffic}.items():
+            for name, updated in {"variants": with_table, "presets": with_presets, "cost": with_traffic}.items():
                 file = Path(f"docs/{name}.md")
                 if updated is with_table or file.exists():
                     file.write_text(updated(file.read_text(encoding="utf-8")), encoding="utf-8")

@@ -12,8 +12,7 @@ the reason. For statements that need many runs, or ∇f on all data at every vie
 
 Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
 
-Cost: a few passes over the active rows, less than one additional gradient of a CNN. With `asynchronous_sgd` on CIFAR-10
-and 8 workers of 32 images, a step and its compilation take 1.2 times the processor time (medians of 12 chunks).
+Cost: a few passes over the active rows, less than one additional gradient of a CNN.
 """
 
 from __future__ import annotations

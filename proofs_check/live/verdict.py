@@ -18,7 +18,7 @@ CAPTION = f"""\
 claimed. For an equality it is the difference of both sides / the largest error that rounding explains. This error is
 ({rounding.ALLOWANCE} + 2 · terms of its sums) · eps · the largest magnitude in a leaf of x, the state and the updates;
 eps is 1.2e-07 in float32. In sums that are updated in every step, the errors of all steps add up. Skipped checks are
-not made."""
+not made.""".replace("\n", " ")
 
 
 STATEMENTS = {"EC:P4": "EC:X1", "EC:X, EC:T": "other EC:X, EC:T"}

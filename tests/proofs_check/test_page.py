@@ -101,11 +101,11 @@ def test_the_page_is_self_contained(whole):
 
 @pytest.mark.slow
 def test_an_article_has_the_whole_docstring_of_its_statement(whole):
-    """No line of the docstring is missing from the page."""
+    """No line of the docstring is missing from the page; the first has the name beside the id."""
     parsed = Parsed(whole)
     for id, module in STATEMENTS.items():
         text = plain(parsed.texts[anchor(id)])
-        for line in module.__doc__.strip().rstrip(".").splitlines():
+        for line in module.__doc__.replace(id, f"{id} ({module.NAME})", 1).strip().rstrip(".").splitlines():
             assert plain(line).rstrip(".") in text, (id, line)
 
 

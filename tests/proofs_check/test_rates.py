@@ -57,7 +57,7 @@ def test_the_stored_worst_case_of_a_rate_does_not_exceed_it(rate):
     closest = stored.closest(rate)
     assert closest is not None, "python -m proofs_check.worst_cases.stored searches for it"
     assert closest.check.verdict == "holds"
-    cells = (f"[{rate.id}]", f"| {listing.form(rate.id, closest.form)} | ", f"`{rate.variant}`")
+    cells = (f"[{rate.id} (", f"| {listing.form(rate.id, closest.form)} | ", f"`{rate.variant}`")
     [shown] = [line for line in PAGE.splitlines() if all(cell in line for cell in cells)]
     assert ("exact" in shown.split("|")[-2]) == closest.is_exact
     ratio = float(shown.split("|")[-2].partition(",")[0].strip(" *"))
