@@ -103,7 +103,7 @@ class Config(Network):
     """For vgg: periods of both families in figure 6."""
 
     def replaced(self) -> Config | None:
-        """Return the configuration with which older folders of size paper go on."""
+        """Return the configuration with which older folders of size paper continue."""
         return EARLIER_PAPER if self == SIZES["paper"] else None
 
 
@@ -162,7 +162,7 @@ def on_vgg(config: Config, run_dir: Path) -> list[Result]:
         for period in config.zeta_periods
     )
     rows = cooperative_figures.train(config, shown | {"6": [(way, config.network_step_size) for way in both]}, run_dir)
-    timed = [
+    timed: list[Result] = [
         {**row, "figure": figure, "minutes": (row["epoch"] + 1) * epoch_minutes(config, row["period"])}
         for by_epochs, figure in (("5a", "5c"), ("5b", "5d"))
         for row in rows
@@ -353,8 +353,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for labels, own in crossings(results, config).by(*names).items()
     ]
     caption = "when the shorter period stays ahead, in compute times of a step; simultaneous bands; (expected)"
-    beside = cooperative_figures.table(results.where(problem=VGG), config)
-    return [tables.titled(lines, title="crossings", caption=caption), *beside]
+    compared = cooperative_figures.table(results.where(problem=VGG), config)
+    return [tables.titled(lines, title="crossings", caption=caption), *compared]
 
 
 def in_words(row: Result) -> str:

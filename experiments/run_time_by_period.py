@@ -41,7 +41,7 @@ FITTED = ((0.04, 1), (0.04, 24))
 """Step size and period of the runs that determine clock and link."""
 NUM_WORKERS, NUM_STEPS = 8, 9800
 BITS = 32 * 14_724_042
-"""Of the parameters of `problems.vgg` for CIFAR-10."""
+"""Size of the parameters of `problems.vgg` for CIFAR-10."""
 TOLERANCE = 0.1
 """Minutes; the paper's two runs with τ = 24 differ by 0.08."""
 

@@ -225,7 +225,7 @@ IN_PROBLEMS = {
     "positions": NOT_A_NAME,
     "norm": NOT_A_NAME,
     **dict.fromkeys(("channels", "widths"), NOT_INTEGERS),
-    "depth": NOT_A_COUNT | st.sampled_from([0, 4, 9, 11, 18, 21]),
+    "depth": NOT_A_COUNT | st.sampled_from([0, 4, 9, 17, 18, 21]),
     "width": NOT_A_COUNT | st.none(),
     **dict.fromkeys(("init", "loss"), NOT_A_FUNCTION | st.none()),
     **dict.fromkeys(("measure", "test_measure", "prepare"), NOT_A_FUNCTION),
@@ -242,7 +242,7 @@ def valid(build, name):
     dataset = SENTENCES if "is_tied" in takes else WINDOWS if "positions" in takes else IMAGES
     given = {"num_workers": 2, "dataset": dataset, "batch_size": 2}
     given |= {
-        "depth": 8 if "width" in takes else 10,
+        "depth": 8 if "width" in takes else 16,
         "module": nn.Dense(2),
         "init": print,
         "loss": print,

@@ -149,6 +149,18 @@ def test_an_anchor_that_keeps_up_at_the_edge_of_stability_fails_in_size_and_in_o
     ] * 2
 
 
+def test_the_band_of_an_accuracy_ends_at_100():
+    run = {
+        "figure": "5a",
+        "curve": "τ = 1",
+        "family": "local",
+        "loss": np.ones((2, 200)),
+        "accuracy": np.array([80.0, 99.0]),
+    }
+    [table] = cooperative_figures.table(Results([run]), error_floors.Config())
+    assert table.lines[-1] == ["5e", "τ = 1", "test accuracy", "89.5 [0, 100]", "92.4"]
+
+
 def test_minutes_in_the_figure_are_the_published_ones():
     for period in (1, 4, 24):
         ours = 200 * error_runtime_trade_off.epoch_minutes(error_runtime_trade_off.SIZES["paper"], period)

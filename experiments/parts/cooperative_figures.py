@@ -56,7 +56,7 @@ AS_PUBLISHED: dict[str, Any] = {
 STRETCHES = (range(90, 100), range(190, 200))
 """The epochs that are judged: those before the first drop, and the last ones."""
 TOLERANCE = 0.4
-"""Of the logarithm of a loss, a factor of 1.5. The paper's own runs differ by a factor of 1.4: before the first drop,
+"""Tolerance of ln(loss), a factor of 1.5. The paper's own runs differ by a factor of 1.4: before the first drop,
 synchronous SGD has a loss of 0.066 in figure 3b, and of 0.094 in figure 6."""
 POINTS = 1.0
 """Tolerance of a test accuracy, in percentage points; the six published ones are within 0.7."""
@@ -206,9 +206,13 @@ def claims(results: Results) -> list[Claim]:
 
 
 def table(results: Results, config: Network) -> list[tables.Titled]:
-    """Show our values beside the published ones; nothing if there are none."""
-    lines = [{name: row[name] for name in row if name != "family"} for row in compared(results)]
-    caption = "beside the figures of Cooperative SGD; 95 % bands"
+    """Show our values next to the published ones; nothing if there are none."""
+    lines = [
+        {name: row[name] for name in ("figure", "curve", "value")}
+        | {"ours": bands.of_metric(row["value"], row["ours"]), "published": row["published"]}
+        for row in compared(results)
+    ]
+    caption = "compared with the figures of Cooperative SGD; 95 % bands"
     return [tables.titled(lines, title=f"VGG-16, {config.num_network_seeds} seeds", caption=caption)] if lines else []
 
 
