@@ -27,7 +27,7 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._methods import cuts, view_gaps
-from elastic_jax.laws import cost, quick_keys, runs, settings, traffic
+from elastic_jax.laws import cost, dependence, quick_keys, runs, settings, traffic
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module
 from elastic_jax.laws.cases import Case as Case
 from elastic_jax.laws.runs import DoesNotApply as DoesNotApply
@@ -581,7 +581,8 @@ def law_period(case: Case) -> None:
 
     If a variant marks a field of its `State` as `Learnt`, it keeps adding what it learnt then, by the same amount in
     each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D, and with `first_exchange` they begin at that
-    step. Gradients that are averaged, in a warm-up or in a group, are seen at once.
+    step. Gradients that are averaged, in a warm-up or in a group, are seen at once. A worker's own updates may have
+    traces of others at any time, for example from moments that are averaged with other periods.
     """
     given = dict(case.arguments)
     if given.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
@@ -591,19 +592,17 @@ def law_period(case: Case) -> None:
     if period is None:
         raise DoesNotApply("the variant does not have a period here")
     info = runs.run(case).batch(runs.ROLL_CALL).info
-    views: dict[int, list[np.ndarray]] = {worker: [] for worker in range(case.num_workers)}
-    for t in range(runs.NUM_STEPS):
-        for view, worker in zip(info.views[t], info.workers[t].tolist(), strict=True):
-            if worker >= 0:
-                views[worker].append(np.delete(view, worker // size * size + np.arange(size)))
     goes_on = case.has_mark(base.Learnt)
-    changes = {
-        (worker, int(own))
-        for worker, rows in views.items()
-        if len(rows) > 1
-        for own in _changes(np.array(rows), goes_on=goes_on)
-        if own > given.get("warmup_steps", 0)
-    }
+    changes, exchanges = set[tuple[int, int]](), set[tuple[int, int]]()
+    for worker in range(case.num_workers):
+        group, is_own = worker // size * size + np.arange(size), info.workers == worker
+        views, updates = (np.delete(rows[is_own], group, axis=1) for rows in (info.views, info.updates))
+        moves = np.diff(views, axis=0)
+        seen = {own for own in _changes(moves, goes_on=goes_on) if own > given.get("warmup_steps", 0)}
+        changes |= {(worker, own) for own in seen}
+        beside = (moves - updates[:-1]) / np.abs(views).max(initial=1)
+        exchanges |= {(worker, own) for own in _changes(beside, goes_on=goes_on) if own in seen}
+    changes = exchanges or changes  # if updates are the only way in which others are seen, they must keep the period
     if isinstance(period, periods.Period):
         ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first)
         early = sorted((worker, own) for worker, own in changes if own not in ends and own - goes_on not in ends)
@@ -617,18 +616,21 @@ def law_period(case: Case) -> None:
         since = {(i, own): own - arrivals[:, i] for i, own in changes}
         early = sorted(at for at, steps in since.items() if np.all((steps < 0) | (steps % lengths[at[0]] > goes_on)))
         needed = lengths + (first or 0)
-        if not changes and sum(len(views[worker]) > needed[worker] for worker in views) < min(2, case.num_workers):
+        num_taken = np.bincount(info.workers[info.workers >= 0], minlength=case.num_workers)
+        if not changes and np.sum(num_taken > needed) < min(2, case.num_workers):
             raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
-    assert not early, f"others become visible to (worker, after its steps) {early}, which are not {what}"
+    assert not early, (
+        f"others become visible to (worker, after its steps) {early}, which are not {what}; in between, a view may "
+        "move only by the worker's `updates` in `base.info`, and by a constant from a field marked `Learnt[...]`"
+    )
     assert changes or case.num_workers == 1 or given.get("merge") == 1, "workers never learn of each other"
 
 
-def _changes(rows: np.ndarray, *, goes_on: bool) -> np.ndarray:
-    """Return the steps after which the rows [t, d] change, or, with `goes_on`, change by a different amount."""
-    moves = np.diff(rows, axis=0)
+def _changes(moves: np.ndarray, *, goes_on: bool) -> list[int]:
+    """Return the steps whose moves [t, d] are not 0, or, with `goes_on`, differ from those of the step before."""
     if goes_on:
-        moves = np.abs(np.diff(moves, axis=0, prepend=0 * moves[:1])) > runs.ROUNDING
-    return np.flatnonzero(moves.any(axis=1)) + 1
+        moves = np.diff(moves, axis=0, prepend=0 * moves[:1])
+    return [int(step) + 1 for step in np.flatnonzero(np.any(~(np.abs(moves) <= runs.ROUNDING), axis=1))]
 
 
 def law_bits(case: Case) -> None:
@@ -683,6 +685,19 @@ def law_bits(case: Case) -> None:
     assert messages.min() >= 0
     assert messages.max() <= max(1, case.num_workers), f"{messages.max()} messages of one worker in one step"
     assert messages.max() > 0, "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
+
+
+def law_dependence(case: Case) -> None:
+    """A step in which the state of a worker begins to depend on another worker has sent bits, and enough of them.
+
+    One worker's gradients are changed, and the views of the others and their rows of all `Stacked` fields are watched.
+    These stay the same until bits are sent, and then change in no more independent ways than the bits have room for
+    numbers. So a field that is averaged without being counted is found even if others are sent in the same step.
+    """
+    if case.build().num_workers == 1:
+        raise DoesNotApply("there is only one worker")
+    fault = next(dependence.faults(case), None)
+    assert fault is None, f"{fault}; add all that a worker sends to `bits_sent` of `base.info`"
 
 
 def law_traffic(case: Case) -> None:
@@ -783,5 +798,5 @@ IN_ALL_CASES = (
         law_delays,
         law_period,
     ),
-    *(law_oblivious_schedule, law_bits, law_bytes),
+    *(law_oblivious_schedule, law_bits, law_dependence, law_bytes),
 )

@@ -1,8 +1,9 @@
-"""The run that all laws read: one compiled program, vectorised over settings and seeds."""
+"""The run that all laws read: one compiled step, vectorised over settings and seeds."""
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -47,23 +48,22 @@ ROLL_CALL, FIRST_SAMPLES, OTHER_SAMPLES, BOUNDED = range(4)
 
 def simulate(algorithm: base.Algorithm, params: Any, keys: jax.Array, data: Any) -> tuple[Any, base.Info]:
     """Return x_0 ... x_T and the infos of one run, flattened."""
-    return _simulate_from(algorithm, algorithm.init(keys[0], params), keys, data)
-
-
-def _simulate_from(algorithm: base.Algorithm, state: Any, keys: jax.Array, data: Any) -> tuple[Any, base.Info]:
-    """Do the same as `simulate`, from a given state."""
-
-    def body(state: Any, t: jax.Array) -> tuple[Any, Any]:
-        state, info = algorithm.step(base.step_key(keys, t), state, data)
-        flat = {name: settings.flatten_rows(getattr(info, name)) for name in ("views", "grads", "updates")}
-        info = info._replace(**flat, shift=settings.flatten(info.shift))
-        return state, (settings.flatten(algorithm.global_params(state)), info)
-
+    state = algorithm.init(keys[0], params)
     start = settings.flatten(algorithm.global_params(state))
-    _, (after, infos) = lax.scan(body, state, jnp.arange(NUM_STEPS, dtype=jnp.int32))
+    steps = jnp.arange(NUM_STEPS, dtype=jnp.int32)
+    _, (after, infos) = lax.scan(lambda state, t: _step(algorithm, state, t, keys, data), state, steps)
     return jnp.concatenate([start[None], after]), infos
 
 
+def _step(algorithm: base.Algorithm, state: Any, t: jax.Array, keys: jax.Array, data: Any) -> tuple[Any, Any]:
+    """Return the state after step t, and x_{t+1} and the info, flattened."""
+    state, info = algorithm.step(base.step_key(keys, t), state, data)
+    flat = {name: settings.flatten_rows(getattr(info, name)) for name in ("views", "grads", "updates")}
+    info = info._replace(**flat, shift=settings.flatten(info.shift))
+    return state, (settings.flatten(algorithm.global_params(state)), info)
+
+
+@functools.cache
 def batch_of(num_workers: int) -> tuple[jax.Array, settings.Setting]:
     """Return the keys key[b, 2] and data [b, n, ...] of the batch."""
     quadratics = settings.quadratics(num_workers)
@@ -75,18 +75,32 @@ def batch_of(num_workers: int) -> tuple[jax.Array, settings.Setting]:
 
 
 @functools.lru_cache(maxsize=4)
+def programs(case: Case) -> tuple[Callable[..., Any], Callable[..., Any]]:
+    """Return `init(keys) -> (states, x_0)` and `step(states, t, keys, data) -> (states, (x, info))` for a batch.
+
+    The loop over steps is in Python, so that laws can run other batches of the same size without compiling again.
+    """
+    algorithm = case.build()
+
+    def init(keys: jax.Array) -> tuple[Any, jax.Array]:
+        state = algorithm.init(keys[0], settings.params())
+        return state, settings.flatten(algorithm.global_params(state))
+
+    step = jax.vmap(functools.partial(_step, algorithm), (0, None, 0, 0))
+    return jit_fast_compile(jax.vmap(init)), jit_fast_compile(step)
+
+
+@functools.lru_cache(maxsize=4)
 def run(case: Case) -> Run:
     """Return the run that all laws read; only the last few are cached, because tests proceed case by case."""
     keys, data = batch_of(case.num_workers)
-    algorithm = case.build()
-
-    def every(keys: jax.Array, data: Any) -> tuple[Any, base.Info]:
-        # initialise outside the loop, so that the whole state has a batch axis; otherwise, JAX traces the loop several
-        # times to find out which parts have one
-        states = jax.vmap(lambda keys: algorithm.init(keys[0], settings.params()))(keys)
-        return jax.vmap(functools.partial(_simulate_from, algorithm))(states, keys, data)
-
-    return Run(*jax.tree.map(np.asarray, jit_fast_compile(every)(keys, data)))
+    init, step = programs(case)
+    (states, start), results = init(keys), []
+    for t in range(NUM_STEPS):
+        states, result = step(states, np.int32(t), keys, data)
+        results.append(result)
+    after, info = jax.tree.map(lambda *leaves: np.stack(leaves, axis=1), *results)
+    return Run(np.concatenate([np.asarray(start)[:, None], after], axis=1), info)
 
 
 def agree(actual: Any, desired: Any, law: str, tolerance: float = ROUNDING, *, axes: str = "", hint: str = "") -> None:

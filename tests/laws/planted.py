@@ -92,6 +92,14 @@ def _view_too_old(build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
     )
 
 
+def _averages_unpaid(build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
+    def paid_late(old: Any, new: Any, info: base.Info) -> Any:
+        is_late = (old.num_steps > 0) & (old.num_steps % arguments["period"] == 0)
+        return new, info._replace(bits_sent=jnp.where(is_late, jnp.full_like(info.bits_sent, 384), 0))
+
+    return _after(paid_late, build, oracle, **arguments)
+
+
 def _clamped_delay(build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
     return build(oracle, **{**arguments, "delays": delays.constant(2)})
 
@@ -375,6 +383,7 @@ BUGS = [
     _bug("reads that hide their interest", laws.law_oblivious_schedule, "shared_memory_sgd", _as_it_is, **UNDECLARED),
     _bug("samples of the schedule", laws.law_oblivious_schedule, "parameter_server_sgd", _of_schedule),
     _bug("bits of the whole", laws.law_bits, "synchronous_sgd", partial(_after, _bits_of_the_whole), **TOP_K),
+    _bug("bits one step late", laws.law_dependence, "local_sgd", _averages_unpaid, period=3),
     _bug("weights sent for nothing", laws.law_bits, "push_sum_sgd", partial(_after, _bits_of_parameters_alone)),
     _bug("layers uncorrected (updates)", laws.law_updates, "layerwise_straggler_sgd", _not_corrected),
     _bug("layers uncorrected (mass)", laws.law_mass, "layerwise_straggler_sgd", _not_corrected),

@@ -172,6 +172,12 @@ def test_bits_are_those_declared_by_the_compressor(case):
     laws.law_bits(case)
 
 
+@over(CASES, SLOW_RUNS)
+def test_what_workers_learn_of_each_other_has_been_sent(case):
+    """No view and no row of the state depends on another worker's gradients more than its bits explain."""
+    laws.law_dependence(case)
+
+
 @over(CASES)
 def test_the_state_is_no_larger_than_declared(case):
     """Its size in bytes is at most the formula in its docstring."""
