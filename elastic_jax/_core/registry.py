@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import os
 import pkgutil
 import sys
 import traceback
@@ -49,12 +50,13 @@ def installed(group: str) -> dict[str, EntryPoint]:
     return {entry.name: entry for entry in entry_points(group=group)}
 
 
-def from_user(what: str) -> ModuleType:
+def from_user(what: str, example: str = "my_sgd") -> ModuleType:
     """Import a module of the user, in the way Python would import it from the current folder.
 
     Args:
         what: the path of a file, "./my_sgd.py", or the name of a module, "my_package.my_sgd", which is also searched in
             the current folder.
+        example: the name of a module in errors.
 
     Raises:
         FileNotFoundError: the file does not exist.
@@ -63,7 +65,7 @@ def from_user(what: str) -> ModuleType:
     """
     path = files.expanded(what, "file")
     if path.suffix != ".py":
-        return _by_name(what)
+        return _by_name(what, example)
     if not path.is_file():
         raise FileNotFoundError(f"{what} does not exist; it must be a Python file")
     _add_to_path(path.resolve().parent)
@@ -75,10 +77,21 @@ def from_user(what: str) -> ModuleType:
     return _imported(path.stem, what)
 
 
-def _by_name(name: str) -> ModuleType:
+def short_name(what: str) -> str:
+    """Return the name of a module alone: "my_sgd" for "./my_sgd.py" and "my_package.my_sgd"."""
+    return what.replace("\\", "/").rpartition("/")[2].removesuffix(".py").rpartition(".")[2]
+
+
+def check_not_a_file(kind: str, name: str) -> None:
+    """Raise a `ValueError` if a name that is not registered is that of a Python file without its suffix."""
+    if os.path.isfile(f"{name}.py"):  # unlike Path.is_file, it takes any name
+        raise ValueError(f"{name} is not a registered {kind}{_file_for(name)}")
+
+
+def _by_name(name: str, example: str) -> ModuleType:
     if not all(part.isidentifier() for part in name.split(".")):
         kind = "a folder" if Path(name).expanduser().is_dir() else "neither a Python file nor the name of a module"
-        raise ValueError(f"{name} is {kind}; it must be e.g. ./my_sgd.py or my_package.my_sgd{_file_for(name)}")
+        raise ValueError(f"{name} is {kind}; it must be e.g. ./{example}.py or my_package.{example}{_file_for(name)}")
     _add_to_path(Path.cwd())
     try:
         return _imported(name, name)

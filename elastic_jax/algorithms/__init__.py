@@ -7,6 +7,7 @@ each family represents it where one per family is shown.
 from __future__ import annotations
 
 import importlib
+import inspect
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -62,10 +63,15 @@ def variant(name: str) -> ModuleType:
         return module
     if "." not in name:
         known = [*homes, *usual_names.presets(), *others]
+        if name not in known:
+            registry.check_not_a_file("variant", name)
         arguments.one_of("algorithm", name, known, listed_by="elastic-jax list", compared=name.casefold())
     module = others[name].load() if name in others else registry.from_user(name)
     if not callable(getattr(module, "build", None)):
         raise ValueError(f"algorithm = {name!r} has no function `build(oracle, *, num_workers, ...)`; it must have one")
+    first = next(iter(inspect.signature(module.build).parameters.values()), None)
+    if first is not None and first.name != "oracle" and first.kind is first.KEYWORD_ONLY:
+        raise ValueError(f"`build` of {name} takes no oracle; if it makes a problem, give it to `train --problem`")
     return module
 
 

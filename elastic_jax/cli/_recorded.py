@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from proofs_check.recorded import own_statement, shown
 
 if TYPE_CHECKING:
     from elastic_jax.cli.check import Check
+    from proofs_check import record
 
 
 def check(flags: Check) -> tuple[dict[str, Any], int]:
@@ -40,6 +42,26 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
     if flags.html is not None:
         lead = shown.lead(run, measured, name, noise, bounds, warnings, covered)
         pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(own))
+    verdict = _verdict(name, checks, len(warnings))
+    console.print(texts.visible(verdict), markup=False, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
     status = report.exit_status(checks, is_one_variant=True)
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status
+
+
+def _verdict(name: str, checks: Sequence[record.Check], num_warnings: int) -> str:
+    """Return the last line: how many statements hold in a run, or which ones it violates."""
+    violated, undecided, holding = (
+        list(dict.fromkeys(check.id for check in checks if check.verdict == verdict))
+        for verdict in ("violated", "undecided", "holds")
+    )
+    num_judged = len({*violated, *undecided, *holding})
+    of_all = f"of {num_judged} statement{'s' * (num_judged > 1)} that it can test"
+    end = f"; see the {'warning' if num_warnings == 1 else 'warnings'} above." if num_warnings else "."
+    if violated:
+        return f"Failed: {name} violates {len(violated)} {of_all}: {', '.join(violated)}{end}"
+    if undecided:
+        return f"Undecided: {name} violates none {of_all}, but cannot decide {', '.join(undecided)}{end}"
+    if not holding:
+        return f"Undecided: {name} cannot test any statement{end}"
+    return f"Passed: {name} obeys {num_judged} {of_all}{end}"

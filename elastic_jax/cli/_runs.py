@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import jax
 import numpy as np
@@ -30,7 +31,7 @@ from elastic_jax import (
     run,
     stacked,
 )
-from elastic_jax._core import arguments, by_name, files, layouts, limits, texts, units
+from elastic_jax._core import arguments, by_name, descriptions, files, layouts, limits, texts, units
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
@@ -180,7 +181,8 @@ def _describe_strategy(problem: base.Problem, algorithm: base.Algorithm, params:
 def name_of(flags: Train | Sweep) -> str:
     """Return ALGORITHM-PROBLEM-DATA-SEED, the default name of a run folder."""
     data = [Path(flags.data).name] if flags.data else []
-    return "-".join([Path(flags.algorithm).name.removesuffix(".py"), flags.problem, *data, str(flags.seed)])
+    modules = [Path(name).name.removesuffix(".py") for name in (flags.algorithm, flags.problem)]
+    return "-".join([*modules, *data, str(flags.seed)])
 
 
 def times_of(
@@ -266,24 +268,65 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
 
 def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None) -> base.Problem:
     """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`."""
-    build = problems.problem(flags.problem).build
-    takes = inspect.signature(build).parameters
+    module = problems.problem(flags.problem)
+    takes = inspect.signature(module.build).parameters
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in takes.values())
     fixed: dict[str, Any] = {"num_workers": num_workers}
     if mesh is not None and "mesh" in takes:
         fixed["mesh"] = mesh
     bound = by_name.assignments(flags.problem_set, flag="--problem-set")
-    own = getattr(problems.problem(flags.problem), "load", None)  # for text files that are not LIBSVM
+    own = _loader_of(module)
     of_data = {name: bound.pop(name) for name in getattr(own, "__kwdefaults__", None) or () if name in bound}
     if flags.data is not None or of_data:
-        if "dataset" not in takes:
-            raise ValueError(f"--data {flags.data!r} does not apply: the problem {flags.problem!r} takes no data set")
+        if "dataset" not in takes and not takes_any:
+            hint = "; its `build` would need an argument `dataset`" * (flags.problem not in problems.names())
+            raise ValueError(
+                f"--data {flags.data!r} does not apply: the problem {flags.problem!r} takes no data set{hint}"
+            )
         from elastic_jax import data  # slow to import, and not all problems need it
 
         if own and flags.regression:
             raise ValueError(f"--regression does not apply: the data of the problem {flags.problem!r} have no labels")
         load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None)
         fixed["dataset"] = load(flags.data, flags.root, **of_data)
-    return by_name.call(build, bound, what=flags.problem, **fixed)
+    if flags.problem in problems.names():
+        return by_name.call(module.build, bound, what=flags.problem, **fixed)
+    if takes_any:
+        fixed |= {name: bound.pop(name) for name in list(bound) if name not in takes}
+    return _users_problem(flags.problem, module, bound, fixed)
+
+
+def _loader_of(module: ModuleType) -> Callable[..., Any] | None:
+    """Return a problem's own `load(name, root, ...)` for --data; in a user's file, a `load` may be anything else."""
+    load = getattr(module, "load", None)
+    is_own = inspect.isfunction(load) and load.__module__ == module.__name__
+    return load if is_own and list(inspect.signature(cast(Any, load)).parameters)[1:2] == ["root"] else None
+
+
+def _users_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:
+    """Call the `build` of a user's problem and check the result, which remembers the call for the run folder."""
+    takes = inspect.signature(module.build).parameters
+    if "oracle" in list(takes)[:1]:
+        raise ValueError(f"--problem {what} is a variant, since its `build` takes an oracle; give it to --algorithm")
+    named = {name: each for name, each in takes.items() if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)}
+    given = {name: each.default for name, each in named.items()} | {**fixed, **bound}
+    for name, value in given.items():
+        if value is inspect.Parameter.empty and name == "mesh":
+            fixed = {**fixed, "mesh": None}
+        elif value is inspect.Parameter.empty and "num_workers" in takes:
+            flag = "--data" if name == "dataset" else f"--problem-set {name}=..."
+            raise ValueError(f"`build` of {what} does not have a default for {name!r}; give {flag}")
+    problem = by_name.call(module.build, bound, what=what, **fixed)
+    arguments.instance(f"the result of `build` of {what}", problem, Problem, "e.g. that of `supervised.build`")
+    if problem.num_workers != fixed["num_workers"]:
+        raise ValueError(
+            f"`build` of {what} makes a problem for {problem.num_workers} workers, but --num-workers = "
+            f"{fixed['num_workers']}; it must pass on its argument `num_workers`"
+        )
+    oracle = problem.oracle if isinstance(problem.oracle, partial) else partial(problem.oracle)
+    recorded = {name: value for name, value in given.items() if name not in ("dataset", "mesh")}
+    name = f"{module.__name__}.build"
+    return problem._replace(oracle=descriptions.remember(oracle, name, recorded | {"oracle": problem.oracle}))
 
 
 def _record(

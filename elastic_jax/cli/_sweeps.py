@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import algorithms, bands, base, dry_run, run
-from elastic_jax._core import arguments, by_name, limits, texts
+from elastic_jax._core import arguments, by_name, limits, registry, texts
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
@@ -97,7 +97,7 @@ def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
 def _variants(flags: Sweep) -> dict[str, Sweep]:
     """Return {name: the flags of a sweep of this variant alone}; a variant of the user has the name of its module."""
     given = [text.strip() for text in flags.algorithm.split(",")]
-    names = list(map(_name, given))
+    names = list(map(registry.short_name, given))
     if twice := [name for name in names if names.count(name) > 1]:
         raise ValueError(f"--algorithm {flags.algorithm!r} has {twice[0]!r} twice; each name can be given once")
     takes = {
@@ -117,11 +117,6 @@ def _variants(flags: Sweep) -> dict[str, Sweep]:
         step_size = None if "step_size" in own_names else flags.step_size
         variants[name] = replace(flags, algorithm=text, step_size=step_size, over=chosen["over"], set=chosen["set"])
     return variants
-
-
-def _name(algorithm: str) -> str:
-    """Return the name of a variant's module: "my_sgd" for "./my_sgd.py" and "my_package.my_sgd"."""
-    return Path(algorithm).name.removesuffix(".py").rpartition(".")[2]
 
 
 def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
@@ -263,7 +258,7 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
 
 def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
     """Print the table, write sweep.csv and the figure; return the machine-readable result."""
-    metric, algorithm = flags.metric, _name(flags.algorithm)
+    metric, algorithm = flags.metric, registry.short_name(flags.algorithm)
     names = list(result.points[0])
     labels = [result.texts(place) for place in range(len(result.points))]
     last = result.last(metric)

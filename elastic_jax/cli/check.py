@@ -5,13 +5,17 @@ from __future__ import annotations
 import keyword
 import re
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import tyro
+
+if TYPE_CHECKING:
+    from elastic_jax.laws import Finding
 
 _FRAMEWORKS = ("torch", "tensorflow", "keras", "mxnet", "paddle")
 """Frameworks other than JAX, whose runs can be checked if they are recorded."""
@@ -21,7 +25,7 @@ _FRAMEWORKS = ("torch", "tensorflow", "keras", "mxnet", "paddle")
 class Check:
     """Check a variant, or a recorded run of any framework; exits with 1 if a law is broken or a statement violated.
 
-    Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html
+    The last line is the verdict. Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html
     """
 
     what: tyro.conf.Positional[str]
@@ -70,9 +74,6 @@ class Check:
         try:
             module = algorithms.variant(algorithms.underlying(self.what))  # laws are about variants
         except (ValueError, ImportError) as error:
-            if (file := Path(f"{self.what}.py")).is_file() and "." not in self.what:
-                place = "" if file.is_absolute() else "./"
-                raise ValueError(f"{self.what} is not a registered variant; did you mean {place}{file}?") from None
             if _is_statement(Path(self.what)):
                 raise ValueError(f"{self.what} is a statement; elastic-jax prove {self.what} checks it") from None
             if (framework := _framework_of(Path(self.what))) is None:
@@ -101,8 +102,20 @@ class Check:
             console.print(texts.visible(warning), markup=False, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
         console.print(texts.visible(_describe(step_size)), markup=False, highlight=False)
+        console.print(texts.visible(_verdict(findings)), markup=False, highlight=False, soft_wrap=True, style="bold")
         is_broken = any(finding.verdict == laws.BROKEN for finding in findings)
         return {"findings": [finding._asdict() for finding in findings], "step_size": step_size}, int(is_broken)
+
+
+def _verdict(findings: Sequence[Finding]) -> str:
+    """Return the last line: how many laws a variant obeys, or which ones it breaks."""
+    from elastic_jax import laws
+
+    name = findings[0].case
+    applying = {finding.law for finding in findings if finding.verdict != laws.UNMET}
+    if broken := dict.fromkeys(finding.law for finding in findings if finding.verdict == laws.BROKEN):
+        return f"Failed: {name} breaks {len(broken)} of the {len(applying)} laws that apply to it: {', '.join(broken)}."
+    return f"Passed: {name} obeys all {len(applying)} laws that apply to it."
 
 
 def _of_cost(module: ModuleType) -> str | None:
@@ -158,17 +171,19 @@ def _framework_of(file: Path) -> str | None:
 
 _VARIANTS = Path(__file__).parents[1] / "laws" / "examples"
 _STATEMENT = Path(__file__).parents[2] / "proofs_check" / "own" / "example.py"
+_PROBLEM = Path(__file__).parents[1] / "problems" / "_example.py"
 
 
 @dataclass(frozen=True)
 class New:
-    """Write a short variant or statement to start from, which passes its checks, into a new file.
+    """Write a short variant, problem or statement to start from, which works as it is, into a new file.
 
-    Examples: elastic-jax new my_sgd; elastic-jax new my_sgd --like server; elastic-jax new my_theorem --statement
+    Examples: elastic-jax new my_sgd; elastic-jax new my_sgd --like server; elastic-jax new my_problem --problem;
+    elastic-jax new my_theorem --statement
     """
 
     name: tyro.conf.Positional[str]
-    """Name of the variant or statement; the file is NAME.py in the current folder."""
+    """Name of the variant, problem or statement; the file is NAME.py in the current folder."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {path} to this file."""
     like: Literal["synchronous", "local", "server", "gossip", "asynchronous"] = "synchronous"
@@ -178,6 +193,8 @@ class New:
     asynchronous: a server applies each gradient as it arrives, and no worker waits."""
     statement: bool = False
     """Write a statement instead: an inequality about runs, for `elastic-jax prove` and `elastic-jax tighten`."""
+    problem: bool = field(default=False, kw_only=True)
+    """Write a problem instead: a model, its loss and its data, for --problem of `elastic-jax train` and `sweep`."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Write the file; return {path} and status 0."""
@@ -186,15 +203,19 @@ class New:
             raise ValueError(f"name = {self.name!r} cannot be imported; it must be letters, digits and underscores")
         if keyword.iskeyword(name) or name == "__main__":
             raise ValueError(f"name = {self.name!r} cannot be imported: Python reserves this name")
-        if self.statement and self.like != "synchronous":
-            raise ValueError(f"--like {self.like} is for variants; leave it out with --statement")
+        if self.statement and self.problem:
+            raise ValueError("--statement and --problem are both given; a file is one of them")
+        if (self.statement or self.problem) and self.like != "synchronous":
+            flag = "--statement" if self.statement else "--problem"
+            raise ValueError(f"--like {self.like} is for variants; leave it out with {flag}")
         path = Path(f"{name}.py")
         if _is_module(name):
             raise ValueError(
                 f"name = {self.name!r} is an installed module, which programs in this folder would no longer find; "
                 f"give another name, such as my_{name.lower()}"
             )
-        text = (_STATEMENT if self.statement else _VARIANTS / f"{self.like}.py").read_text(encoding="utf-8")
+        source = _STATEMENT if self.statement else _PROBLEM if self.problem else _VARIANTS / f"{self.like}.py"
+        text = source.read_text(encoding="utf-8")
         try:
             with path.open("x", encoding="utf-8") as file:
                 file.write(text)
@@ -205,6 +226,12 @@ class New:
             print(
                 f"{path} says: {claim}. Change METHODS and both sides, then: elastic-jax prove ./{path}; to search for "
                 f"a counterexample: elastic-jax tighten ./{path}"
+            )
+            return {"path": str(path)}, 0
+        if self.problem:
+            print(
+                f"{path} is a small network that classifies. Change its model and loss, then: "
+                f"elastic-jax train --algorithm local_sgd --problem ./{path}"
             )
             return {"path": str(path)}, 0
         method = text.removeprefix('"""').partition(" as a template")[0]

@@ -256,6 +256,12 @@ def plain(values: Any) -> Any:
     return None if isinstance(number, float) and not np.isfinite(number) else number
 
 
+_PROBLEM = (
+    f"The problem: {', '.join(problems.names())}. Or one of your own: ./my_problem.py or my_package.my_problem; "
+    "`elastic-jax new my_problem --problem` writes one."
+)
+
+
 @dataclass(frozen=True)
 class Flags:
     """The flags that `train` and `sweep` share."""
@@ -263,7 +269,7 @@ class Flags:
     algorithm: str
     """A variant, or a method by its usual name, such as DDP or DiLoCo; `elastic-jax list` shows them.
     Or one of your own: ./my_sgd.py or my_package.my_sgd."""
-    problem: Annotated[str, tyro.conf.arg(help=f"The problem: {', '.join(problems.names())}.")]
+    problem: Annotated[str, tyro.conf.arg(help=_PROBLEM)]
     data: str | None = None
     """The data set, for problems that take one; `elastic-jax data list` shows them.
     Or a file of your own: numpy.savez with the arrays x_train, y_train, x_test and y_test, or LIBSVM text."""

@@ -40,7 +40,26 @@ def names() -> list[str]:
 
 
 def problem(name: str) -> ModuleType:
-    """Return the module of a problem; for an unknown name, raise a `ValueError` that suggests the closest one."""
+    """Return the module of a problem.
+
+    Args:
+        name: the name of a problem of this library; or your own module with a function `build(*, num_workers, ...)`,
+            "./my_problem.py" or "my_package.my_problem".
+
+    Raises:
+        ValueError: if the name is unknown (the message suggests the closest one), or the module does not have `build`.
+        FileNotFoundError: if the file does not exist.
+    """
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
 
+    if isinstance(name, str) and name not in names():
+        if "." in name:
+            module = registry.from_user(name, "my_problem")
+            if not callable(getattr(module, "build", None)):
+                raise ValueError(
+                    f"problem = {name!r} does not have a function `build(*, num_workers, ...)`; "
+                    "`elastic-jax new my_problem --problem` writes an example"
+                )
+            return module
+        registry.check_not_a_file("problem", name)
     return importlib.import_module(f"{__name__}.{arguments.one_of('problem', name, names())}")

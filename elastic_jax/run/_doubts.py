@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax._core import crossings
+from elastic_jax._core import crossings, registry
 from elastic_jax.run._results import StoredRun
 
 SAME_START = 0.01
@@ -99,7 +99,7 @@ def _problem(run: StoredRun) -> dict[str, Any]:
     of_train = flags if {"algorithm", "problem"} <= flags.keys() else {}
     data = of_train.get("data")
     return {
-        "problem": of_train.get("problem"),
+        "problem": registry.short_name(str(of_train.get("problem") or "")),
         "data": data and str(data).replace("\\", "/").rpartition("/")[2],  # a file may be given by several paths
         "shapes": [text.partition(" crc32")[0].rpartition("[")[2] for text in run.config.get("params", ())],
     }

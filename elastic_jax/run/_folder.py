@@ -21,6 +21,7 @@ import math
 import os
 import platform
 import re
+import sys
 import tempfile
 import warnings
 import zlib
@@ -197,6 +198,8 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     records = config if isinstance(config, Records) else Plain(config)
     path = folder / CONFIG
     environment = {"commit": provenance.commit(), "machine": provenance.machine(), "versions": provenance.versions()}
+    if files := _users_files(records.config):
+        environment["files"] = files
     record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
     stored = read_config(path)
     if stored is not None:
@@ -208,6 +211,14 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
         if earlier:
             record["earlier_environments"] = earlier
     write_atomically(path, json.dumps(record, indent=2, default=repr) + "\n")
+
+
+def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return {name: checksum} of the Python files that --algorithm and --problem have loaded."""
+    given = [str(config.get(flag)) for flag in ("algorithm", "problem")]
+    modules = [sys.modules.get(Path(name).stem if name.endswith(".py") else name) for name in given if "." in name]
+    paths = [Path(file) for module in modules if (file := getattr(module, "__file__", None))]
+    return {path.name: f"crc32 {zlib.crc32(path.read_bytes()):08x}" for path in paths if path.is_file()}
 
 
 def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain) -> None:
@@ -303,7 +314,16 @@ def _plain(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
-    """Warn if a run resumes with other package versions or devices, since rounding may then differ."""
+    """Warn if a run resumes with edited files; or with other package versions or devices, since rounding may differ."""
+    files = old["environment"].get("files", {})
+    for name, text in new["environment"].get("files", {}).items():
+        if files.get(name, text) != text:
+            warnings.warn(
+                f"{name} has been edited since it was used for {folder}, whose results are kept; if it computes "
+                "something else, delete that folder or give another --run-dir",
+                UserWarning,
+                stacklevel=3,
+            )
     before, now = old["environment"].get("versions", {}), new["environment"]["versions"]
     changed = [f"{name} {before[name]} -> {now[name]}" for name in NUMERIC if before.get(name, now[name]) != now[name]]
     for name, unit in (("num_devices", "devices"), ("devices_per_worker", "devices per worker")):
@@ -688,9 +708,13 @@ def _defaults_of(part: Any) -> dict[str, Any]:
     """Return the defaults of a constructor's arguments as recorded, given its recorded name, e.g. "delays.uniform"."""
     module, _, name = str(part).rpartition(".")
     try:
-        constructor = getattr(importlib.import_module(moved.present(module)), name)
+        try:
+            home = importlib.import_module(moved.present(module))
+        except ImportError:
+            home = sys.modules[module]  # a user's problem, which has been loaded
+        constructor = getattr(home, name)
         parameters = inspect.signature(constructor).parameters.values()
-    except (ImportError, AttributeError, TypeError, ValueError):
+    except (KeyError, AttributeError, TypeError, ValueError):
         return {}
     defaults = {
         parameter.name: parameter.default

@@ -17,6 +17,7 @@ from commands import exit_status
 
 from elastic_jax import algorithms, base, laws
 from elastic_jax.algorithms import synchronous_sgd
+from elastic_jax.cli import _recorded
 from elastic_jax.laws import cases
 from elastic_jax.laws import settings as law_settings
 from proofs_check import live, settings
@@ -65,7 +66,9 @@ def test_a_bug_in_a_file_is_reported_with_the_broken_law(right, wrong, law, tmp_
     found = json.loads((tmp_path / "found.json").read_text())
     assert offered.lacking("check", found) == []
     assert law in {each["law"] for each in found["findings"] if each["verdict"] == "broken"}
-    assert name in capsys.readouterr().out
+    last = capsys.readouterr().out.splitlines()[-1]
+    assert last.startswith(f"Failed: {name} breaks ")
+    assert law in last
 
 
 @pytest.mark.slow
@@ -410,3 +413,17 @@ from elastic_jax.base import Late, Params, PyTree
     findings = laws.check(algorithms.variant(str(path)))
     assert [finding for finding in findings if finding.verdict == laws.BROKEN] == []
     assert {"ages", "global step"} <= {finding.law for finding in findings if finding.verdict == laws.HOLDS}
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "num_warnings", "line"),
+    [
+        (["holds", "skipped", "holds"], 0, "Passed: run.npz obeys 2 of 2 statements that it can test."),
+        (["holds", "violated", "undecided"], 0, "Failed: run.npz violates 1 of 3 statements that it can test: S1."),
+        (["holds", "undecided"], 0, "Undecided: run.npz violates none of 2 statements that it can test, but cannot"),
+        (["skipped", "vacuous"], 2, "Undecided: run.npz cannot test any statement; see the warnings above."),
+    ],
+)
+def test_the_verdict_on_a_recorded_run_claims_only_what_was_tested(verdicts, num_warnings, line):
+    checks = [SimpleNamespace(id=f"S{number}", verdict=verdict) for number, verdict in enumerate(verdicts)]
+    assert _recorded._verdict("run.npz", checks, num_warnings).startswith(line)

@@ -137,6 +137,8 @@ def test_averaged_gradients_get_a_warning_instead_of_no_noise(tmp_path, monkeypa
         cli.main(["check", "run.npz", "--json", "run.json"])
     assert stopped.value.code == 0
     printed, written = capsys.readouterr().out, json.loads((tmp_path / "run.json").read_text(encoding="utf-8"))
+    assert printed.splitlines()[-1].startswith("Passed: run.npz obeys ")
+    assert printed.endswith("; see the warning above.\n")
     assert "σ² = " not in printed
     assert "Warning: all workers have the same gradient in 40 of 40 steps" in printed
     assert all(words in written["warnings"][0] for words in ("p.grad", "p.register_hook", "grad_variance=0"))

@@ -1,0 +1,151 @@
+"""A problem in a user's own file is trained, tuned and compared like a registered one."""
+
+import json
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from commands import exit_status
+
+LINE = """
+import numpy as np
+from numpy import load  # not a loader for --data
+
+from elastic_jax.problems import supervised
+
+
+def build(*, num_workers, dataset=None, ridge=0.0, **options):
+    def loss(slope, batch):
+        return ((batch[0] @ slope - batch[1]) ** 2).mean() + ridge * (slope**2).sum()
+
+    inputs = np.linspace(-1, 1, 32, dtype=np.float32).reshape(16, 2)
+    given = {"examples": (inputs, 3 * inputs[:, 0])} if dataset is None else {"dataset": dataset}
+    start = np.zeros(2, np.float32)
+    return supervised.build(init=lambda key: start, loss=loss, num_workers=num_workers, **given, **options)
+"""
+SMALL = ("--num-workers", 2, "--num-steps", 20, "--problem-set", "batch_size=4")
+TRAIN = ("train", "--algorithm", "local_sgd", "--problem")
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.path", [*sys.path])
+    monkeypatch.setattr("sys.dont_write_bytecode", True)
+    yield
+    sys.modules.pop("line", None)
+
+
+def write(text=LINE):
+    """Write the problem, which the next command imports as a new process would."""
+    Path("line.py").write_text(text, encoding="utf-8")
+    sys.modules.pop("line", None)
+
+
+def result():
+    return json.loads(Path("out.json").read_text(encoding="utf-8"))
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_run_resumes_and_notices_edits(capsys):
+    """Another default is another run; other edits of the file give a warning."""
+    write()
+    assert exit_status(*TRAIN, "./line.py", *SMALL, "--json", "out.json") == 0
+    assert result()["run_dir"] == str(Path("runs/local_sgd-line-0"))
+    first = result()["final"]["objective"]
+    write(LINE.replace("ridge=0.0", "ridge=0.5"))
+    assert exit_status(*TRAIN, "./line.py", *SMALL) == 2
+    assert "ridge: 0.0 -> 0.5" in capsys.readouterr().err
+    write(LINE.replace("ridge=0.0", "ridge=0.0, unused=1"))
+    with pytest.warns(UserWarning, match="line.py has been edited since it was used for runs"):
+        assert exit_status(*TRAIN, "./line.py", *SMALL, "--num-steps", 200, "--json", "out.json") == 0
+    assert result()["final"]["objective"] < first
+
+
+@pytest.mark.slow
+def test_an_edited_variant_gives_the_same_warning():
+    assert exit_status("new", "line") == 0
+    train = ("train", "--algorithm", "./line.py", "--problem", "quadratic", "--num-workers", 2, "--num-steps", 2)
+    assert exit_status(*train) == 0
+    write(Path("line.py").read_text(encoding="utf-8") + "# edited\n")
+    with pytest.warns(UserWarning, match="line.py has been edited"):
+        assert exit_status(*train) == 0
+
+
+@pytest.mark.slow
+def test_data_and_arguments_reach_build():
+    """Targets are 0, so x = 0 stays. Runs are of the same problem, however its path is written."""
+    write()
+    np.savez("zeros.npz", x_train=np.ones((16, 2), np.float32), y_train=np.zeros(16, np.float32))
+    flags = (*SMALL, "ridge=0.5", "--data", "zeros.npz", "--regression", "--json", "out.json")
+    assert exit_status(*TRAIN, "./line.py", *flags, "--run-dir", "one") == 0
+    assert result()["final"]["objective"] == 0
+    assert exit_status(*TRAIN, Path("line.py").resolve(), *flags, "--run-dir", "other", "--prove") == 0
+    assert exit_status("compare", "one", "other", "--json", "out.json") == 0
+    assert "another problem" not in json.dumps(result())
+
+
+@pytest.mark.slow
+def test_a_file_may_read_its_own_format():
+    loader = """
+def load(name, root, *, scale=1.0):
+    rows = np.loadtxt(name, dtype=np.float32, delimiter=";") * np.float32(scale)
+    return rows[:, :2], rows[:, 2]
+"""
+    write(LINE.replace('{"dataset": dataset}', '{"examples": dataset}') + loader)
+    Path("rows.csv").write_text("0;0;1\n" * 16, encoding="utf-8")
+    assert exit_status(*TRAIN, "./line.py", *SMALL, "scale=3", "--data", "rows.csv", "--json", "out.json") == 0
+    assert result()["final"]["objective"] == 9
+
+
+@pytest.mark.slow
+def test_variants_are_compared_on_the_problem_to_start_from():
+    assert exit_status("new", "line", "--problem") == 0
+    flags = ("--algorithm", "synchronous_sgd,local_sgd", "--problem", "./line.py", *SMALL, "width=8")
+    sweep = ("sweep", *flags, "--over", "step_size=0.01,0.3", "--final-seeds", 2, "--json", "out.json")
+    assert exit_status(*sweep, "--dry-run") == 0
+    assert exit_status(*sweep) == 0
+    assert result()["run_dir"] == str(Path("runs/sweep-line-0"))
+    assert [best["point"] for best in result()["tuned"]] == [{"step_size": "0.3"}] * 2
+
+
+OF_THREE = "from elastic_jax.problems import log_cosh\ndef build(num_workers): return log_cosh.build(num_workers=3)"
+
+
+@pytest.mark.parametrize(
+    ("given", "text", "message"),
+    [
+        (["./none.py"], "", "./none.py does not exist"),
+        (["line"], "", "line is not a registered problem; did you mean ./line.py?"),
+        (["./line"], "", "it must be e.g. ./my_problem.py or my_package.my_problem; did you mean ./line.py?"),
+        (["./line.py"], "", "does not have a function `build(*, num_workers, ...)`"),
+        (["./line.py"], "x = 1\ny = z", "NameError: name 'z' is not defined (line.py, line 2)"),
+        (["./line.py"], "def build(): ...", "has no argument 'num_workers'"),
+        (["./line.py"], "def build(num_workers): ...", "returns None"),
+        (["./line.py"], "def build(num_workers): return print, print", "`build` of ./line.py"),
+        (["./line.py"], "def build(oracle, *, num_workers): ...", "is a variant"),
+        (["./line.py"], "def build(num_workers, dataset): ...", "does not have a default for 'dataset'; give --data"),
+        (["./line.py"], "def build(num_workers, depth): ...", "give --problem-set depth=..."),
+        (["./line.py", "--data", "digits"], "def build(num_workers): ...", "would need an argument `dataset`"),
+        (["./line.py", "--problem-set", "dept=1"], "def build(num_workers, depth=2): ...", "did you mean 'depth'"),
+        (["./line.py", "--problem-set", "rigde=1"], LINE, "rigde"),
+        pytest.param(["./line.py"], OF_THREE, "for 3 workers, but --num-workers = 8", marks=pytest.mark.slow),
+    ],
+    ids=lambda value: value[:40] if isinstance(value, str) else "",
+)
+def test_errors_name_the_cause_in_one_line(given, text, message, capsys):
+    write(text)
+    assert exit_status(*TRAIN, *given) == 2
+    output = capsys.readouterr().err
+    assert message in output
+    assert output.count("\n") == 1
+
+
+def test_a_problem_is_not_taken_for_a_variant(capsys):
+    write()
+    assert exit_status("train", "--algorithm", "./line.py", "--problem", "quadratic") == 2
+    assert "if it makes a problem, give it to `train --problem`" in capsys.readouterr().err
+    for other in (["--statement"], ["--like", "local"]):
+        assert exit_status("new", "other", "--problem", *other) == 2
