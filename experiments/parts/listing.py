@@ -18,7 +18,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
     """Print the experiments of these papers, or all; return {papers: [{title, link, experiments: [...]}]}."""
     entries, groups = catalogue.read(), [(each.title, each.link, each.experiments) for each in chosen or papers.PAPERS]
     if not chosen:
-        groups.append((OURS, "", {name: () for name in experiments.names() if not papers.of_experiment(name)}))
+        groups.append((OURS, "", {name: [] for name in experiments.names() if not papers.of_experiment(name)}))
     found = []
     for title, link, figures in groups:
         own = [{"name": name, "reproduces": list(rows), **_costs(entries[name])} for name, rows in figures.items()]

@@ -88,7 +88,8 @@ class Field(NamedTuple):
 
 def of(config: Any, prefix: str = "") -> dict[str, Field]:
     """Return all fields by name; those of a nested dataclass have names such as "network.dataset"."""
-    found, kinds = {}, typing.get_type_hints(type(config))
+    found: dict[str, Field] = {}
+    kinds = typing.get_type_hints(type(config))
     for each in dataclasses.fields(config):
         value = getattr(config, each.name)
         if dataclasses.is_dataclass(value):
