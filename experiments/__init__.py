@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from experiments import asynchronous_outer_steps as asynchronous_outer_steps
     from experiments import corrections_at_equal_bits as corrections_at_equal_bits
     from experiments import different_data_in_time as different_data_in_time
+    from experiments import ef21_against_classic as ef21_against_classic
     from experiments import elastic_constants_in_training as elastic_constants_in_training
     from experiments import elastic_scheduler as elastic_scheduler
     from experiments import enough_bandwidth as enough_bandwidth
@@ -26,11 +27,13 @@ if TYPE_CHECKING:
     from experiments import error_floors as error_floors
     from experiments import error_runtime_trade_off as error_runtime_trade_off
     from experiments import families_on_digits as families_on_digits
+    from experiments import fedbuff_local_steps as fedbuff_local_steps
     from experiments import heterogeneous_shards as heterogeneous_shards
     from experiments import how_b_scales as how_b_scales
     from experiments import how_many_to_wait_for as how_many_to_wait_for
     from experiments import incomplete_outer_gradients as incomplete_outer_gradients
     from experiments import local_against_gossip as local_against_gossip
+    from experiments import local_gd_floors as local_gd_floors
     from experiments import low_communication_training as low_communication_training
     from experiments import outer_error_memory as outer_error_memory
     from experiments import outer_momentum as outer_momentum

@@ -234,6 +234,49 @@ PAPERS = (
         ),
     ),
     Paper(
+        "First Analysis of Local GD on Heterogeneous Data",
+        "https://arxiv.org/abs/1909.04715",
+        "read",
+        tuple(
+            Row(
+                f"Figure {number}: floors of local gradient descent on {name}",
+                "local_gd_floors",
+                f"^{name}: floor",
+                "the same; the number of workers, L and λ are inferred",
+                f"^{name}, .*published",
+            )
+            for number, name in enumerate(("a5a", "mushrooms"), 1)
+        ),
+    ),
+    Paper(
+        "FedBuff (in the public experiments of Ortega and Jafarkhani)",
+        "https://github.com/TomasOrtega/FLSim",
+        "read",
+        (
+            Row(
+                "Logistic regression on mushrooms, by local steps",
+                "fedbuff_local_steps",
+                "^f − f",
+                "the same, for the first 10,500 of 65,000 updates",
+                "published",
+            ),
+        ),
+    ),
+    Paper(
+        "EF21",
+        "https://arxiv.org/abs/2106.05203",
+        "second hand",
+        (
+            Row(
+                "The poster: EF21 against classic error feedback on a9a",
+                "ef21_against_classic",
+                "least",
+                "the same, from our own random starts",
+                "published",
+            ),
+        ),
+    ),
+    Paper(
         "DiLoCo",
         "https://arxiv.org/abs/2311.08105",
         "read",

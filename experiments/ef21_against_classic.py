@@ -1,0 +1,149 @@
+"""Does EF21 reach a stationary point where classic error feedback stalls?
+
+The panel a9a of the poster of Richtárik, Sokolov, Fatkhullin, EF21, arXiv 2106.05203 (second hand). Logistic regression
+with the term 0.1 Σ x²/(1 + x²); 20 workers have consecutive parts of the file, and send the top 4 entries, counted as
+32 bits each. Gradients are full, and the start is N(0, I). The step size is 64/(L + L̃ √q/(1 - √q)), where q = 1 - k/d,
+L = λ_max(AᵀA)/(4N) + 0.2, and L̃ is the root mean square of the workers' own L.
+
+Nothing is inferred: the settings are those of the authors' code. Their start is not known, so the published run is
+compared with the spread of our starts. One departure: the first worker gets the example left over, not the last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import jax
+import numpy as np
+from matplotlib.figure import Figure
+
+from elastic_jax import bands, compressors, figures, stacked
+from elastic_jax._core import arguments
+from elastic_jax.algorithms import ef21_sgd, synchronous_sgd
+from elastic_jax.base import PyTree, Shards
+from elastic_jax.problems import finite_sum, nonconvex_logistic
+from experiments.parts import record, regressions, tables
+from experiments.parts.experiment import Results, experiment
+from experiments.parts.judging import PAPER, Claim, above, below, claim
+
+QUESTION = (__doc__ or "").splitlines()[0]
+ANSWER = "Yes. Its bits, and the floor of classic error feedback, are the published ones within the spread of starts."
+METHODS = {"EF21": ef21_sgd.build, "EF": partial(synchronous_sgd.build, error_feedback=True)}
+GOAL = 1e-7
+"""The ‖∇f‖² at which the published runs stop."""
+
+
+@dataclass(frozen=True)
+class Config:
+    """Configuration of the experiment."""
+
+    dataset: str = "a9a"
+    """The name of a data set, or your own file."""
+    num_workers: int = 20
+    """Each has a consecutive part of the file."""
+    num_kept: int = 4
+    """k: entries of a message."""
+    reg: float = 0.1
+    """The coefficient of the non-convex term."""
+    multiple: float = 64.0
+    """The step size of both methods, in units of the largest that the theory of EF21 allows."""
+    num_steps: int = 381
+    """Steps of a run; the floor is the geometric mean over their last quarter."""
+    num_seeds: int = 16
+    """Starts, the same for both methods."""
+    seed: int = 0
+    """Of the starts."""
+
+
+SIZES: Mapping[str, Config] = {
+    "smoke": Config(dataset="digits", multiple=16, num_steps=100, num_seeds=3),
+    "small": Config(),
+    "paper": Config(num_steps=1000, num_seeds=256),
+}
+
+
+def measure(config: Config, run_dir: Path) -> Results:
+    """Measure ‖∇f‖² over the bits that a worker has sent."""
+    with jax.enable_x64(True):
+        kept = record.kept(run_dir, "runs", partial(train, config))
+    bits = 32 * config.num_kept * np.arange(config.num_steps + 1)
+    return Results([{"method": name, "bits": bits[None], "grad_norm_sq": kept[name]} for name in METHODS])
+
+
+def train(config: Config) -> dict[str, np.ndarray]:
+    """Return {method: ‖∇f(x_t)‖² [S, T + 1]} at the stored parameters; all starts are one program."""
+    examples, n, key = regressions.examples(config.dataset), config.num_workers, jax.random.key(config.seed)
+    problem = nonconvex_logistic.build(
+        num_workers=n, dataset=examples, reg=config.reg, split="in_order", batch_size=None
+    )
+    dim, parts = examples[0].shape[1], [examples[0], *finite_sum.shard_features(problem.data)]
+    share = arguments.integer("num_kept", config.num_kept, low=1, high=dim) / dim
+    whole, *own = (finite_sum.gram_eigenvalue(rows) / 4 + 2 * config.reg for rows in parts)
+    size = config.multiple / (
+        whole + np.mean(np.square(own)) ** 0.5 / ((1 - share) ** -0.5 - 1 if share < 1 else np.inf)
+    )
+
+    def descend(start: jax.Array, shards: Shards, *, method: str) -> jax.Array:
+        algorithm = METHODS[method](problem.oracle, num_workers=n, step_size=size, compressor=compressors.top_k(share))
+        state = algorithm.init(key, start)
+        if method == "EF21":  # the authors' first estimates are the uncompressed gradients
+            state = state._replace(grad_estimates=algorithm.step(key, state, shards)[1].grads)
+
+        def advance(state: PyTree, _: None) -> tuple[PyTree, jax.Array]:
+            state, info = algorithm.step(key, state, shards)
+            return state, stacked.norm_sq(stacked.worker_mean(info.grads))
+
+        return jax.lax.scan(advance, state, length=arguments.integer("num_steps", config.num_steps, low=1) + 1)[1]
+
+    starts = jax.random.normal(key, (arguments.integer("num_seeds", config.num_seeds, low=2), dim))
+    programs = {name: jax.jit(jax.vmap(partial(descend, method=name), (0, None))) for name in METHODS}
+    return {name: np.asarray(program(starts, problem.data)) for name, program in programs.items()}
+
+
+def compared(results: Results, config: Config) -> list[tuple[str, float, np.ndarray]]:
+    """Return (what, published or NaN, ours [S]); the bits of a run that does not reach `GOAL` are NaN."""
+    is_there, late = results.only(method="EF21")["grad_norm_sq"] < GOAL, results.only(method="EF")["grad_norm_sq"]
+    bits = np.where(is_there.any(axis=1), results["bits"][0, 0, is_there.argmax(axis=1)], np.nan)
+    floors = np.exp(np.log(late[:, 3 * late.shape[1] // 4 :]).mean(axis=1))
+    new, old = (regressions.points("ef21", config.dataset, name) for name in METHODS)
+    theirs = (new.x[-1], old.y[-1]) if len(new.x) else (np.nan, np.nan)
+    return [("bits of EF21 until ‖∇f‖² < 1e-7", theirs[0], bits), ("floor of ‖∇f‖², classic", theirs[1], floors)]
+
+
+def claims(results: Results, config: Config) -> list[Claim]:
+    """Judge that only EF21 reaches the goal, and that the published run could be one of ours."""
+    judged = []
+    for row, (start, choose, rule) in zip(results, (("worst", max, below), ("best", min, above)), strict=True):
+        least = bands.Band(*np.full(3, choose(row["grad_norm_sq"].min(axis=1))))
+        judged.append(claim(f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER))
+    known = [line for line in compared(results, config) if np.isfinite(line[1])]
+    return judged + [regressions.claim_spread(f"{what}: ours / published", own, y) for what, y, own in known]
+
+
+def table(results: Results, config: Config) -> list[tables.Titled]:
+    """Show the published values beside ours."""
+    lines = zip(compared(results, config), (",.0f", ".2e"), strict=True)
+    cells = [{"": what, **regressions.cells(y, own, form)} for (what, y, own), form in lines]
+    return [
+        tables.titled(cells, title=Path(config.dataset).name, caption=f"geometric mean of {config.num_seeds} starts")
+    ]
+
+
+def plot(results: Results, config: Config) -> Figure:
+    """Draw ‖∇f‖² against the bits of a worker for each start, of EF21 and classic error feedback, and the published."""
+    figure, axes = figures.panels(1, 1, height=3.6)
+    for number, (row, label) in enumerate(zip(results, ("EF21", "classic error feedback"), strict=True)):
+        lines = axes[0, 0].plot(
+            row["bits"][0], row["grad_norm_sq"].T, color=regressions.color(number), lw=0.6, alpha=0.4
+        )
+        lines[0].set(label=f"{label}, {config.num_seeds} starts", alpha=1)
+    regressions.draw(axes[0, 0], [regressions.points("ef21", config.dataset, name) for name in METHODS])
+    axes[0, 0].set(yscale="log", xlabel="bits of a worker", ylabel="‖∇f‖²", title=Path(config.dataset).name)
+    figures.legend(figure, axes, columns=3)
+    return figure
+
+
+main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=100)

@@ -1,0 +1,148 @@
+"""At which loss does local gradient descent stall if the workers' data differ?
+
+Figures 1 and 2 of Khaled, Mishchenko, Richtárik, First Analysis of Local GD on Heterogeneous Data,
+arXiv 1909.04715 (read). Logistic regression with an l2 term λ/2 ‖x‖² on a5a and mushrooms, split in the order of the
+file. Workers take H full-gradient steps of size 1/L from 0, and average. Nothing is random.
+
+Inferred by fitting, since the paper does not give them: 20 workers, L = mean ‖a‖²/4, and λ = L/N for N examples.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import jax
+import numpy as np
+from matplotlib.figure import Figure
+
+from elastic_jax import figures
+from elastic_jax._core import arguments
+from elastic_jax._reports.console import page
+from elastic_jax.algorithms import local_sgd
+from elastic_jax.bands import Band
+from elastic_jax.base import Shards
+from elastic_jax.problems import finite_sum, logistic
+from experiments.parts import published, record, regressions, sparse_gradients, tables
+from experiments.parts.experiment import Results, experiment
+from experiments.parts.judging import PAPER, Claim, above, claim
+
+QUESTION = (__doc__ or "").splitlines()[0]
+ANSWER = "At the published levels, which grow with the period: all 16 values are within 2 %."
+SOURCE = "local_gradient_descent"
+ROUNDS = (1000, 5000, 10_000)
+"""Where H = 1, which does not stall, is compared."""
+
+
+@dataclass(frozen=True)
+class Config:
+    """Configuration of the experiment."""
+
+    datasets: tuple[str, ...] = ("a5a", "mushrooms")
+    """Names of data sets, or your own files."""
+    num_workers: int = 20
+    """Each has a consecutive part of the file."""
+    periods: tuple[int, ...] = (1, 2, 4, 8, 16, 32)
+    """H: steps between two averagings."""
+    num_steps: int = 44_000
+    """Steps of every run; all H > 1 have stalled by then."""
+
+
+SIZES: Mapping[str, Config] = {
+    "smoke": Config(datasets=("digits",), periods=(1, 4, 8), num_steps=320),
+    "small": Config(),
+    "paper": Config(num_steps=800_000),
+}
+
+
+def measure(config: Config, run_dir: Path) -> Results:
+    """Measure f - f* over the rounds, for each data set and H."""
+    periods = [arguments.integer("periods", each, low=1) for each in config.periods]
+    every = math.lcm(32, *periods)  # f is measured right after averagings
+    steps = np.arange(every, arguments.integer("num_steps", config.num_steps, low=every) + 1, every)
+    loaded = [regressions.examples(name) for name in config.datasets]  # report a missing one at once
+    rows = []
+    for number, (name, examples) in enumerate(zip(config.datasets, loaded, strict=True)):
+        page().print(f"{name}: {steps[-1]:,} steps")
+        with jax.enable_x64(True):
+            gaps = record.kept(run_dir, f"{number}", partial(descend, config, examples, steps))["gaps"]
+        for period, gap in zip(periods, gaps, strict=True):
+            rows.append({"dataset": name, "H": period, "rounds": steps[None] / period, "gap": gap[None]})
+    return Results(rows)
+
+
+def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.ndarray) -> dict[str, np.ndarray]:
+    """Return {gaps [periods, m]} after `steps` [m]; all periods are one program, which reads the examples once."""
+    smoothness, n, key = float(finite_sum.row_norms_sq(examples[0]).mean()) / 4, config.num_workers, jax.random.key(0)
+    reg = smoothness / len(examples[0])
+    problem = logistic.build(num_workers=n, dataset=examples, reg=reg, split="in_order", batch_size=None)
+    sparse = sparse_gradients.of(problem, reg=reg)
+
+    def losses(period: jax.Array, blocks: sparse_gradients.Blocks, shards: Shards) -> jax.Array:
+        build = partial(local_sgd.build, sparse.oracle, num_workers=n, step_size=1 / smoothness)
+        algorithm = build(period=lambda _: period, first_exchange=1)  # a traced first averaging is set in the state
+        start = algorithm.init(key, problem.init(key))._replace(next_averaging=period)
+
+        def advance(state: local_sgd.State, _: None) -> tuple[local_sgd.State, jax.Array]:
+            state = jax.lax.fori_loop(0, int(steps[0]), lambda _, old: algorithm.step(key, old, blocks)[0], state)
+            return state, problem.objective(algorithm.global_params(state), shards)
+
+        return jax.lax.scan(advance, start, length=len(steps))[1]
+
+    values = jax.jit(jax.vmap(losses, (0, None, None)))(np.array(config.periods, np.int32), sparse.data, problem.data)
+    return {"gaps": regressions.positive(np.asarray(values) - problem.constants.optimal_value)}
+
+
+def compared(results: Results) -> list[tuple[str, float, float]]:
+    """Return (where, published, ours): the floors, and for H = 1 the values at `ROUNDS`."""
+    lines = []
+    for row in results:
+        name, rounds = f"{row['dataset']}, H = {row['H']}", row["rounds"][0]
+        theirs = regressions.points(SOURCE, row["dataset"], f"H={row['H']}")
+        if row["H"] == 1:
+            theirs = published.at(theirs, [each for each in ROUNDS if each <= rounds[-1]])
+            found = zip(theirs.x, theirs.y, regressions.ours(rounds, row["gap"], theirs)[0], strict=True)
+            lines += [(f"{name}, round {x:.0f}", y, own) for x, y, own in found]
+        elif len(theirs.y):
+            lines.append((f"{name}, floor", theirs.y[-1], row["gap"][0, -1]))
+    return lines
+
+
+def claims(results: Results, _: Config) -> list[Claim]:
+    """Judge that floors grow with H, and that each value is within 2 % of the published one."""
+    ratios = [(f"{where}: ours / published", own / y, regressions.within(0.02)) for where, y, own in compared(results)]
+    for name, own in results.by("dataset").items():
+        floors = np.array([row["gap"][0, -1] for row in sorted(own, key=lambda row: row["H"]) if row["H"] > 1])
+        if len(floors) > 1:
+            ratios.append(
+                (f"{name}: floor / that of the next smaller H, least", min(floors[1:] / floors[:-1]), above(1))
+            )
+    return [claim(text, Band(*np.full(3, ratio)), rule, source=PAPER) for text, ratio, rule in ratios]
+
+
+def table(results: Results, config: Config) -> list[tables.Titled]:
+    """Show the published values beside ours; without any, the last value of each run."""
+    lines = [
+        {"": where, "published": f"{y:.3e}", "ours": f"{own:.3e}", "ours / published": f"{own / y:.3f}"}
+        for where, y, own in compared(results)
+    ] or [{"": f"{row['dataset']}, H = {row['H']}, at the end", "ours": f"{row['gap'][0, -1]:.3e}"} for row in results]
+    return [tables.titled(lines, title="f − f*", caption=f"{config.num_workers} workers")]
+
+
+def plot(results: Results, _: Config) -> Figure:
+    """Draw f − f* against the rounds for each period, with the published points: a panel per data set."""
+    figure, axes = figures.panels(1, len(results.by("dataset")), height=3.6, sharey=True)
+    for axis, (name, own) in zip(axes[0], results.by("dataset").items(), strict=True):
+        for number, row in enumerate(own):
+            axis.plot(row["rounds"][0], row["gap"][0], color=regressions.color(number), label=f"H = {row['H']}")
+        regressions.draw(axis, [regressions.points(SOURCE, name, f"H={period}") for period in own["H"]])
+        axis.set(xscale="log", yscale="log", xlabel="rounds", title=Path(name).name)
+    axes[0, 0].set(ylabel="f − f*", ylim=(max(1e-8, results["gap"].min() / 2), None))
+    figures.legend(figure, axes, columns=7)
+    return figure
+
+
+main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=200)

@@ -1,0 +1,94 @@
+"""Logistic regression with full gradients on the sets of LIBSVM, and the values that were published for it.
+
+Files in `experiments/published`; the column `figure` is the data set:
+
+    local_gradient_descent  Khaled, Mishchenko, Richtárik, First Analysis of Local GD on Heterogeneous Data,
+                            arXiv 1909.04715 (read), figures 1 and 2.  x: rounds;  y: f - f*
+    fedbuff                 Ortega, Jafarkhani, github.com/TomasOrtega/FLSim (read), commit 802380d, the figure
+                            logistic_regression.  x: updates;  y: f - f*, geometric mean over x ± `half_window`
+    ef21                    Richtárik, Sokolov, Fatkhullin, EF21, arXiv 2106.05203 (second hand), the authors' poster.
+                            x: bits of a worker;  y: ‖∇f‖², geometric mean over x ± `half_window`
+
+All are points on the curves of vector drawings, so their error is that of the axes, below 1 %. As far as is known, each
+curve is a single run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import jax.numpy as jnp
+import numpy as np
+from matplotlib.axes import Axes
+
+from elastic_jax import clocks, data, figures
+from experiments.parts import published
+from experiments.parts.judging import PAPER, Claim, Rule
+from experiments.parts.published import Curve
+
+NO_POINTS = Curve(*np.zeros((4, 0)))
+
+
+def examples(dataset: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return features float64[N, d] and labels in {0, 1} in the order of the file; other classes by their parity."""
+    found = data.load(dataset, with_test=False)
+    if found.num_classes < 2:
+        raise ValueError(f"dataset = {dataset!r} has {found.num_classes} classes; it must have at least 2")
+    inputs = found.train_inputs.reshape(len(found.train_inputs), -1)
+    return inputs.astype(np.float64) / (255 if inputs.dtype == np.uint8 else 1), found.train_targets % 2
+
+
+def job_clock(steps: int) -> clocks.Clock:
+    """Return a clock on which `steps` gradients in a row take one half-normal time: the first takes all of it."""
+    job = clocks.half_normal()
+    return job._replace(draw=lambda key, who, numbers: jnp.where(numbers % steps == 0, job.draw(key, who, numbers), 0))
+
+
+def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Curve:
+    """Return the published points of a curve whose windows end by x = `until`; none if there is no such curve."""
+    with contextlib.suppress(KeyError):
+        theirs = published.curve(dataset, name, published.FILE.with_name(f"{source}.csv"))
+        return Curve(*(column[theirs.x + theirs.half_window <= until] for column in theirs))
+    return NO_POINTS
+
+
+def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray:
+    """Read our values [S, m] at positions [m] as theirs were read, on a logarithmic axis: float[S, k]."""
+    return np.exp([published.ours(positions, np.log(positive(each)), theirs) for each in values])
+
+
+def positive(values: np.ndarray) -> np.ndarray:
+    """Raise values of f - f* to the rounding error of f, below which they may be 0 or negative."""
+    return np.asarray(np.maximum(values, 1e-16))
+
+
+def within(share: float) -> Rule:
+    """Require the estimate of a ratio to be within `share` of 1, however wide its band is."""
+    return Rule(f"1, within {100 * share:g} %", lambda band: np.abs(band.middle - 1) <= share, lambda x: np.abs(x - 1))
+
+
+def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
+    """Judge whether a published value could be one more of our values [S]; the band is that of one run's ratio."""
+    logs = published.claim(text, np.log(values / theirs)[:, None], Curve(*np.zeros((4, 1))))
+    band = np.exp([logs.measured, logs.low, logs.high]).tolist()
+    return Claim.of_band(text, "1, within the 95 % band of one run", band, holds=logs.holds, source=PAPER)
+
+
+def cells(theirs: float, values: np.ndarray, form: str) -> dict[str, str]:
+    """Return the cells of a table: a published value, and the geometric mean and the range of our values [S]."""
+    shown = {"published": theirs, "ours": np.exp(np.log(values).mean()), "least": values.min(), "most": values.max()}
+    return {heading: "" if np.isnan(value) else format(value, form) for heading, value in shown.items()}
+
+
+def draw(axis: Axes, curves: Sequence[Curve]) -> None:
+    """Draw published points as circles in the colours of our lines, with one grey entry in the legend."""
+    for number, theirs in enumerate(curves):
+        axis.plot(theirs.x, theirs.y, "o", color=color(number), markerfacecolor="white", markersize=4)
+    if any(len(theirs.x) for theirs in curves):
+        axis.plot([], [], "o", color=figures.GREY, markerfacecolor="white", markersize=4, label="published")
+
+
+def color(number: int) -> str:
+    """Return the colour of a line."""
+    return figures.COLORS[number % len(figures.COLORS)]

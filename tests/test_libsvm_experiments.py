@@ -1,0 +1,119 @@
+"""The experiments on the sets of LIBSVM compute what they say, and their claims follow the published values."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import experiments
+from elastic_jax import clocks
+from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax.problems import logistic
+from experiments import ef21_against_classic, fedbuff_local_steps, local_gd_floors
+from experiments.parts import regressions, sparse_gradients
+from experiments.parts.experiment import Results
+
+NAMES = ("local_gd_floors", "fedbuff_local_steps", "ef21_against_classic")
+SEEDS = np.array([[0.99], [1.0], [1.01]])
+FEATURES, LABELS = np.array([[1.0, 0], [0, 2], [1, 1], [0, 0], [3, 0], [0, 1]]), np.array([1, 0, 1, 0, 0, 1])
+
+
+def verdicts(script, rows):
+    """Return whether each claim that compares with a published value holds."""
+    return [each.holds for each in script.claims(Results(rows), script.Config()) if "published" in each.claim]
+
+
+def like_published(source, dataset, name, positions):
+    """Return the published curve at `positions`, [1, m]."""
+    theirs = regressions.points(source, dataset, name)
+    return np.exp(np.interp(positions, theirs.x, np.log(theirs.y)))[None]
+
+
+@pytest.mark.parametrize(("factor", "holds"), [(1.019, True), (1.021, False), (0.979, False)])
+def test_the_16_values_of_local_gd_must_be_within_2_percent(factor, holds):
+    rounds, config = np.arange(1000, 25_001, 1000), local_gd_floors.Config()
+    rows = [
+        {"dataset": name, "H": period, "rounds": rounds[None], "gap": factor * gap}
+        for name in config.datasets
+        for period in config.periods
+        for gap in [like_published(local_gd_floors.SOURCE, name, f"H={period}", rounds)]
+    ]
+    assert verdicts(local_gd_floors, rows) == [holds] * 16
+
+
+@pytest.mark.parametrize(("factor", "holds"), [(1.049, True), (1.051, False)])
+def test_the_12_values_of_fedbuff_must_be_within_5_percent_however_wide_the_band(factor, holds):
+    updates, seeds = np.arange(1000, 10_001, 1000), factor * SEEDS**10 / np.mean(SEEDS**10)
+    rows = [
+        {"H": steps, "updates": updates[None], "gap": seeds * like_published("fedbuff", "mushrooms", name, updates)}
+        for steps in (2, 4, 8, 16)
+        for name in [f"H={steps}"]
+    ]
+    assert verdicts(fedbuff_local_steps, rows) == [holds] * 12
+
+
+@pytest.mark.parametrize(("steps", "floor", "holds"), [(247, 1.94e-5, True), (300, 3e-5, False), (400, 1e-5, False)])
+def test_bits_and_floor_of_ef21_must_be_within_the_spread_of_starts(steps, floor, holds):
+    times = np.arange(382)[None]
+    curves = {"EF21": np.where(times < steps * SEEDS, 1.0, 1e-8), "EF": np.where(times < 280, 1.0, floor) * SEEDS}
+    rows = [{"method": name, "bits": 128 * times, "grad_norm_sq": curve} for name, curve in curves.items()]
+    assert verdicts(ef21_against_classic, rows) == [holds] * 2
+
+
+@pytest.mark.slow
+def test_a_job_of_fedbuff_takes_one_half_normal_time_for_every_length():
+    workers = jnp.zeros(20_000, jnp.int32)
+    draw = jit_fast_compile(clocks.in_a_row(regressions.job_clock(4), 4).draw)
+    times = np.asarray(draw(jax.random.key(0), workers, workers + 3))
+    np.testing.assert_allclose([times.mean(), np.mean(times**2)], [(2 / np.pi) ** 0.5, 1], rtol=0.04)
+
+
+@pytest.mark.slow
+def test_sparse_gradients_are_those_of_the_problem():
+    dense = logistic.build(num_workers=4, dataset=(FEATURES, LABELS), reg=0.1, split="in_order", batch_size=None)
+    keys, workers = jax.random.split(jax.random.key(0), 4), jnp.arange(4, dtype=jnp.int32)
+    views = np.random.default_rng(0).normal(size=(3, 4, 2))
+    expected, found = (
+        jit_fast_compile(jax.vmap(each.oracle, (None, 0, None, None)))(keys, views, each.data, workers)
+        for each in (dense, sparse_gradients.of(dense, reg=0.1))
+    )
+    for own, other in zip(found, expected, strict=True):
+        np.testing.assert_allclose(own, other, atol=1e-14)
+
+
+@pytest.mark.slow
+def test_periods_in_one_program_are_local_gradient_descent():
+    config, smoothness = local_gd_floors.Config(num_workers=2, periods=(1, 4)), np.sum(FEATURES**2) / 6 / 4
+    found = local_gd_floors.descend(config, (FEATURES, LABELS), np.array([4, 8]))["gaps"]
+    signed, reg, losses = (FEATURES * (2 * LABELS - 1)[:, None]).reshape(2, 3, 2), smoothness / 6, []
+    for period in config.periods:
+        rows = np.zeros((2, 2))
+        for step in range(1, 9):
+            slopes = 1 / (1 + np.exp(np.einsum("nmd,nd->nm", signed, rows)))
+            rows = rows - (reg * rows - np.einsum("nm,nmd->nd", slopes, signed) / 3) / smoothness
+            rows = np.tile(rows.mean(axis=0), (2, 1)) if step % period == 0 else rows
+            losses += [np.logaddexp(0, -signed @ rows[0]).mean() + reg / 2 * rows[0] @ rows[0]] * (step % 4 == 0)
+    np.testing.assert_allclose(found.ravel() - found[0, 0], np.array(losses) - losses[0], atol=1e-14)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_size_smoke_runs_in_64_bits_without_a_download(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "nothing"))
+    script = experiments.experiment(name)
+    with jax.enable_x64(False):  # as on the command line
+        script.main(script.SIZES["smoke"], size="smoke", run_dir=tmp_path)
+    assert (tmp_path / "figure.png").exists()
+    for piece in (tmp_path / "pieces").iterdir():
+        with np.load(piece) as stored:
+            curves = [stored[key] for key in stored.files if key in ("gap", "gaps", "EF21", "EF")]
+        assert curves
+        assert all(each.dtype == np.float64 and np.any(each != each.astype(np.float32)) for each in curves)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_missing_data_set_says_how_to_fetch_it(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "nothing"))
+    script = experiments.experiment(name)
+    with pytest.raises(FileNotFoundError, match=r"elastic-jax data fetch (a5a|mushrooms|w8a|a9a)"):
+        script.main(script.SIZES["small"], size="small", run_dir=tmp_path)
