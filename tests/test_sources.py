@@ -83,6 +83,7 @@ def test_a_missing_or_wrong_mark_is_noticed(text, fault):
 def test_the_papers_of_experiments_have_their_marks():
     for paper in papers.PAPERS:
         end = paper.link.replace("https://arxiv.org/abs/", "arXiv ").rpartition("marin/")[2].replace("s/", " ")
+        end = end if end in KNOWN else paper.link.removeprefix("https://")  # a repository
         assert paper.mark == KNOWN.get(end, "recalled"), paper.title
 
 

@@ -70,9 +70,12 @@ def within(share: float) -> Rule:
 
 def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
     """Judge whether a published value could be one more of our values [S]; the band is that of one run's ratio."""
+    expected = "1, within the 95 % band of one run"
+    if not np.isfinite(values).all():  # a run has diverged, or has not reached its goal
+        return Claim.exact(text, expected, np.nan, holds=False, source=PAPER)
     logs = published.claim(text, np.log(values / theirs)[:, None], Curve(*np.zeros((4, 1))))
     band = np.exp([logs.measured, logs.low, logs.high]).tolist()
-    return Claim.of_band(text, "1, within the 95 % band of one run", band, holds=logs.holds, source=PAPER)
+    return Claim.of_band(text, expected, band, holds=logs.holds, source=PAPER)
 
 
 def cells(theirs: float, values: np.ndarray, form: str) -> dict[str, str]:
