@@ -101,7 +101,7 @@ def test_the_page_is_self_contained(whole):
 
 @pytest.mark.slow
 def test_an_article_has_the_whole_docstring_of_its_statement(whole):
-    """No line of the docstring is missing from the page; the first has the name beside the id."""
+    """No line of the docstring is missing from the page; the first has the name next to the id."""
     parsed = Parsed(whole)
     for id, module in STATEMENTS.items():
         text = plain(parsed.texts[anchor(id)])
