@@ -270,11 +270,11 @@ def save_metrics(rows: list[Row], path: Path) -> None:
 
 def plot(rows: list[Row], config: Config, path: Path) -> None:
     """Draw loss against gradients and against bits, and below them each row's B next to its bound."""
-    sizes = ("font.size", "axes.titlesize", "axes.labelsize", "xtick.labelsize", "ytick.labelsize")
+    sizes: Any = ("font.size", "axes.titlesize", "axes.labelsize", "xtick.labelsize", "ytick.labelsize")
     with figures.paper(), matplotlib.rc_context(dict.fromkeys(sizes, 9)):  # the README shows it 800 pixels wide
         heights = (2.2, 0.75 + 0.19 * len(rows))  # inches
         figure = Figure(figsize=(figures.PAGE, 0.3 + sum(heights)), layout="constrained")
-        above, below = figure.subfigures(2, 1, height_ratios=heights)
+        above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=heights).flat
         by_gradients, by_bits = above.subplots(1, 2, sharey=True)
         constants = below.subplots()
         for place, row in enumerate(rows):

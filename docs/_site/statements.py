@@ -73,7 +73,7 @@ def pages() -> dict[Path, str]:
         about = _prose(inspect.cleandoc(getattr(proofs_check.theory, family).__doc__ or ""))
         # with the anchors of statements.md#eci1, which other documents may link to
         links = (f'<span id="{_code(id)}"></span>{link(id, "statements/")}' for id in members)
-        rows.append(f"| [{title}](statements/{family}.md) | {about} | {' · '.join(links)} |")
+        rows.append(f"| [{title}](statements/{family}.md) | {about} | {'<br>'.join(links)} |")
         head = f"# {title}\n\n{about} See also [the symbols](../statements.md#symbols).\n"
         written[FOLDER / f"{family}.md"] = head + "".join(map(_entry, members.values()))
     return {PAGE: INTRODUCTION.format(number=len(proofs_check.statements()), families="\n".join(rows)), **written}

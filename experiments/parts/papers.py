@@ -307,7 +307,7 @@ def page(answers: Answers) -> str:
     parts = [
         "# The papers, figure by figure",
         "A figure agrees in sign if each of its claims holds here by its 95 % band. It agrees in size if its published "
-        "values are in our band, or could be those of one more run, up to the error of reading them off the figure.",
+        "values are in our band or within the spread of single runs, up to the error of reading them off the figure.",
         "A claim is *undecided* if it holds only because its band is wide "
         "([the rule](../experiments/README.md#verdicts)). `elastic-jax reproduce TITLE` lists a paper's experiments.",
         "The theorems and lemmas of these papers are among the [statements of the theory](statements.md). The mark "
