@@ -55,7 +55,7 @@ class Config:
     num_seeds: int = 16
     """Starts, the same for both methods."""
     seed: int = 0
-    """Of the starts."""
+    """Seed of the starts."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -124,7 +124,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
-    """Show the published values beside ours."""
+    """Show the published values next to ours."""
     lines = zip(compared(results, config), (",.0f", ".2e"), strict=True)
     cells = [{"": what, **regressions.cells(y, own, form)} for (what, y, own), form in lines]
     return [

@@ -55,11 +55,11 @@ class Config:
     server_step_size: float = 0.1
     """The factor of the buffer's mean."""
     num_updates: int = 10_500
-    """Of the server; the published runs have 65,000."""
+    """Updates of the server; the published runs have 65,000."""
     num_seeds: int = 3
     """Runs, which differ in the times of their jobs."""
     seed: int = 0
-    """Of the times."""
+    """Seed of the times."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -126,7 +126,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
-    """Show the published values beside ours; without any, the last value of each H."""
+    """Show the published values next to ours; without any, the last value of each H."""
     lines = [
         {"update": update, "H": steps, "published": f"{y:.3e}", "ours": f"{own.mean():.3e}", "ratio": own / y}
         for update, steps, y, own in compared(results, config)

@@ -124,7 +124,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
-    """Show the published values beside ours; without any, the last value of each run."""
+    """Show the published values next to ours; without any, the last value of each run."""
     lines = [
         {"": where, "published": f"{y:.3e}", "ours": f"{own:.3e}", "ours / published": f"{own / y:.3f}"}
         for where, y, own in compared(results)

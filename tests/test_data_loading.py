@@ -372,7 +372,7 @@ def test_a_named_libsvm_set_loads_without_its_test_file(tmp_path, monkeypatch):
     monkeypatch.setitem(checksums.LIBSVM, "a5a", checksums.LibsvmSet(("a5a", "a5a.t"), (6, 1), 4))
     dump_svmlight_file(SPARSE, np.ones(6), str(tmp_path / "a5a"), zero_based=False)
     assert len(data.load("a5a", tmp_path, with_test=False).train_inputs) == 6
-    with pytest.warns(UserWarning, match=r"a5a.t does not exist, so there are no test examples; .*data fetch a5a"):
+    with pytest.warns(UserWarning, match=r"a5a.t does not exist, so the test part is empty; .*data fetch a5a"):
         assert len(data.load("a5a", tmp_path).train_inputs) == 6
 
 

@@ -33,7 +33,7 @@ def load(name: str, root: Path, how: str | None = None, *, with_test: bool = Tru
     folder = next((f for f in (root / "libsvm", root) if (f / known.files[0]).is_file()), root / "libsvm")
     paths = [folder / file for file in known.files[: 2 if with_test else 1]]
     if paths[0].is_file() and not paths[-1].is_file():
-        warnings.warn(f"{paths.pop()} does not exist, so there are no test examples; {how}", UserWarning, stacklevel=3)
+        warnings.warn(f"{paths.pop()} does not exist, so the test part is empty; {how}", UserWarning, stacklevel=3)
         with_test = False
     dataset = _dataset(paths, name, how, known.num_features, test_every=5 if with_test else None)
     halves = len(dataset.train_targets), len(dataset.test_targets)

@@ -46,7 +46,7 @@ def job_clock(steps: int) -> clocks.Clock:
 
 
 def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Curve:
-    """Return the published points of a curve whose windows end by x = `until`; none if there is no such curve."""
+    """Return the published points of a curve whose windows end by x = `until`; none for an unknown curve."""
     with contextlib.suppress(KeyError):
         theirs = published.curve(dataset, name, published.FILE.with_name(f"{source}.csv"))
         return Curve(*(column[theirs.x + theirs.half_window <= until] for column in theirs))
