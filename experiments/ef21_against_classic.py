@@ -31,7 +31,7 @@ from experiments.parts.judging import PAPER, Claim, above, below, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Yes. Its bits, and the floor of classic error feedback, are the published ones within the spread of starts."
-METHODS = {"EF21": ef21_sgd.build, "EF": partial(synchronous_sgd.build, error_feedback=True)}
+METHODS = {"EF21": partial(ef21_sgd.build), "EF": partial(synchronous_sgd.build, error_feedback=True)}
 GOAL = 1e-7
 """The ‖∇f‖² at which the published runs stop."""
 
