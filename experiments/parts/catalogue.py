@@ -1,4 +1,4 @@
-"""What each experiment costs and how its stored run ended: `catalogue.json`, which is part of the wheel.
+"""The cost of each experiment and the verdicts of its stored run: `catalogue.json`, which is part of the wheel.
 
     python -m experiments.parts.catalogue NAME ...      plans size paper again, after its configuration has changed
 
