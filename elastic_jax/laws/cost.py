@@ -50,6 +50,8 @@ LATE: Mapping[str, Callable[[int], Any]] = {
     "delay": int,
 }
 """{parameter of `build`: its value for a longest delay}."""
+SUMMED = {view_gaps.UNMIXED, view_gaps.UNDELIVERED}
+"""Marks which declare that x_t is a sum over all workers or messages in flight. A metric may cost that sum, no more."""
 WHEN = {"always": "every step", "dearest": "the dearest step", "once": "every chunk of steps"}
 ADVICE = (
     "Read and write only the rows of the active workers, with `stacked.take_rows` and `put_rows`; pass these rows "
@@ -230,15 +232,14 @@ def measure(
 def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bool, seeds: int | None) -> Measured:
     algorithm, params = _built(case, num_workers), TINY if is_tiny else PARAMS
     with jax.enable_x64(False):  # as users run it
-        if measured in METRICS.values() and view_gaps.UNMIXED in view_gaps.of(algorithm):
-            # The mark declares that x_t is a mean of all rows. A metric may cost that mean, but no more.
-            algorithm = algorithm._replace(global_params=functools.partial(_without_the_mean, algorithm))
+        if measured in METRICS.values() and view_gaps.of(algorithm) & SUMMED:
+            algorithm = algorithm._replace(global_params=functools.partial(_without_the_sum, algorithm))
         given: dict[str, Any] = {"metrics": measured and measured(algorithm, params), "seeds": seeds}
         loop = compile_loop(algorithm, params, _data(num_workers), options=known_options(AS_USUAL), **given)
     return Measured(algorithm, work.of_loop(loop.as_text() or ""), num_active(case, num_workers))
 
 
-def _without_the_mean(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
+def _without_the_sum(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
     return stacked.zeros(jax.eval_shape(algorithm.global_params, state))
 
 
