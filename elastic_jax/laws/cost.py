@@ -50,7 +50,7 @@ LATE: Mapping[str, Callable[[int], Any]] = {
     "delay": int,
 }
 """{parameter of `build`: its value for a longest delay}."""
-SUMMED = {view_gaps.UNMIXED, view_gaps.UNDELIVERED}
+SUMMED = {view_gaps.UNMIXED, view_gaps.UNDELIVERED, view_gaps.PUSHED}
 """Marks which declare that x_t is a sum over all workers or messages in flight. A metric may cost that sum, no more."""
 WHEN = {"always": "every step", "dearest": "the dearest step", "once": "every chunk of steps"}
 ADVICE = (
