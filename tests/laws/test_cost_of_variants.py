@@ -24,7 +24,7 @@ USUAL = {
         "compressor": compressors.top_k(0.01),
         "error_feedback": True,
     },
-    "clock=a speed each": lambda n: {"clock": clocks.per_worker(clocks.gamma(2.0), np.linspace(1, 5, n))},
+    "clock=a time each": lambda n: {"clock": clocks.recorded(np.linspace(1, 5, n)[:, None])},
     "schedule=random, 2 awaited": lambda n: {"schedule": schedules.random(n, num_awaited=2)},
     "num_sampled=10, worker_weights=a weight each": lambda n: {"num_sampled": 10, "worker_weights": range(1, n + 1)},
     "num_sampled=10, optimizer=momentum": lambda _: {"num_sampled": 10, "optimizer": PARTS["optimizer"]["momentum"]},

@@ -275,9 +275,11 @@ def build(
         mode=mode,
         communication=base.Communication(waits=_waits, is_sent_first=mode != "blocking", is_parallel_time=True),
         asked={"topology": topology, "parallel": parallel},
+        extra_cost=None if distribution == "fixed" or parallel else _OF_WAITING,
     )
 
 
+_OF_WAITING = "the view of a worker that waits for its partner is x, the mean of all; only metrics and checks read it"
 _OF_WORKERS = ("local_params", "base_params", "last_batches", "distances", "meeting_steps", "opt_states")
 
 
