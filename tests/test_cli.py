@@ -46,7 +46,7 @@ def test_help_may_be_cut_off(monkeypatch):
 def test_the_help_of_train_lists_every_problem(capsys):
     assert exit_status("train", "--help") == 0
     shown = re.search(r"--problem STR (.*?)\(required\)", capsys.readouterr().out, re.DOTALL)[1]
-    listed = re.sub(r"[│\s]", "", shown).partition(":")[2].rstrip(".").split(",")
+    listed = re.sub(r"[│\s]", "", shown).partition(":")[2].partition(".")[0].split(",")
     assert listed == list(problems.problems())
 
 

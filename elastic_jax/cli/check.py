@@ -111,7 +111,7 @@ def _verdict(findings: Sequence[Finding]) -> str:
     """Return the last line: how many laws a variant obeys, or which ones it breaks."""
     from elastic_jax import laws
 
-    name = findings[0].case
+    name = findings[0].case if findings else "the variant"
     applying = {finding.law for finding in findings if finding.verdict != laws.UNMET}
     if broken := dict.fromkeys(finding.law for finding in findings if finding.verdict == laws.BROKEN):
         return f"Failed: {name} breaks {len(broken)} of the {len(applying)} laws that apply to it: {', '.join(broken)}."
