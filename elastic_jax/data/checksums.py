@@ -80,7 +80,7 @@ class LibsvmSet(NamedTuple):
     num_examples: tuple[int, ...]
     num_features: int
     sha256: str | None = None
-    """Of the training file, computed from the copy in the repository konstmish/opt_methods; None if there is none."""
+    """SHA-256 of the training file, from the copy in the repository konstmish/opt_methods; None if unknown."""
 
 
 LIBSVM = {

@@ -600,8 +600,8 @@ def law_period(case: Case) -> None:
         moves = np.diff(views, axis=0)
         seen = {own for own in _changes(moves, goes_on=goes_on) if own > given.get("warmup_steps", 0)}
         changes |= {(worker, own) for own in seen}
-        beside = (moves - updates[:-1]) / np.abs(views).max(initial=1)
-        exchanges |= {(worker, own) for own in _changes(beside, goes_on=goes_on) if own in seen}
+        unexplained = (moves - updates[:-1]) / np.abs(views).max(initial=1)
+        exchanges |= {(worker, own) for own in _changes(unexplained, goes_on=goes_on) if own in seen}
     changes = exchanges or changes  # if updates are the only way in which others are seen, they must keep the period
     if isinstance(period, periods.Period):
         ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first)
