@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from experiments import outer_error_memory as outer_error_memory
     from experiments import outer_momentum as outer_momentum
     from experiments import pipeline_delay as pipeline_delay
+    from experiments import proxskip_rounds as proxskip_rounds
     from experiments import quantised_swarm as quantised_swarm
     from experiments import run_time_by_period as run_time_by_period
     from experiments import slow_and_stale_time as slow_and_stale_time

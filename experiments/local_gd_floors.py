@@ -24,7 +24,7 @@ from elastic_jax._core import arguments
 from elastic_jax._reports.console import page
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.bands import Band
-from elastic_jax.base import Shards
+from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import published, record, regressions, sparse_gradients, tables
 from experiments.parts.experiment import Results, experiment
@@ -80,20 +80,20 @@ def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.n
     reg = smoothness / len(examples[0])
     problem = logistic.build(num_workers=n, dataset=examples, reg=reg, split="in_order", batch_size=None)
     sparse = sparse_gradients.of(problem, reg=reg)
+    build = partial(local_sgd.build, sparse.oracle, num_workers=n, step_size=1 / smoothness, first_exchange=1)
 
-    def losses(period: jax.Array, blocks: sparse_gradients.Blocks, shards: Shards) -> jax.Array:
-        build = partial(local_sgd.build, sparse.oracle, num_workers=n, step_size=1 / smoothness)
-        algorithm = build(period=lambda _: period, first_exchange=1)  # a traced first averaging is set in the state
-        start = algorithm.init(key, problem.init(key))._replace(next_averaging=period)
+    def start(period: jax.Array) -> PyTree:  # a traced first averaging is set in the state
+        return period, build(period=lambda _: period).init(key, problem.init(key))._replace(next_averaging=period)
 
-        def advance(state: local_sgd.State, _: None) -> tuple[local_sgd.State, jax.Array]:
-            state = jax.lax.fori_loop(0, int(steps[0]), lambda _, old: algorithm.step(key, old, blocks)[0], state)
-            return state, problem.objective(algorithm.global_params(state), shards)
+    def advance(run: PyTree, given: tuple[sparse_gradients.Blocks, Shards]) -> tuple[PyTree, jax.Array]:
+        (period, state), (blocks, shards) = run, given
+        algorithm = build(period=lambda _: period)
+        state = jax.lax.fori_loop(0, int(steps[0]), lambda _, old: algorithm.step(key, old, blocks)[0], state)
+        return (period, state), problem.objective(algorithm.global_params(state), shards)
 
-        return jax.lax.scan(advance, start, length=len(steps))[1]
-
-    values = jax.jit(jax.vmap(losses, (0, None, None)))(np.array(config.periods, np.int32), sparse.data, problem.data)
-    return {"gaps": regressions.positive(np.asarray(values) - problem.constants.optimal_value)}
+    runs = jax.vmap(start)(np.array(config.periods, np.int32))
+    _, values = regressions.repeat(advance, runs, (sparse.data, problem.data), length=len(steps))
+    return {"gaps": regressions.positive(values - problem.constants.optimal_value)}
 
 
 def compared(results: Results) -> list[tuple[str, float, float]]:

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 import experiments
-from elastic_jax import clocks
+from elastic_jax import base, clocks
 from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax.problems import logistic
-from experiments import ef21_against_classic, fedbuff_local_steps, local_gd_floors
+from experiments import ef21_against_classic, fedbuff_local_steps, local_gd_floors, proxskip_rounds
 from experiments.parts import regressions, sparse_gradients
 from experiments.parts.experiment import Results
 
-NAMES = ("local_gd_floors", "fedbuff_local_steps", "ef21_against_classic")
+NAMES = ("local_gd_floors", "fedbuff_local_steps", "proxskip_rounds", "ef21_against_classic")
 SEEDS = np.array([[0.99], [1.0], [1.01]])
 FEATURES, LABELS = np.array([[1.0, 0], [0, 2], [1, 1], [0, 0], [3, 0], [0, 1]]), np.array([1, 0, 1, 0, 0, 1])
 
@@ -58,6 +58,33 @@ def test_bits_and_floor_of_ef21_must_be_within_the_spread_of_starts(steps, floor
     curves = {"EF21": np.where(times < steps * SEEDS, 1.0, 1e-8), "EF": np.where(times < 280, 1.0, floor) * SEEDS}
     rows = [{"method": name, "bits": 128 * times, "grad_norm_sq": curve} for name, curve in curves.items()]
     assert verdicts(ef21_against_classic, rows) == [holds] * 2
+
+
+@pytest.mark.parametrize(("factor", "shift", "holds"), [(1.0, 0, True), (1.1, 0, False), (1.0, 5, False)])
+def test_the_5_values_of_proxskip_must_be_within_the_spread_of_seeds(factor, shift, holds):
+    rounds = np.arange(420)
+    gap = factor * SEEDS * like_published("proxskip", "w8a", "Scaffnew", rounds + shift)
+    assert verdicts(proxskip_rounds, [{"rounds": rounds[None], "gap": gap}]) == [holds] * 5
+
+
+@pytest.mark.slow
+def test_the_rounds_of_proxskip_are_those_of_its_algorithm_1():
+    config = proxskip_rounds.Config(num_workers=2, condition_number=10, mean_period=3, num_steps=53, num_seeds=2)
+    found = proxskip_rounds.train(config, (FEATURES, LABELS))["gap"]
+    signed = np.stack([-FEATURES[LABELS == 0], FEATURES[LABELS == 1]])
+    smoothness = np.linalg.eigvalsh(FEATURES.T @ FEATURES)[-1] / 6 / 4
+    reg = smoothness / 10
+    assert found.shape[1] > 10
+    for key, gap in zip(jax.random.split(jax.random.key(0), 2), found, strict=True):
+        rows, shifts, losses = np.zeros((2, 2)), np.zeros((2, 2)), [np.log(2)]
+        for step in range(53):
+            slopes = 1 / (1 + np.exp(np.einsum("nmd,nd->nm", signed, rows)))
+            rows = rows - (reg * rows - np.einsum("nm,nmd->nd", slopes, signed) / 3 - shifts) / smoothness
+            if jax.random.bernoulli(base.split_key(jax.random.fold_in(key, step))[0], 1 / 3):
+                mean = rows.mean(axis=0)
+                rows, shifts = np.tile(mean, (2, 1)), shifts + smoothness / 3 * (mean - rows)
+                losses.append(np.logaddexp(0, -signed @ mean).mean() + reg / 2 * mean @ mean)
+        np.testing.assert_allclose(gap - gap[0], np.array(losses[: len(gap)]) - losses[0], atol=1e-14)
 
 
 @pytest.mark.slow

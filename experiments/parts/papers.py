@@ -263,6 +263,20 @@ PAPERS = (
         ),
     ),
     Paper(
+        "ProxSkip",
+        "https://arxiv.org/abs/2202.09357",
+        "second hand",
+        (
+            Row(
+                "Figure 1c: Scaffnew on w8a, by rounds",
+                "proxskip_rounds",
+                "^f − f",
+                "the same, with our own coins; without the other methods",
+                "published",
+            ),
+        ),
+    ),
+    Paper(
         "EF21",
         "https://arxiv.org/abs/2106.05203",
         "second hand",

@@ -6,6 +6,8 @@ Files in `experiments/published`; the column `figure` is the data set:
                             arXiv 1909.04715 (read), figures 1 and 2.  x: rounds;  y: f - f*
     fedbuff                 Ortega, Jafarkhani, github.com/TomasOrtega/FLSim (read), commit 802380d, the figure
                             logistic_regression.  x: updates;  y: f - f*, geometric mean over x ± `half_window`
+    proxskip                Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (second hand),
+                            figure 1c.  x: rounds;  y: f - f*
     ef21                    Richtárik, Sokolov, Fatkhullin, EF21, arXiv 2106.05203 (second hand), the authors' poster.
                             x: bits of a worker;  y: ‖∇f‖², geometric mean over x ± `half_window`
 
@@ -16,13 +18,18 @@ curve is a single run.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from matplotlib.axes import Axes
+from rich.progress import track
 
-from elastic_jax import clocks, data, figures
+from elastic_jax import clocks, data, dry_run, figures
+from elastic_jax._reports.console import Console
+from elastic_jax.base import PyTree
 from experiments.parts import published
 from experiments.parts.judging import PAPER, Claim, Rule
 from experiments.parts.published import Curve
@@ -37,6 +44,24 @@ def examples(dataset: str) -> tuple[np.ndarray, np.ndarray]:
         raise ValueError(f"dataset = {dataset!r} has {found.num_classes} classes; it must have at least 2")
     inputs = found.train_inputs.reshape(len(found.train_inputs), -1)
     return inputs.astype(np.float64) / (255 if inputs.dtype == np.uint8 else 1), found.train_targets % 2
+
+
+def repeat(
+    advance: Callable[[PyTree, PyTree], tuple[PyTree, PyTree]], runs: PyTree, given: PyTree, *, length: int
+) -> tuple[PyTree, PyTree]:
+    """Scan `advance(run, given)` for all `runs` [S, ...] at once, with a progress bar; the outputs are [S, length]."""
+
+    @partial(jax.jit, static_argnums=2)
+    def piece(runs: PyTree, given: PyTree, size: int) -> tuple[PyTree, PyTree]:
+        return jax.vmap(lambda run: jax.lax.scan(lambda old, _: advance(old, given), run, length=size))(runs)
+
+    is_dry = dry_run.recorder() is not None  # it has its own progress, and would execute pieces that are cheap
+    size, outputs, console = length if is_dry else -(-length // 50), [], Console(stderr=True)
+    is_hidden = is_dry or not console.is_terminal
+    for first in track(range(0, length, size), "steps", console=console, transient=True, disable=is_hidden):
+        runs, output = jax.block_until_ready(piece(runs, given, min(size, length - first)))
+        outputs.append(output)
+    return runs, jax.tree.map(lambda *parts: np.concatenate(parts, axis=1), *outputs)
 
 
 def job_clock(steps: int) -> clocks.Clock:

@@ -1,0 +1,140 @@
+"""How many rounds does ProxSkip need if every worker has examples of one class?
+
+Figure 1c of Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (second hand), the curve Scaffnew.
+Logistic regression on w8a with the l2 term λ/2 ‖x‖², where λ = L/10⁴ and L = λ_max(AᵀA)/(4N) for N examples. The
+examples are sorted by label, and 20 workers have consecutive parts. They take full-gradient steps of size 1/L from 0,
+and average after each with probability 1/100.
+
+Nothing is inferred: the settings are those of the authors' notebook. The coins are ours, so the published run is
+compared with the spread of our seeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from matplotlib.figure import Figure
+
+from elastic_jax import bands, figures
+from elastic_jax._core import arguments
+from elastic_jax.algorithms import scaffnew_sgd
+from elastic_jax.base import PyTree
+from elastic_jax.problems import finite_sum, logistic
+from experiments.parts import published, record, regressions, sparse_gradients, tables
+from experiments.parts.experiment import Results, experiment
+from experiments.parts.judging import PAPER, Claim, below, claim
+
+QUESTION = (__doc__ or "").splitlines()[0]
+ANSWER = "Not run yet."
+COMPARED = (52, 103, 206, 308, 411)
+"""Rounds of the published points that are compared. That curve levels off at 7.8e-10, so later ones would mislead."""
+
+
+@dataclass(frozen=True)
+class Config:
+    """Configuration of the experiment."""
+
+    dataset: str = "w8a"
+    """The name of a data set, or your own file."""
+    num_workers: int = 20
+    """Each has a consecutive part of the sorted examples."""
+    condition_number: float = 1e4
+    """L/λ."""
+    mean_period: float = 100.0
+    """Steps between two averagings, on average: 1/p."""
+    num_steps: int = 48_000
+    """Steps of a run. Curves end at the last round that every seed has reached."""
+    num_seeds: int = 8
+    """Runs, which differ in their coins."""
+    seed: int = 0
+    """Seed of the coins."""
+
+
+SIZES: Mapping[str, Config] = {
+    "smoke": Config(dataset="digits", condition_number=100, mean_period=10, num_steps=200, num_seeds=3),
+    "small": Config(),
+    "paper": Config(num_steps=110_000, num_seeds=64),
+}
+
+
+def measure(config: Config, run_dir: Path) -> Results:
+    """Measure f - f* after each averaging."""
+    with jax.enable_x64(True):
+        gap = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))["gap"]
+    return Results([{"rounds": np.arange(gap.shape[1])[None], "gap": gap}])
+
+
+def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
+    """Return {gap [S, R + 1]}, at the start and after R rounds; all seeds are one program."""
+    order, n = np.argsort(examples[1], kind="stable"), config.num_workers
+    smoothness = finite_sum.gram_eigenvalue(examples[0]) / 4
+    reg = smoothness / arguments.real("condition_number", config.condition_number, above=0.0)
+    dataset = examples[0][order], examples[1][order]
+    problem = logistic.build(num_workers=n, dataset=dataset, reg=reg, split="in_order", batch_size=None)
+    sparse = sparse_gradients.of(problem, reg=reg)
+    sgd = scaffnew_sgd.build(sparse.oracle, num_workers=n, step_size=1 / smoothness, mean_period=config.mean_period)
+    num_steps = arguments.integer("num_steps", config.num_steps, low=1)
+    most = int(num_steps / config.mean_period) + 1
+
+    def start(key: jax.Array) -> PyTree:
+        params = problem.init(key)
+        return key, sgd.init(key, params), jnp.int32(0), jnp.tile(params, (most + 1, 1))
+
+    def advance(run: PyTree, blocks: sparse_gradients.Blocks) -> tuple[PyTree, None]:
+        key, state, rounds, averages = run
+        state, info = sgd.step(jax.random.fold_in(key, state.num_steps), state, blocks)
+        is_round = info.bits_sent.sum() > 0
+        rounds += is_round.astype(jnp.int32)
+        place = jnp.where(is_round, rounds, most + 1)  # beyond the end, nothing is written
+        return (key, state, rounds, averages.at[place].set(state.local_params[0], mode="drop")), None
+
+    keys = jax.random.split(jax.random.key(config.seed), arguments.integer("num_seeds", config.num_seeds, low=2))
+    (*_, rounds, averages), _ = regressions.repeat(advance, jax.vmap(start)(keys), sparse.data, length=num_steps)
+    objective = jax.jit(jax.vmap(problem.objective, (0, None)))
+    values = np.stack([objective(averages[:, r], problem.data) for r in range(min(most, int(rounds.min())) + 1)], 1)
+    return {"gap": regressions.positive(values - problem.constants.optimal_value)}
+
+
+def compared(results: Results, config: Config) -> list[tuple[int, float, np.ndarray]]:
+    """Return (round, published, ours [S])."""
+    gap = results.only()["gap"]
+    theirs = published.at(regressions.points("proxskip", config.dataset, "Scaffnew", until=gap.shape[1] - 1), COMPARED)
+    return [(int(x), y, gap[:, int(x)]) for x, y in zip(theirs.x, theirs.y, strict=True)]
+
+
+def claims(results: Results, config: Config) -> list[Claim]:
+    """Judge that f - f* does not stall, and that the published run could be one of ours."""
+    gap = results.only()["gap"]
+    fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
+    return [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)] + [
+        regressions.claim_spread(f"round {x}: ours / published", own, y) for x, y, own in compared(results, config)
+    ]
+
+
+def table(results: Results, config: Config) -> list[tables.Titled]:
+    """Show the published values next to ours; without any, the last value."""
+    gap = results.only()["gap"]
+    lines = compared(results, config) or [(gap.shape[1] - 1, np.nan, gap[:, -1])]
+    cells = [{"round": x, **regressions.cells(y, own, ".2e")} for x, y, own in lines]
+    return [tables.titled(cells, title="f − f*", caption=f"geometric mean of {config.num_seeds} seeds")]
+
+
+def plot(results: Results, config: Config) -> Figure:
+    """Draw f − f* against the rounds for each seed, with the published points."""
+    figure, axes = figures.panels(1, 1, height=3.6)
+    rounds, gap = results.only()["rounds"][0], results.only()["gap"]
+    lines = axes[0, 0].plot(rounds, gap.T, color=regressions.color(0), lw=0.6, alpha=0.5)
+    lines[0].set(label=f"ProxSkip, {config.num_seeds} seeds", alpha=1)
+    regressions.draw(axes[0, 0], [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
+    axes[0, 0].set(yscale="log", xlabel="rounds", ylabel="f − f*", title=Path(config.dataset).name)
+    figures.legend(figure, axes, columns=2)
+    return figure
+
+
+main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=120)
