@@ -328,11 +328,11 @@ class TestLocalAgainstGossip:
         """The criterion predicts gossip for a ring with more bits, and fails if its workers are farther apart."""
         shares = {claim.claim: claim.measured for claim in self.claims() if "criterion" in claim.claim}
         assert all(share == 1 for share in shares.values())
-        assert any("where it says gossip: share of 4 pairs" in name for name in shares)
+        assert any("gossip predicted to win: share of 4 pairs" in name for name in shares)
         wrong = self.fails(error=1.0)
         assert [name for name in wrong if "equal bits: share" in name]
-        assert [name for name in wrong if "where it says gossip" in name]
-        assert not [name for name in wrong if "where it says local" in name]
+        assert [name for name in wrong if "gossip predicted to win" in name]
+        assert not [name for name in wrong if "local SGD predicted to win" in name]
 
     def training(self, kind, *, distance=1.0, loss=1.0, accuracy=0.5, copies=1.0):
         return {

@@ -179,7 +179,7 @@ PAPERS = (
             Row(
                 "Equation 30: when gossip is ahead of longer periods",
                 "local_against_gossip",
-                "where it says gossip",
+                "gossip predicted to win",
                 OWN,
                 "the paper compares two bounds, not runs",
             ),
