@@ -20,6 +20,18 @@ from elastic_jax.run._program import Program, Shapes, measured_step
 from elastic_jax.run._results import Result
 
 
+def shapes(program: Program, keys: Array, state: PyTree, data: PyTree) -> Shapes:
+    """Return `_program.shapes`; a dry run traces the step only once for all seeds."""
+    if (recorder := dry_run.recorder()) is None:
+        return _program.shapes(program, keys, state, data)
+    leaves, treedef = jax.tree.flatten((keys, state, data))
+    kind = "shapes", program, treedef, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
+    if kind not in recorder.known:
+        recorder.known[kind] = _program.shapes(program, keys, state, data)
+    given: Shapes = recorder.known[kind]
+    return given
+
+
 def plan(
     recorder: dry_run.Recorder,
     program: Program,
@@ -54,8 +66,8 @@ def plan(
         keeps_params: False if `params` are donated.
     """
     measured_steps = {name: _measured_steps(metric.every, num_steps) for name, metric in program.metrics}
-    shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (keys, state, data))
-    leaves, treedef = jax.tree.flatten((given, shapes))
+    inputs = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (keys, state, data))
+    leaves, treedef = jax.tree.flatten((given, inputs))
     kind = program, treedef, tuple(leaves)
     if kind not in recorder.known:
         recorder.known[kind] = _costs(*kind, recorder)
@@ -141,4 +153,4 @@ def _costs(
 
 def _measured_steps(every: int, num_steps: int) -> np.ndarray:
     """Return int64[m]: the steps at which a metric is measured."""
-    return np.unique([*range(0, num_steps, every), num_steps - 1])
+    return np.append(np.arange(0, num_steps - 1, every), num_steps - 1)

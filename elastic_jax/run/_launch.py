@@ -33,7 +33,6 @@ from elastic_jax.run._program import (
     Shapes,
     check_metrics,
     separately_evaluated,
-    shapes,
 )
 from elastic_jax.run._results import Result, record_divergence
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
@@ -221,7 +220,7 @@ def _lay_out(
     is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
     measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
     program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
-    given = shapes(program, key, state, feed.data)
+    given = _dry_runs.shapes(program, key, state, feed.data)
     gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
     num_devices = 1 if mesh is None else mesh.size
     check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
