@@ -5,8 +5,8 @@ Logistic regression on w8a with the l2 term λ/2 ‖x‖², where λ = L/10⁴ a
 examples are sorted by label, and 20 workers have consecutive parts. They take full-gradient steps of size 1/L from 0,
 and average after each with probability 1/100.
 
-Nothing is inferred: the settings are those of the authors' notebook. The coins are ours, so the published run is
-compared with the spread of our seeds.
+These are the settings of the authors' notebook. Inferred from code that builds on it: the seed of their coins. One
+run has those coins, and the others have ours.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ class Config:
     num_workers: int = 20
     """Each has a consecutive part of the sorted examples."""
     condition_number: float = 1e4
-    """L/λ."""
+    """L/λ, which sets the weight λ of the l2 term."""
     mean_period: float = 100.0
     """Steps between two averagings, on average: 1/p."""
     num_steps: int = 48_000
     """Steps of a run. Curves end at the last round that every seed has reached."""
     num_seeds: int = 8
-    """Runs, which differ in their coins."""
+    """Runs with our own coins."""
     seed: int = 0
-    """Seed of the coins."""
+    """Seed of those coins."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -67,11 +67,11 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Measure f - f* after each averaging."""
     with jax.enable_x64(True):
         gap = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))["gap"]
-    return Results([{"rounds": np.arange(gap.shape[1])[None], "gap": gap}])
+    return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:]}])
 
 
 def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
-    """Return {gap [S, R + 1]}, at the start and after R rounds; all seeds are one program."""
+    """Return {gap [1 + S, R + 1]}, at the start and after R rounds; all runs are one program."""
     order, n = np.argsort(examples[1], kind="stable"), config.num_workers
     smoothness = finite_sum.gram_eigenvalue(examples[0]) / 4
     reg = smoothness / arguments.real("condition_number", config.condition_number, above=0.0)
@@ -82,58 +82,61 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
     num_steps = arguments.integer("num_steps", config.num_steps, low=1)
     most = int(num_steps / config.mean_period) + 1
 
-    def start(key: jax.Array) -> PyTree:
-        params = problem.init(key)
-        return key, sgd.init(key, params), jnp.int32(0), jnp.tile(params, (most + 1, 1))
+    def start(keys: jax.Array) -> PyTree:
+        params = problem.init(keys[0])
+        return keys, sgd.init(keys[0], params), jnp.int32(0), jnp.tile(params, (most + 1, 1))
 
     def advance(run: PyTree, blocks: sparse_gradients.Blocks) -> tuple[PyTree, None]:
-        key, state, rounds, averages = run
-        state, info = sgd.step(jax.random.fold_in(key, state.num_steps), state, blocks)
+        keys, state, rounds, averages = run
+        state, info = sgd.step(keys[state.num_steps], state, blocks)
         is_round = info.bits_sent.sum() > 0
         rounds += is_round.astype(jnp.int32)
         place = jnp.where(is_round, rounds, most + 1)  # beyond the end, nothing is written
-        return (key, state, rounds, averages.at[place].set(state.local_params[0], mode="drop")), None
+        return (keys, state, rounds, averages.at[place].set(state.local_params[0], mode="drop")), None
 
-    keys = jax.random.split(jax.random.key(config.seed), arguments.integer("num_seeds", config.num_seeds, low=2))
+    sizes = {"num_steps": num_steps, "num_seeds": arguments.integer("num_seeds", config.num_seeds, low=2)}
+    keys = regressions.coins(jax.random.key(config.seed), mean_period=config.mean_period, **sizes)
     (*_, rounds, averages), _ = regressions.repeat(advance, jax.vmap(start)(keys), sparse.data, length=num_steps)
     objective = jax.jit(jax.vmap(problem.objective, (0, None)))
     values = np.stack([objective(averages[:, r], problem.data) for r in range(min(most, int(rounds.min())) + 1)], 1)
     return {"gap": regressions.positive(values - problem.constants.optimal_value)}
 
 
-def compared(results: Results, config: Config) -> list[tuple[int, float, np.ndarray]]:
-    """Return (round, published, ours [S])."""
-    gap = results.only()["gap"]
-    theirs = published.at(regressions.points("proxskip", config.dataset, "Scaffnew", until=gap.shape[1] - 1), COMPARED)
-    return [(int(x), y, gap[:, int(x)]) for x, y in zip(theirs.x, theirs.y, strict=True)]
+def compared(results: Results, config: Config) -> list[tuple[int, float, float, np.ndarray]]:
+    """Return (round, published, ours with their coins, ours with our coins [S])."""
+    same, gap = results.only()["their_coins"][0], results.only()["gap"]
+    theirs = published.at(regressions.points("proxskip", config.dataset, "Scaffnew", until=len(same) - 1), COMPARED)
+    return [(x, y, same[x], gap[:, x]) for x, y in zip(map(int, theirs.x), theirs.y, strict=True)]
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
-    """Judge that f - f* does not stall, and that the published run could be one of ours."""
-    gap = results.only()["gap"]
+    """Judge that f - f* does not stall, that their coins give their values, and that their run could be one of ours."""
+    gap, lines, rule = results.only()["gap"], compared(results, config), regressions.within(0.11)
     fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
-    return [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)] + [
-        regressions.claim_spread(f"round {x}: ours / published", own, y) for x, y, own in compared(results, config)
-    ]
+    judged = [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)]
+    for x, y, same, _ in lines:
+        ratio = bands.Band(*np.full(3, same / y))
+        judged.append(claim(f"round {x}, their coins: ours / published", ratio, rule, source=PAPER))
+    return judged + [regressions.claim_spread(f"round {x}, our coins: ours / published", z, y) for x, y, _, z in lines]
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the published values next to ours; without any, the last value."""
-    gap = results.only()["gap"]
-    lines = compared(results, config) or [(gap.shape[1] - 1, np.nan, gap[:, -1])]
-    cells = [{"round": x, **regressions.cells(y, own, ".2e")} for x, y, own in lines]
-    return [tables.titled(cells, title="f − f*", caption=f"geometric mean of {config.num_seeds} seeds")]
+    row = results.only()
+    lines = compared(results, config) or [(row["rounds"].max(), np.nan, row["their_coins"][0, -1], row["gap"][:, -1])]
+    cells = [{"round": x, "their coins": f"{same:.2e}", **regressions.cells(y, z, ".2e")} for x, y, same, z in lines]
+    return [tables.titled(cells, title="f − f*", caption=f"ours: geometric mean of {config.num_seeds} other runs")]
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw f − f* against the rounds for each seed, with the published points."""
+    """Draw f − f* against the rounds, with their coins and with ours, and the published points."""
     figure, axes = figures.panels(1, 1, height=3.6)
-    rounds, gap = results.only()["rounds"][0], results.only()["gap"]
-    lines = axes[0, 0].plot(rounds, gap.T, color=regressions.color(0), lw=0.6, alpha=0.5)
-    lines[0].set(label=f"ProxSkip, {config.num_seeds} seeds", alpha=1)
+    row, rounds = results.only(), results.only()["rounds"][0]
+    axes[0, 0].plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="with our coins")
+    axes[0, 0].plot(rounds, row["their_coins"][0], color=regressions.color(0), label="with their coins")
     regressions.draw(axes[0, 0], [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
     axes[0, 0].set(yscale="log", xlabel="rounds", ylabel="f − f*", title=Path(config.dataset).name)
-    figures.legend(figure, axes, columns=2)
+    figures.legend(figure, axes, columns=3)
     return figure
 
 

@@ -60,11 +60,14 @@ def test_bits_and_floor_of_ef21_must_be_within_the_spread_of_starts(steps, floor
     assert verdicts(ef21_against_classic, rows) == [holds] * 2
 
 
-@pytest.mark.parametrize(("factor", "shift", "holds"), [(1.0, 0, True), (1.1, 0, False), (1.0, 5, False)])
-def test_the_5_values_of_proxskip_must_be_within_the_spread_of_seeds(factor, shift, holds):
+@pytest.mark.parametrize(
+    ("factor", "shift", "holds"), [(1.0, 0, [True, True]), (1.1, 0, [True, False]), (1.0, 5, [False, False])]
+)
+def test_proxskip_must_be_within_11_percent_with_their_coins_and_within_the_spread_of_ours(factor, shift, holds):
     rounds = np.arange(420)
-    gap = factor * SEEDS * like_published("proxskip", "w8a", "Scaffnew", rounds + shift)
-    assert verdicts(proxskip_rounds, [{"rounds": rounds[None], "gap": gap}]) == [holds] * 5
+    gap = factor * like_published("proxskip", "w8a", "Scaffnew", rounds + shift)
+    row = {"rounds": rounds[None], "their_coins": gap, "gap": SEEDS * gap}
+    assert verdicts(proxskip_rounds, [row]) == np.repeat(holds, 5).tolist()
 
 
 @pytest.mark.slow
@@ -75,12 +78,16 @@ def test_the_rounds_of_proxskip_are_those_of_its_algorithm_1():
     smoothness = np.linalg.eigvalsh(FEATURES.T @ FEATURES)[-1] / 6 / 4
     reg = smoothness / 10
     assert found.shape[1] > 10
-    for key, gap in zip(jax.random.split(jax.random.key(0), 2), found, strict=True):
+    ends = [np.cumsum(np.random.default_rng(42).geometric(1 / 3, 53)) - 1] + [
+        [step for step in range(53) if jax.random.bernoulli(base.split_key(jax.random.fold_in(key, step))[0], 1 / 3)]
+        for key in jax.random.split(jax.random.key(0), 2)
+    ]
+    for own, gap in zip(ends, found, strict=True):
         rows, shifts, losses = np.zeros((2, 2)), np.zeros((2, 2)), [np.log(2)]
         for step in range(53):
             slopes = 1 / (1 + np.exp(np.einsum("nmd,nd->nm", signed, rows)))
             rows = rows - (reg * rows - np.einsum("nm,nmd->nd", slopes, signed) / 3 - shifts) / smoothness
-            if jax.random.bernoulli(base.split_key(jax.random.fold_in(key, step))[0], 1 / 3):
+            if step in own:
                 mean = rows.mean(axis=0)
                 rows, shifts = np.tile(mean, (2, 1)), shifts + smoothness / 3 * (mean - rows)
                 losses.append(np.logaddexp(0, -signed @ mean).mean() + reg / 2 * mean @ mean)

@@ -27,7 +27,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from rich.progress import track
 
-from elastic_jax import clocks, data, dry_run, figures
+from elastic_jax import base, clocks, data, dry_run, figures
 from elastic_jax._reports.console import Console
 from elastic_jax.base import PyTree
 from experiments.parts import published
@@ -68,6 +68,20 @@ def job_clock(steps: int) -> clocks.Clock:
     """Return a clock on which `steps` gradients in a row take one half-normal time: the first takes all of it."""
     job = clocks.half_normal()
     return job._replace(draw=lambda key, who, numbers: jnp.where(numbers % steps == 0, job.draw(key, who, numbers), 0))
+
+
+def coins(key: jax.Array, *, mean_period: float, num_steps: int, num_seeds: int) -> jax.Array:
+    """Return key[1 + S, T] for the steps of `scaffnew_sgd`: first with the coins of ProxSkip's authors, then S runs.
+
+    Their rounds have `default_rng(42).geometric(1/H)` steps. Gradients are full, so a key only decides the coin.
+    """
+    keys = jax.vmap(jax.vmap(jax.random.fold_in, (None, 0)), (0, None))(
+        jax.random.split(key, num_seeds), jnp.arange(num_steps)
+    )
+    is_heads = jax.vmap(lambda own: jax.random.bernoulli(base.split_key(own)[0], 1 / mean_period))(keys.ravel())
+    ends = np.cumsum(np.random.default_rng(42).geometric(1 / mean_period, num_steps))
+    theirs = np.where(np.isin(np.arange(1, num_steps + 1), ends), np.argmax(is_heads), np.argmin(is_heads))
+    return jnp.concatenate([keys.ravel()[theirs][None], keys])
 
 
 def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Curve:
