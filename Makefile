@@ -116,7 +116,7 @@ bench: install  ## step times against hand-written loops
 	$(BIN)/elastic-jax bench $(ARGS)
 
 bench-peers: install  ## the same work by FedJAX, DrJAX, decent-bench and PyTorch, each in an environment of its own
-	$(BIN)/elastic-jax bench --peers --markdown docs/benchmarks.md $(ARGS)
+	$(BIN)/elastic-jax bench --peers --markdown docs/benchmark_tables.md $(ARGS)
 
 data: install  ## fetch MNIST, Fashion-MNIST, CIFAR-10, the help pages and the dictionary
 	$(BIN)/elastic-jax data fetch mnist --root $(DATA_ROOT)

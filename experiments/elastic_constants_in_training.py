@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -52,6 +52,7 @@ from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import Images
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_most, claim
 from experiments.parts.relaxations import Relaxation
+from experiments.parts.settings import CHOICES
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Each relaxation that has a bound stays within it to the end of training, and its distance does not grow."
@@ -77,8 +78,10 @@ class Config:
     num_seeds: int = 5
     num_points: int = 30
     """Points of a curve; each covers separate steps."""
-    rows: tuple[str, ...] = ()
-    """Names of relaxations; () means all."""
+    rows: tuple[str, ...] = field(
+        default=(), metadata={CHOICES: lambda: [each.name for each in relaxations.relaxations()]}
+    )
+    """The relaxations to measure; none means all."""
     seed: int = 0
     reduction: int = 1
     """Side of the squares of pixels that are averaged into one pixel."""

@@ -59,13 +59,13 @@ class Config(Images):
     alphas: tuple[float, ...] = (0.1, 1.0, 100.0)
     """Concentrations of the Dirichlet splits, ascending."""
     kinds: tuple[str, ...] = KINDS
-    """With the budget."""
+    """The methods that are compared at equal traffic."""
     budget: int = 16
     """H: number of steps in which a worker may send the parameters once."""
     other_periods: tuple[int, ...] = (4, 64)
     """Other periods of local SGD, which send more and fewer bits."""
     often: tuple[str, ...] = ("ring", "exponential")
-    """Gossip in every step."""
+    """Graphs on which gossip is also run in every step."""
     pull: float = 0.5
     """The pull of overlap local SGD."""
     dataset: str = "fashion_mnist"

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -51,6 +51,7 @@ from experiments.parts import identical_workers, panels, record, runs, scaling_l
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, near_by_share
 from experiments.parts.scaling_laws import Sweep
+from experiments.parts.settings import CHOICES
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "About linearly in τ, n and f if all gradients are equal, and with the square root if they are noise."
@@ -78,8 +79,10 @@ class Config:
     num_seeds: int = 32
     num_values: int = 4
     """Number of values in each sweep, from the first on."""
-    sweeps: tuple[str, ...] = ()
-    """Names of sweeps; () means all."""
+    sweeps: tuple[str, ...] = field(
+        default=(), metadata={CHOICES: lambda: [each.name for each in scaling_laws.sweeps()]}
+    )
+    """The sweeps to run; none means all."""
     step_sizes: tuple[float, ...] = (0.1, 0.05, 0.025, 0.0125)
     """Step sizes of the last panel, run for α T = num_steps · step_size."""
     seed: int = 0

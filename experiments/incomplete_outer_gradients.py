@@ -64,7 +64,7 @@ class Config(language_training.Sizes):
     """Configuration of the experiment."""
 
     num_steps: int = 600
-    """T, with pretraining."""
+    """Steps of a run, including those of pretraining."""
     inner_rate: float = 0.004
     outer_rate: float = 0.7
     pruned: tuple[float, ...] = (0.25, 0.5, 0.75)

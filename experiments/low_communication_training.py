@@ -82,7 +82,7 @@ class Config(language_training.Sizes):
     num_test: int = 256
     """Held-out windows for results; the search for learning rates uses as many others."""
     ways: tuple[str, ...] = tuple(WAYS)
-    """`DATA_PARALLEL`, `DILOCO` and others of `WAYS`."""
+    """The methods that are compared, among them data-parallel AdamW and DiLoCo."""
     laws: tuple[str, ...] = LAWS
     bandwidths: tuple[float, ...] = (1e9, 1e8)
     """Bits per second."""

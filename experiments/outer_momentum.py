@@ -74,7 +74,7 @@ class Config(outer_training.Sizes):
     periods: tuple[int, ...] = (1, 5, 10, 20, 50, 100)
     """Divisors of the number of steps; `period` is one of them."""
     outer: tuple[str, ...] = tuple(OUTER)
-    """`NESTEROV` and others of `OUTER`."""
+    """The outer optimisers that are compared, among them Nesterov."""
     variants: tuple[str, ...] = (*STATES, *STREAMING)
     step_size: float = 0.004
     """Initial inner learning rate of searches."""

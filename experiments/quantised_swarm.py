@@ -82,7 +82,7 @@ class Config:
 
     network: Network = field(default_factory=Network)
     kinds: tuple[str, ...] = tuple(KINDS)
-    """Names of `KINDS`, `EXACT` first."""
+    """The kinds of messages that are compared, exact first."""
     num_workers: int = 8
     """Number of workers; even, so that all of them meet."""
     local_steps: int = 3

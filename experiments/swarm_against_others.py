@@ -78,7 +78,7 @@ class Config:
 
     network: Network = field(default_factory=Network)
     ways: tuple[str, ...] = tuple(WAYS)
-    """Names of `WAYS`, with `LARGE_BATCH` and `SWARM`."""
+    """The methods that are compared, among them large batch and swarm."""
     num_workers: tuple[int, ...] = (8, 16, 32)
     """n."""
     local_steps: int = 3

@@ -91,7 +91,7 @@ class Config:
     corpus: str = translation.HELP
     """Name of a corpus in `data.load_translation`; "reversal" does not need one."""
     ways: tuple[str, ...] = (LARGE_BATCH, SWARM)
-    """Names of `WAYS`, `LARGE_BATCH` first."""
+    """The methods that are compared, large-batch Adam first."""
     num_subwords: int = 2000
     max_length: int = 28
     """Largest number of tokens; longer pairs are left out."""
@@ -121,7 +121,7 @@ class Config:
     """Steps between two checkpoints, from which an interrupted run is resumed."""
     seed: int = 0
     multipliers: tuple[float, ...] = (1.0,)
-    """Multiples of the gradients of `PLAIN_SWARM`; ascending from 1."""
+    """Multiples of the gradients of SwarmSGD; ascending from 1."""
     search_steps: int = 0
     """Gradients per worker in the runs that find the best step size of each method; with 0 all use `step_size`."""
 

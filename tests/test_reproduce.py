@@ -99,6 +99,21 @@ def test_every_field_has_a_meaning_and_reads_the_value_that_is_shown(name):
         assert {key: settings.as_text(field.value) for key, field in again.items()} == shown
 
 
+@pytest.mark.parametrize("name", experiments.names())
+def test_a_list_takes_the_names_of_all_sizes_and_refuses_others_before_anything_runs(name):
+    sizes = experiments.experiment(name).SIZES
+    for key, *shown, _ in settings.lines(sizes):
+        for config in sizes.values():
+            if settings.of(config)[key].kind != tuple[str, ...] or key == "datasets":
+                continue
+            for text, other in zip(shown, sizes.values(), strict=True):
+                if text != "–":
+                    changed = settings.changed(config, [f"{key}={text}"])
+                    assert settings.of(changed)[key].value == settings.of(other)[key].value
+            with pytest.raises(ValueError, match=f"--set {key} has the unknown 'swam'; give any of "):
+                settings.changed(config, [f"{key}=swam"])
+
+
 def test_other_changes_and_another_content_of_a_file_get_another_folder(tmp_path):
     assert (settings.label({}), settings.label({"num_workers": (4,)})) == ("", "-num_workers=4")
     file, labels = tmp_path / "my data.npz", set()

@@ -117,7 +117,7 @@ def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Fa
     if rows and flags.markdown is not None:
         command = shlex.join(["elastic-jax", "bench", "--cliffs", *(flags.cliffs or ())])
         about = (
-            f"Made by `{command} --markdown docs/benchmarks.md`: both sides are measured in turn; medians of {rounds}, "
+            f"Made by `{command} --markdown FILE`: both sides are measured in turn; medians of {rounds}, "
             f"or of {min(rounds, _cliffs.MOST_PROCESSES)} for compiling and `plan`. Machine: {provenance.machine()}, "
             f"{provenance.cores()}. Commit {provenance.commit()}."
         )
@@ -158,7 +158,7 @@ def _first_result(flags: Bench, rounds: int, console: Console, failures: list[Fa
         console.print(_table("from the start of a command to its end", _WAIT_COLUMNS, cells))
     if waits and flags.markdown is not None:
         about = (
-            "Made by `elastic-jax bench --first-result --markdown docs/benchmarks.md`: whole commands, from start to "
+            "Made by `elastic-jax bench --first-result --markdown FILE`: whole commands, from start to "
             f"end; medians of {rounds}. Machine: {provenance.machine()}, {provenance.cores()}. "
             f"Commit {provenance.commit()}."
         )
@@ -236,9 +236,9 @@ def _markdown(rows: Sequence[grid.Row], measured: Sequence[rates.Rate]) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in provenance.versions().items())
     return "\n".join(
         [
-            "# Benchmarks",
+            "# Benchmark tables",
             "",
-            "Made by `elastic-jax bench --markdown docs/benchmarks.md`. Ratios are of medians, taken in turn.",
+            "Made by `elastic-jax bench --markdown FILE`. Ratios are of medians, taken in turn.",
             "",
             f"Machine: {provenance.machine()}. Commit {provenance.commit()}. {versions}.",
             "",
@@ -276,6 +276,6 @@ def write_part(file: Path, name: str, command: str, lines: Iterable[str]) -> Non
         lines: of the section.
     """
     part = "\n".join(["", f"<!-- {name}: begin (made by `{command}`) -->", *lines, f"<!-- {name}: end -->", ""])
-    text = file.read_text(encoding="utf-8") if file.is_file() else "# Benchmarks\n"
+    text = file.read_text(encoding="utf-8") if file.is_file() else "# Benchmark tables\n"
     old = read_parts(file).get(name)
     file.write_text(text + part if old is None else text.replace(old, part), encoding="utf-8")

@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import jax.numpy as jnp
 import numpy as np
@@ -71,7 +71,7 @@ Run = tuple[Way, float]
 class Network(Images):
     """The network of an experiment on Cooperative SGD: a base class for its `Config`."""
 
-    model: str = "cnn"
+    model: Literal["cnn", "vgg"] = "cnn"
     """The network: cnn, a small one at a constant step size; or vgg, VGG-16 with `channels` in its stages, trained by
     epochs and compared with the paper's figures."""
     num_network_workers: int = 8

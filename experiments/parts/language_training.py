@@ -174,7 +174,7 @@ class Sizes:
     """The model, its text and its training: a base class for the `Config` of an experiment."""
 
     text: str = "gcide"
-    """Name of a text in `data.load_text`, or `LANGUAGES`; "chain" does not need a download."""
+    """Name of a text in `data.load_text`, or "help_en_de" for two languages; "chain" does not need a download."""
     num_subwords: int = 500
     length: int = 32
     """Tokens in a window."""

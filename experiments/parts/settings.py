@@ -72,6 +72,8 @@ USUAL = {
     "problems": "The objectives that are minimised.",
 }
 """Meanings of the fields that many experiments have, for those without a docstring or with only a symbol in it."""
+CHOICES = "choices"
+"""Key in the metadata of a list of names: a function that returns the valid ones, if its default lacks some."""
 LONGEST_LABEL = 40
 """Characters of the changes in the name of a folder."""
 
@@ -84,6 +86,8 @@ class Field(NamedTuple):
     """Its type."""
     owner: type
     """The dataclass that has it."""
+    choices: tuple[str, ...] = ()
+    """For a list of methods, graphs and the like, the names that it may have."""
 
 
 def of(config: Any, prefix: str = "") -> dict[str, Field]:
@@ -95,8 +99,14 @@ def of(config: Any, prefix: str = "") -> dict[str, Field]:
         if dataclasses.is_dataclass(value):
             found |= of(value, f"{prefix}{each.name}.")
         else:
-            found[prefix + each.name] = Field(value, kinds[each.name], type(config))
+            choices = _choices(each, value) if kinds[each.name] == tuple[str, ...] else ()
+            found[prefix + each.name] = Field(value, kinds[each.name], type(config), choices)
     return found
+
+
+def _choices(field: dataclasses.Field[Any], value: tuple[str, ...]) -> tuple[str, ...]:
+    usual: Any = field.metadata[CHOICES]() if CHOICES in field.metadata else field.default
+    return () if field.name == "datasets" else tuple(dict.fromkeys((*usual, *value)))
 
 
 def changed(config: Config, given: Sequence[str]) -> Config:
@@ -153,8 +163,17 @@ def lines(sizes: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
     """Yield for each field its name, its value at each size, and its meaning."""
     fields = [of(config) for config in sizes.values()]
     for name, field in {name: field for each in fields for name, field in each.items()}.items():
-        values = (as_text(each[name].value) or "–" if name in each else "–" for each in fields)
-        yield name, *values, _meaning(name.rpartition(".")[2], field.owner)
+        values = [as_text(_quoted(each[name].value)) or "–" if name in each else "–" for each in fields]
+        is_shown = any(set(field.choices) <= set(each[name].value) for each in fields if name in each and field.choices)
+        choices = f" Any of {', '.join(_quoted(field.choices))}." if field.choices and not is_shown else ""
+        yield name, *values, _meaning(name.rpartition(".")[2], field.owner) + choices
+
+
+def _quoted(value: Any) -> Any:
+    """Put the names of a list that have a comma in quotes."""
+    if not isinstance(value, tuple):
+        return value
+    return tuple(f"'{each}'" if isinstance(each, str) and "," in each else each for each in value)
 
 
 def _full_name(short: str, fields: Mapping[str, Field]) -> str:
@@ -186,6 +205,9 @@ def _checked(name: str, text: str, field: Field) -> Any:
         raise ValueError(f"--set {name}={text} is out of range; it must be finite")  # α = ∞ is the i.i.d. split
     if new == () != old:
         raise ValueError(f"--set {name}={text} is empty; it must be {_in_words(field.kind)}")
+    if field.choices and (unknown := [each for each in new if each not in field.choices]):
+        valid = as_text(_quoted(field.choices))
+        raise ValueError(f"--set {name} has the unknown {unknown[0]!r}; give any of {valid} (no blank after a comma)")
     if re.search(r"(^|\.)(num_|numbers_|batch_size)", name):
         least = 2 if name.endswith("num_seeds") and field.value != 1 else 0 if 0 in old else 1
         if any(isinstance(each, int) and each < least for each in new):

@@ -62,7 +62,7 @@ class Network(images.Images):
     """p: the step size grows with this power of the examples in a round."""
     momentum: float = 0.9
     warm_up: float = 0.1
-    """w > 0."""
+    """w > 0: the share of a run over which the step size rises."""
     weight_decay: float = 0.0
     is_augmented: bool = False
     is_bfloat16: bool = False

@@ -23,6 +23,8 @@ not made.""".replace("\n", " ")
 
 STATEMENTS = {"EC:P4": "EC:X1", "EC:X, EC:T": "other EC:X, EC:T"}
 """{id: statement} where the id of a check, which checkpoints and stored records have, is not that of its statement."""
+GROUPS = {"EC:P2, P3, P9": "Lipschitz gradients, co-coercivity, strong convexity", "EC:X, EC:T": "bounds and rates"}
+"""{id: name} of the rows that stand for several statements."""
 
 
 class Verdict(NamedTuple):
@@ -90,7 +92,8 @@ def table(found: Sequence[Verdict]) -> Table:
         text = f"{each.verdict}: {each.reason}" if each.reason else each.verdict
         if each.first_violated is not None:
             text += f" from step {each.first_violated} on"
-        rows.add_row(listing.named(each.statement), each.what, str(each.num_steps), worst, where, text)
+        named = f"{each.statement} ({GROUPS[each.id]})" if each.id in GROUPS else listing.named(each.statement)
+        rows.add_row(named, each.what, str(each.num_steps), worst, where, text)
     return rows
 
 
