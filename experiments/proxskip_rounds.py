@@ -50,8 +50,8 @@ class Config:
     """Steps between two averagings, on average: 1/p."""
     num_steps: int = 48_000
     """Steps of a run. Curves end at the last round that every seed has reached."""
-    num_seeds: int = 8
-    """Runs with our own coins."""
+    num_seeds: int = 7
+    """Runs with our own coins. On a CPU, eight runs in all take half as long as nine."""
     seed: int = 0
     """Seed of those coins."""
 
@@ -59,7 +59,7 @@ class Config:
 SIZES: Mapping[str, Config] = {
     "smoke": Config(dataset="digits", condition_number=100, mean_period=10, num_steps=200, num_seeds=3),
     "small": Config(),
-    "paper": Config(num_steps=110_000, num_seeds=64),
+    "paper": Config(num_steps=110_000, num_seeds=63),
 }
 
 
@@ -72,7 +72,7 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
     """Return {gap [1 + S, R + 1]}, at the start and after R rounds; all runs are one program."""
-    order, n = np.argsort(examples[1], kind="stable"), config.num_workers
+    order, n, key = np.argsort(examples[1], kind="stable"), config.num_workers, jax.random.key(config.seed)
     smoothness = finite_sum.gram_eigenvalue(examples[0]) / 4
     reg = smoothness / arguments.real("condition_number", config.condition_number, above=0.0)
     dataset = examples[0][order], examples[1][order]
@@ -81,22 +81,22 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
     sgd = scaffnew_sgd.build(sparse.oracle, num_workers=n, step_size=1 / smoothness, mean_period=config.mean_period)
     num_steps = arguments.integer("num_steps", config.num_steps, low=1)
     most = int(num_steps / config.mean_period) + 1
+    seeds = arguments.integer("num_seeds", config.num_seeds, low=2)
+    keys = regressions.coins(key, mean_period=config.mean_period, num_steps=num_steps, num_seeds=seeds)
 
-    def start(keys: jax.Array) -> PyTree:
-        params = problem.init(keys[0])
-        return keys, sgd.init(keys[0], params), jnp.int32(0), jnp.tile(params, (most + 1, 1))
+    def start(number: jax.Array) -> PyTree:
+        return number, sgd.init(key, problem.init(key)), jnp.int32(0), jnp.tile(problem.init(key), (most + 1, 1))
 
-    def advance(run: PyTree, blocks: sparse_gradients.Blocks) -> tuple[PyTree, None]:
-        keys, state, rounds, averages = run
-        state, info = sgd.step(keys[state.num_steps], state, blocks)
+    def advance(run: PyTree, given: tuple[jax.Array, sparse_gradients.Blocks]) -> tuple[PyTree, None]:
+        (number, state, rounds, averages), (keys, blocks) = run, given
+        state, info = sgd.step(keys[number, state.num_steps], state, blocks)
         is_round = info.bits_sent.sum() > 0
         rounds += is_round.astype(jnp.int32)
         place = jnp.where(is_round, rounds, most + 1)  # beyond the end, nothing is written
-        return (keys, state, rounds, averages.at[place].set(state.local_params[0], mode="drop")), None
+        return (number, state, rounds, averages.at[place].set(state.local_params[0], mode="drop")), None
 
-    sizes = {"num_steps": num_steps, "num_seeds": arguments.integer("num_seeds", config.num_seeds, low=2)}
-    keys = regressions.coins(jax.random.key(config.seed), mean_period=config.mean_period, **sizes)
-    (*_, rounds, averages), _ = regressions.repeat(advance, jax.vmap(start)(keys), sparse.data, length=num_steps)
+    runs = jax.vmap(start)(jnp.arange(len(keys)))
+    (*_, rounds, averages), _ = regressions.repeat(advance, runs, (keys, sparse.data), length=num_steps)
     objective = jax.jit(jax.vmap(problem.objective, (0, None)))
     values = np.stack([objective(averages[:, r], problem.data) for r in range(min(most, int(rounds.min())) + 1)], 1)
     return {"gap": regressions.positive(values - problem.constants.optimal_value)}
