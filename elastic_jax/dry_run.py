@@ -17,6 +17,7 @@ import os
 import tempfile
 import threading
 import time
+import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -143,7 +144,8 @@ class Recorder:
         self.programs.append(Planned(name, 1, cost, (given + cost.memory) / num_shares))
         if sum(aval.size * aval.dtype.itemsize for aval in program.out_avals) > MOST_ALLOCATED:
             return list(ones(program.out_avals))
-        return [jax.device_put(np.ones(aval.shape, aval.dtype)) for aval in program.out_avals]  # no program of its own
+        # Transfers need no program of their own. Nothing else waits for them, so pending ones would fill the memory.
+        return [jax.device_put(np.ones(aval.shape, aval.dtype)).block_until_ready() for aval in program.out_avals]
 
 
 _recorder: Recorder | None = None
@@ -262,10 +264,13 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
     with (
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
+        warnings.catch_warnings(),
+        np.errstate(all="ignore"),
         recording(chosen) as programs,
         stand_ins.allowed() as stood_in,
         _progress(f"lowering all programs of {name} for {chosen.name}", programs),
     ):
+        warnings.filterwarnings("ignore", "Mean of empty slice")  # statistics of the ones that programs return
         work()
     program_needs = needs(programs, chosen)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)

@@ -192,7 +192,9 @@ def split(config: Config) -> Splits:
 
 
 def with_contrast(shards: base.Shards, contrast: float) -> base.Shards:
-    """Multiply the images of the last worker by `contrast`."""
+    """Multiply the images of the last worker by `contrast`; a dry run skips the copy, a gigabyte for each run."""
+    if dry_run.recorder():
+        return shards
     images, labels = shards.examples
     return base.Shards((images.at[-1].multiply(contrast), labels), shards.sizes)
 

@@ -11,7 +11,7 @@ from commands import exit_status
 
 from elastic_jax import costs, data, devices, dry_run, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.problems import language_model, mlp
+from elastic_jax.problems import language_model, logistic, mlp
 
 GPU, TPU = costs.ACCELERATORS["h100"], costs.ACCELERATORS["tpu-v5e"]
 
@@ -50,6 +50,14 @@ def test_programs_that_later_code_depends_on_can_be_computed():
         np.testing.assert_array_equal(dear(x), np.ones_like(x))
     with dry_run.computing():  # has no effect outside of a dry run
         np.testing.assert_array_equal(dear(x), x)
+
+
+@pytest.mark.slow
+def test_the_optimum_of_a_problem_is_computed_even_if_that_is_not_cheap(monkeypatch):
+    expected = logistic.build(num_workers=2).constants.optimal_value
+    monkeypatch.setattr(dry_run, "CHEAP", 1e4)
+    with dry_run.recording(GPU):
+        assert logistic.build(num_workers=2).constants.optimal_value == pytest.approx(expected)
 
 
 def test_a_cheap_program_is_estimated_again_if_its_loop_may_be_longer():

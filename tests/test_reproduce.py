@@ -47,6 +47,12 @@ def test_the_list_has_every_experiment(tmp_path):
         assert all(paper.experiments.values()), "the main experiment has no row"
 
 
+@pytest.mark.parametrize("name", experiments.names())
+def test_the_cost_of_size_paper_is_that_of_its_configuration(name):
+    planned = catalogue.read()[name]["paper"] or {}
+    assert planned.get("config") == catalogue.checksum(name), f"run python -m experiments.parts.catalogue {name}"
+
+
 def test_the_catalogue_is_that_of_the_stored_answers():
     assert catalogue.of_answers(STORED) == catalogue.read(), "run `make docs`"
 

@@ -11,6 +11,7 @@ import importlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 from unittest import mock
 
@@ -255,7 +256,7 @@ def intercept_calls(answer: Callable[..., Sequence[Any] | None]) -> Iterator[Non
         def run_now() -> Any:
             return run(*args, jaxpr=jaxpr, name=name, **options)
 
-        results = answer(name, jaxpr, args, lambda: run_now()[0])
+        results = answer(name, jaxpr, args, lambda: run_now()[0]) if _is_intercepted.get() else run_now()[0]
         if results is None:
             return run_now()
         return results, None, None, []  # without an executable, JAX comes here again in the next call
@@ -266,6 +267,19 @@ def intercept_calls(answer: Callable[..., Sequence[Any] | None]) -> Iterator[Non
             yield
     finally:
         jax.clear_caches()
+
+
+_is_intercepted = ContextVar("is_intercepted", default=True)
+
+
+@contextmanager
+def not_intercepted() -> Iterator[None]:
+    """Within this context, programs run in spite of `intercept_calls`."""
+    token = _is_intercepted.set(False)
+    try:
+        yield
+    finally:
+        _is_intercepted.reset(token)
 
 
 def sparse_product(rows: tuple[jax.Array, jax.Array, jax.Array], dense: jax.Array) -> jax.Array:

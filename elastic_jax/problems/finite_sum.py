@@ -20,7 +20,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import data, oracles, stacked
-from elastic_jax._core import arguments, limits, products
+from elastic_jax._core import arguments, jax_internals, limits, products
 from elastic_jax._methods.packing import Packed
 from elastic_jax.base import Params, Problem, PyTree, Shards
 from elastic_jax.keys import unrolled
@@ -169,7 +169,8 @@ def minimise_if_small(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tup
     """Return the result of `minimise`, or (None, None) above `LARGEST_SOLVED`."""
     if int(np.sum(np.asarray(shards.sizes))) * math.prod(shape) > LARGEST_SOLVED:
         return None, None
-    return minimise(loss, shards, shape)
+    with jax_internals.not_intercepted():  # also in a dry run, the search needs real gradients
+        return minimise(loss, shards, shape)
 
 
 def zeros(key: Array, *, shape: tuple[int, ...]) -> Array:
