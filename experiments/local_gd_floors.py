@@ -91,7 +91,7 @@ def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.n
         state = jax.lax.fori_loop(0, int(steps[0]), lambda _, old: algorithm.step(key, old, blocks)[0], state)
         return (period, state), problem.objective(algorithm.global_params(state), shards)
 
-    runs = jax.vmap(start)(np.array(config.periods, np.int32))
+    runs = jax.vmap(start)(jax.numpy.array(config.periods, np.int32))
     _, values = regressions.repeat(advance, runs, (sparse.data, problem.data), length=len(steps))
     return {"gaps": regressions.positive(values - problem.constants.optimal_value)}
 

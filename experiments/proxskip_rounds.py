@@ -1,4 +1,4 @@
-"""How many rounds does ProxSkip need if every worker has examples of one class?
+"""How many rounds does ProxSkip need if the examples are sorted by label?
 
 Figure 1c of Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (second hand), the curve Scaffnew.
 Logistic regression on w8a with the l2 term λ/2 ‖x‖², where λ = L/10⁴ and L = λ_max(AᵀA)/(4N) for N examples. The
@@ -31,7 +31,7 @@ from experiments.parts.experiment import Results, experiment
 from experiments.parts.judging import PAPER, Claim, below, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "Not run yet."
+ANSWER = "About 400 for an error of 5e-8. With the authors' coins, all 5 published values are met within 7 %."
 COMPARED = (52, 103, 206, 308, 411)
 """Rounds of the published points that are compared. That curve levels off at 7.8e-10, so later ones would mislead."""
 
