@@ -37,6 +37,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
     first = next(iter(groups[0][2]))
     page().print(
         "Minutes were measured on two cores. Hours and memory are estimates for one NVIDIA H100, not measurements.\n"
+        "Above 60 GB, an H100 needs a larger XLA_PYTHON_CLIENT_MEM_FRACTION than JAX's default of 0.75.\n"
         f"  elastic-jax reproduce {first}                           runs it at size small\n"
         f"  elastic-jax reproduce {first} --help                    shows what --set can change\n"
         f"  elastic-jax reproduce {first} --size paper --dry-run    estimates it, for any --accelerator",

@@ -146,7 +146,8 @@ def _provenance(name: str, answer: dict[str, Any]) -> str:
     versions = ", ".join(f"{package} {version}" for package, version in answer["versions"].items())
     where = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
     files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
-    return f"It took {answer['seconds'] / 60:.0f} minutes on {where}. {files}."
+    took = f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"
+    return f"It took {took} on {where}. {files}."
 
 
 if __name__ == "__main__":
