@@ -271,7 +271,7 @@ PAPERS = (
                 "Figure 1c: Scaffnew on w8a, by rounds",
                 "proxskip_rounds",
                 "^f − f",
-                "the same, with our own coins; without the other methods",
+                "the same, with their coins (inferred) and with ours; without the other methods",
                 "published",
             ),
         ),

@@ -73,7 +73,7 @@ USUAL = {
 }
 """Meanings of the fields that many experiments have, for those without a docstring or with only a symbol in it."""
 CHOICES = "choices"
-"""Key in the metadata of a list of names: a function that returns the valid ones, if its default lacks some."""
+"""Key in the metadata of a list of names: a function that returns the valid ones, if its default omits some."""
 LONGEST_LABEL = 40
 """Characters of the changes in the name of a folder."""
 
