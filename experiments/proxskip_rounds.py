@@ -124,8 +124,12 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the published values next to ours; without any, the last value."""
     row = results.only()
     lines = compared(results, config) or [(row["rounds"].max(), np.nan, row["their_coins"][0, -1], row["gap"][:, -1])]
-    cells = [{"round": x, "their coins": f"{same:.2e}", **regressions.cells(y, z, ".2e")} for x, y, same, z in lines]
-    return [tables.titled(cells, title="f − f*", caption=f"ours: geometric mean of {config.num_seeds} other runs")]
+    cells = []
+    for x, y, same, own in lines:
+        theirs, *others = regressions.cells(y, own, ".2e").values()
+        headings = "round", "published", "ours, their coins", "ours, our coins", "least", "most"
+        cells.append(dict(zip(headings, (x, theirs, f"{same:.2e}", *others), strict=True)))
+    return [tables.titled(cells, title="f − f*", caption=f"our coins: geometric mean of {config.num_seeds} runs")]
 
 
 def plot(results: Results, config: Config) -> Figure:
