@@ -22,7 +22,7 @@ with messages of 8 bits, and 4.4 for the source itself. After 1.5 times as many 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -42,6 +42,7 @@ from experiments.parts import curves, one_network, panels, record, runs, sweeps,
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, claim
+from experiments.parts.settings import CHOICES
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
@@ -90,7 +91,7 @@ class Config:
 
     corpus: str = translation.HELP
     """Name of a corpus in `data.load_translation`; "reversal" does not need one."""
-    ways: tuple[str, ...] = (LARGE_BATCH, SWARM)
+    ways: tuple[str, ...] = field(default=(LARGE_BATCH, SWARM), metadata={CHOICES: lambda: WAYS})
     """The methods that are compared, large-batch Adam first."""
     num_subwords: int = 2000
     max_length: int = 28
