@@ -115,3 +115,14 @@ def test_every_mark_is_documented_and_used_where_its_row_says():
 def sources(package: ModuleType) -> list[Path]:
     """Return the files of a package."""
     return sorted(Path(str(package.__file__)).parent.rglob("*.py"))
+
+
+def test_the_summary_of_the_benchmarks_is_that_of_the_run_in_the_tables():
+    summary, tables = (
+        (ROOT / f"docs/{name}.md").read_text(encoding="utf-8") for name in ("benchmarks", "benchmark_tables")
+    )
+    assert re.search(r"at commit (\w+)", summary)[1] == re.search(r"Commit (\w+\+?)", tables)[1]
+    assert re.findall(r"^\| `local_sgd` \|.*\| (\S+) \| (\S+) \|$", summary, re.MULTILINE) == [
+        tuple(re.findall(rf"^\| local_sgd \| {model}(?: [^|]*)? \| 8 \| \d \| \S+ \| \S+ \| (\S+)", tables, re.M))
+        for model in ("quadratic d=100", "logistic", "mlp", "cnn", "resnet-20", "transformer")
+    ]
