@@ -67,8 +67,34 @@ COMMANDS = {
         "--final-seeds 2"
     ),
     "interrupted": "reproduce swarm_spread --smoke",
+    "changed experiment": "reproduce swarm_spread --smoke --set num_workers=4 graphs=ring,torus",
+    "preset": f"train --algorithm diloco {SMALL} --set period=4",
+    "preset with a server": f"train --algorithm fedadam {SMALL} --set num_sampled=2 --prove",
+    "sweep of presets": f"sweep --algorithm ddp,fedavg {SMALL} --over step_size=0.01,0.1",
+    "preset on two axes": f"train --algorithm diloco {SMALL.replace('dim=3', 'dim=4096')} --set period=4 {SHARED}",
+    "own problem": "train --algorithm local_sgd --problem ./own_line.py --problem-set ridge=0.1 --num-workers 2",
+    **{
+        f"many workers of {name}": f"train --algorithm {name}_sgd {SMALL.replace('workers 4', 'workers 32')} --prove"
+        for name in ("parameter_server", "swarm")
+    },
 }
 """{folder: the command, without `--num-steps` and `--run-dir`}."""
+OWN_PROBLEM = """
+import numpy as np
+
+from elastic_jax.problems import supervised
+
+
+def build(*, num_workers, ridge=0.0, **options):
+    def loss(slope, batch):
+        return ((batch[0] @ slope - batch[1]) ** 2).mean() + ridge * (slope**2).sum()
+
+    inputs = np.arange(32, dtype=np.float32).reshape(16, 2) / 16 - 1
+    start, examples = np.zeros(2, np.float32), (inputs, 3 * inputs[:, 0])
+    return supervised.build(
+        init=lambda key: start, loss=loss, num_workers=num_workers, examples=examples, batch_size=4, **options
+    )
+"""
 
 
 def words(name, num_steps, run_dir=None):
@@ -77,8 +103,9 @@ def words(name, num_steps, run_dir=None):
     return [*shlex.split(COMMANDS[name].removesuffix(PROCESSES)), *steps, "--run-dir", run_dir or name]
 
 
-def write_own_data():
-    """Write own.npz into the current folder; its targets are whole numbers."""
+def write_own_files():
+    """Write own_line.py and own.npz, whose targets are whole numbers, into the current folder."""
+    Path("own_line.py").write_text(OWN_PROBLEM, encoding="utf-8")
     inputs = np.arange(120, dtype=np.float32).reshape(40, 3) % 7 / 4
     targets = np.arange(40) % 5
     np.savez("own.npz", x_train=inputs[:32], y_train=targets[:32], x_test=inputs[32:], y_test=targets[32:])
@@ -110,7 +137,7 @@ if __name__ == "__main__":
     jax.config.update("jax_num_cpu_devices", 2)
     path = Path(sys.argv[1]).resolve()
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        write_own_data()
+        write_own_files()
         stored = [name for name in COMMANDS if store(name)]
         for figure in [*Path().rglob("*.png"), *Path().rglob("*.pdf")]:  # they are drawn again
             figure.unlink()

@@ -58,7 +58,7 @@ def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
 
 def results(name, *flags):
     """Run a command in the current folder; return the numbers and verdicts that it writes."""
-    stored_commands.write_own_data()
+    stored_commands.write_own_files()
     words = stored_commands.words(name, END)
     if "--num-devices" in words and name != "processes":  # tests have started JAX with four
         words[words.index("--num-devices") + 1] = "4"
