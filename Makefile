@@ -89,7 +89,7 @@ install-peers: $(VENV)/pytorch/.installed
 	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, flwr.server'
 
 test-pytorch: install-peers  ## the examples for users of PyTorch
-	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/test_from_pytorch.py
+	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py
 
 test-peers: install-peers  ## real PyTorch, in several processes, and Flower give the same parameters as the presets
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)

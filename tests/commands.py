@@ -1,4 +1,7 @@
-"""Run `elastic-jax` in this process."""
+"""Run `elastic-jax` in this process, and test files as scripts in others."""
+
+import os
+from pathlib import Path
 
 import pytest
 
@@ -10,3 +13,9 @@ def exit_status(*argv: object) -> int:
     with pytest.raises(SystemExit) as stopped:
         cli.main([str(each) for each in argv])
     return int(stopped.value.code or 0)
+
+
+def with_test_modules() -> dict[str, str]:
+    """Return the environment for a process that imports the modules of this folder."""
+    folders = (os.environ.get("PYTHONPATH"), str(Path(__file__).parent))
+    return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, folders))}

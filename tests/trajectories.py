@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from trees import assert_close
 
 from elastic_jax import algorithms, base, devices, oracles
 from elastic_jax._core.jax_internals import QUICK, jit_fast_compile, known_options
@@ -132,15 +133,12 @@ def reference(variant: str, dtype: str) -> Run:
     return run(variant, dtype, strategy="vmap")
 
 
-def assert_same(found: Run, expected: Run, dtype: str) -> None:
+def assert_agree(found: Run, expected: Run, dtype: str) -> None:
     """Check that two trajectories are equal to 1e-6 in float32 and to 1e-12 in float64."""
-    np.testing.assert_array_equal(found.workers, expected.workers)
-    compared, expected_ones = ((each.global_params, each.losses) for each in (found, expected))
-    assert jax.tree.structure(compared) == jax.tree.structure(expected_ones)
-    for one, other in zip(jax.tree.leaves(compared), jax.tree.leaves(expected_ones), strict=True):
-        assert one.dtype == other.dtype == dtype
-        assert np.all(np.isfinite(one))
-        np.testing.assert_allclose(one, other, rtol=TOLERANCES[dtype], atol=TOLERANCES[dtype])
+    for leaf in jax.tree.leaves((found.global_params, found.losses)):
+        assert leaf.dtype == dtype
+        assert np.all(np.isfinite(leaf))
+    assert_close(found[:3], expected[:3], rtol=TOLERANCES[dtype], atol=TOLERANCES[dtype])
 
 
 _COMPILATIONS = {"number": 0}

@@ -106,7 +106,7 @@ def test_hooks_give_the_same_on_a_mesh(hook):
         trajectories.run("data_parallel_sgd", "float64", mesh=mesh, parts=parts)
         for mesh in (None, devices.make_mesh(4))
     )
-    trajectories.assert_same(spread, alone, "float64")
+    trajectories.assert_agree(spread, alone, "float64")
 
 
 @pytest.mark.parametrize("error_feedback", [False, True])

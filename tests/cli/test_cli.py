@@ -25,7 +25,7 @@ from proofs_check.worst_cases.bounds.verdicts import Judged
 
 def test_the_version_is_that_of_the_package(capsys):
     """So is the version in records, in the citation and at the top of the changelog."""
-    root = Path(__file__).parents[1]
+    root = Path(__file__).parents[2]
     version = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
     assert exit_status("--version") == 0
     assert capsys.readouterr().out == f"elastic-jax {version}\n"

@@ -17,7 +17,7 @@ from elastic_jax.algorithms import adasync_sgd, k_sync_sgd, local_sgd
 from elastic_jax.clocks import exponential
 
 N, T = 4, 21
-PAGES = [Path(__file__).parents[1] / f"docs/{name}.md" for name in ("results", "sweeps", "diagnostics")]
+PAGES = [Path(__file__).parents[2] / f"docs/{name}.md" for name in ("results", "sweeps", "diagnostics")]
 
 
 @functools.cache

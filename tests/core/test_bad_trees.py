@@ -8,6 +8,7 @@ from expected_errors import refuses
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from quick import some
+from trees import assert_same
 
 from elastic_jax import algorithms, base, data, devices, metrics, oracles, run, stacked
 from elastic_jax._core import arguments
@@ -326,7 +327,7 @@ def test_arrays_may_have_another_byte_order(order):
     """Old file formats have them. Parameters, batches and examples keep their values."""
     inputs, targets = np.arange(12.0).reshape(6, 2).astype(f"{order}f4"), np.arange(6).astype(f"{order}i4")
     shards = data.shard((inputs, targets), num_workers=1)
-    assert_same(shards.examples, (inputs[None], targets[None]), sort=True)
+    assert_same(jax.tree.map(lambda rows: np.sort(rows, axis=1), shards.examples), (inputs[None], targets[None]))
     problem = logistic.build(num_workers=2, dataset=(inputs, targets % 2))
     assert jax.tree.leaves(problem.data)[0].sum() == float(inputs.sum())
     params = arguments.float_params("params", {"w": inputs})
@@ -335,8 +336,3 @@ def test_arrays_may_have_another_byte_order(order):
     checked = data.check(data.Dataset("own", inputs, targets, inputs, targets, 6))
     assert all(array.dtype.isnative for array in checked[1:5])
     assert_same(arguments.array("matrix", inputs), inputs)
-
-
-def assert_same(found, expected, *, sort=False):
-    for one, other in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
-        np.testing.assert_array_equal(np.sort(one, axis=1) if sort else one, other)

@@ -14,6 +14,7 @@ import pytest
 from jax import lax
 from jax.extend.core import check_jaxpr
 from jax.sharding import PartitionSpec
+from trees import assert_close
 
 from elastic_jax import devices
 from elastic_jax._core import convolutions
@@ -24,18 +25,6 @@ compiled = partial(
     compiler_options={"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes": True},
 )
 TOLERANCE = {jnp.dtype("float32"): 1e-6, jnp.dtype("float64"): 1e-12}
-
-
-def assert_close(actual: Any, expected: Any) -> None:
-    """Check that structures, shapes, dtypes and values agree.
-
-    The tolerance is relative to the largest entry of each leaf.
-    """
-    assert jax.tree.structure(actual) == jax.tree.structure(expected)
-    for got, want in zip(jax.tree.leaves(actual), jax.tree.leaves(expected), strict=True):
-        assert (got.shape, got.dtype) == (want.shape, want.dtype)
-        difference = np.abs(np.asarray(got) - np.asarray(want)).max()
-        assert difference <= TOLERANCE[want.dtype] * np.abs(np.asarray(want)).max()
 
 
 def equations(jaxpr: Any) -> list[Any]:
@@ -67,8 +56,15 @@ def is_canonical(equation: Any) -> bool:
     return in_order and numbers.rhs_spec == (last, last - 1, *range(last - 1)) and ungrouped
 
 
+def assert_up_to_rounding(actual: Any, expected: Any) -> None:
+    def check(one: Any, other: Any) -> None:
+        assert_close(one, other, of_largest=TOLERANCE[other.dtype])
+
+    jax.tree.map(check, actual, expected)
+
+
 def assert_same_results(function: Any, *args: Any) -> None:
-    assert_close(*compiled(lambda *args: (canonicalize(function)(*args), function(*args)))(*args))
+    assert_up_to_rounding(*compiled(lambda *args: (canonicalize(function)(*args), function(*args)))(*args))
 
 
 def assert_canonicalizes(function: Any, *args: Any) -> None:
@@ -162,7 +158,7 @@ def test_any_convolution_and_its_gradients_keep_their_values(num_space: int) -> 
     configurations = [draw(rng, num_space, ["float32", "float64"][i % 2], i % 4 == 3) for i in range(8)]
     arguments = [(each.inputs, each.kernel) for each in configurations]
     expected = compiled(partial(gradients_of_all, configurations, lambda function: function))(arguments)
-    assert_close(compiled(partial(gradients_of_all, configurations, canonicalize))(arguments), expected)
+    assert_up_to_rounding(compiled(partial(gradients_of_all, configurations, canonicalize))(arguments), expected)
 
 
 @pytest.mark.slow
@@ -432,7 +428,7 @@ def test_one_misplaced_dimension_changes_the_values(arguments: Any, monkeypatch:
     kernel = jnp.arange(4.0 * 9).reshape(2, 2, 3, 3)
     function = partial(lax.conv_general_dilated, window_strides=(1, 1), padding="SAME")
     with pytest.raises(AssertionError):
-        assert_close(canonicalize(function)(square, kernel), function(square, kernel))
+        assert_up_to_rounding(canonicalize(function)(square, kernel), function(square, kernel))
 
 
 # --- nothing else changes ---
@@ -497,14 +493,14 @@ def test_custom_derivatives_are_kept_in_either_order(hidden: Any, arguments: Any
     Here it is three times the true gradient.
     """
     kernel, inputs = arguments
-    assert_close(compiled(canonicalize(jax.grad(hidden)))(kernel, inputs), 3 * grad(kernel, inputs))
+    assert_up_to_rounding(compiled(canonicalize(jax.grad(hidden)))(kernel, inputs), 3 * grad(kernel, inputs))
 
     def both(kernel: Any, inputs: Any) -> Any:
         return hidden(kernel, inputs) + permuted(kernel, jnp.moveaxis(inputs, -1, 1))
 
     expected = 3 * grad(kernel, inputs) + jax.grad(permuted)(kernel, jnp.moveaxis(inputs, -1, 1))
     assert not all(map(is_canonical, convolutions_of(both, kernel, inputs)))
-    assert_close(compiled(jax.grad(canonicalize(both)))(kernel, inputs), expected)
+    assert_up_to_rounding(compiled(jax.grad(canonicalize(both)))(kernel, inputs), expected)
 
 
 def test_effects_happen_as_often_as_before(arguments: Any) -> None:
@@ -534,7 +530,7 @@ def test_all_arguments_that_jit_accepts(arguments: Any, key: jax.Array) -> None:
     inputs = np.moveaxis(np.asarray(arguments[1]), -1, 1)
     actual, (scale, new_key) = canonicalize(function)(params, inputs, 0.5, key=key)
     expected, (expected_scale, _) = compiled(function)(params, inputs, 0.5, key=key)
-    assert_close((actual, scale), (expected, expected_scale))
+    assert_up_to_rounding((actual, scale), (expected, expected_scale))
     assert scale.weak_type == expected_scale.weak_type
     assert new_key == key
 
@@ -547,7 +543,7 @@ def test_a_function_may_close_over_traced_values(arguments: Any) -> None:
         return canonicalize(lambda kernel: grad(kernel, example[None]))(kernel)
 
     actual = compiled(lambda inputs: lax.map(of_example, inputs))(inputs)
-    assert_close(actual, compiled(in_lax_map)(kernel, inputs))
+    assert_up_to_rounding(actual, compiled(in_lax_map)(kernel, inputs))
 
 
 def test_donated_arguments_are_used_up(arguments: Any) -> None:
@@ -566,7 +562,7 @@ def test_the_rewritten_function_can_be_mapped_and_looped(arguments: Any) -> None
         return jax.vmap(gradient, in_axes=(None, 0))(kernel, inputs[:, None])
 
     actual = compiled(partial(function, canonicalize))(*arguments)
-    assert_close(actual, compiled(partial(function, lambda function: function))(*arguments))
+    assert_up_to_rounding(actual, compiled(partial(function, lambda function: function))(*arguments))
 
 
 # --- a network, and questions about a function ---

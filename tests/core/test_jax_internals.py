@@ -1,4 +1,4 @@
-"""Only one file uses JAX's unstable interfaces, and the tests name those that a new release has removed."""
+"""Only one file uses JAX's unstable interfaces; they exist, and its options for XLA give right results."""
 
 import ast
 import importlib
@@ -12,6 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax import lax
+
+from elastic_jax._core.jax_internals import in_place
 
 HOME = pathlib.Path(importlib.util.find_spec("elastic_jax").origin).parent
 INTERNALS = HOME / "_core/jax_internals.py"
@@ -88,7 +91,7 @@ def test_xla_accepts_the_flags_in_the_documentation():
     """XLA does not start with an unknown flag."""
     from elastic_jax._core import jax_internals
 
-    root = pathlib.Path(__file__).parents[1]
+    root = pathlib.Path(__file__).parents[2]
     pages = [*root.glob("docs/*.md"), root / "README.md"]
     flags = {flag for page in pages for flag in re.findall(r"--(xla_\w+)=(\w+)", page.read_text(encoding="utf-8"))}
     assert ("xla_gpu_deterministic_ops", "true") in flags
@@ -145,3 +148,16 @@ def test_programs_with_several_collectives_on_the_cpu_do_not_come_from_the_cache
     """From there, their collectives are not ordered, and a long run deadlocks. Other programs are still reused."""
     ran = subprocess.run([sys.executable, "-c", FROM_THE_CACHE, tmp_path, call], capture_output=True, text=True)
     assert ran.stdout.split() == ["True", "True", "False"], ran.stderr
+
+
+# A step that writes in place still gives the old value to all that read it.
+
+
+def test_a_small_loop_reads_the_old_value():
+    def step(t, carry):
+        old, total = carry
+        new = old + 1
+        return new, lax.fori_loop(0, t + 1, lambda i, total: total + new[i % 3] - old[i % 3], total)
+
+    steps = jax.jit(lambda carry, n: lax.fori_loop(0, n, step, carry), donate_argnums=0, compiler_options=in_place())
+    assert steps((jnp.zeros(3), jnp.zeros(())), 4)[1] == 1 + 2 + 3 + 4

@@ -9,6 +9,7 @@ import optax
 import pytest
 from quick import some
 from trajectories import num_compilations
+from trees import assert_close, assert_same
 
 from elastic_jax import algorithms, stacked
 from elastic_jax.laws import settings
@@ -25,19 +26,11 @@ def one(tree, index):
     return jax.tree.map(lambda leaf: leaf[index], tree)
 
 
-def assert_equal(actual, desired, **tolerance):
-    if tolerance:
-        jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **tolerance), actual, desired)
-    else:
-        jax.tree.map(np.testing.assert_array_equal, actual, desired)
-    assert jax.tree.map(jnp.result_type, actual) == jax.tree.map(jnp.result_type, desired)
-
-
 def test_sums_differences_and_multiples():
     """Each leaf is computed separately. A sum has the dtype of its first operand, and a multiple that of the tree."""
     first, second = one(rows(), 0), one(rows(), 1)
-    assert_equal(stacked.subtract(stacked.add(first, second), second), first, rtol=1e-6)
-    assert_equal(stacked.scale(3.0, first), jax.tree.map(lambda leaf: leaf + leaf + leaf, first), rtol=1e-6)
+    assert_close(stacked.subtract(stacked.add(first, second), second), first, rtol=1e-6)
+    assert_close(stacked.scale(3.0, first), jax.tree.map(lambda leaf: leaf + leaf + leaf, first), rtol=1e-6)
     low = jax.tree.map(lambda leaf: leaf.astype(jnp.bfloat16), first)
     assert {leaf.dtype for leaf in jax.tree.leaves(stacked.add(low, second))} == {jnp.dtype(jnp.bfloat16)}
 
@@ -47,8 +40,8 @@ def test_broadcast_then_mean_is_the_identity():
     params = one(rows(), 2)
     many = stacked.broadcast(params, N)
     assert stacked.num_rows(many) == N
-    assert_equal(one(many, 3), params)
-    assert_equal(stacked.worker_mean(many), params, rtol=1e-6)
+    assert_same(one(many, 3), params)
+    assert_close(stacked.worker_mean(many), params, rtol=1e-6)
 
 
 @pytest.mark.parametrize("function", [partial(stacked.broadcast, num_workers=N), stacked.zeros])
@@ -58,10 +51,10 @@ def test_new_stacks_are_made_without_compilation(function):
     before = num_compilations()
     found = function(params)
     assert num_compilations() == before
-    assert_equal(found, jax.jit(function)(params))
+    assert_same(found, jax.jit(function)(params))
     bound = jax.device_put(params, jax.devices()[-1])
     assert {leaf.sharding for leaf in jax.tree.leaves(function(bound))} == {bound["a"].sharding}
-    assert_equal(function(bound), found)
+    assert_same(function(bound), found)
 
 
 @pytest.mark.slow
@@ -116,8 +109,8 @@ def test_the_requested_rows_are_taken(take):
     """They are in the requested order, with repetitions."""
     tree = rows()
     taken = take(tree, jnp.array([2, 0, 2], jnp.int32))
-    assert_equal(taken, jax.tree.map(lambda leaf: leaf[np.array([2, 0, 2])], tree))
-    assert_equal(stacked.take_row(tree, jnp.int32(1)), one(tree, 1))
+    assert_same(taken, jax.tree.map(lambda leaf: leaf[np.array([2, 0, 2])], tree))
+    assert_same(stacked.take_row(tree, jnp.int32(1)), one(tree, 1))
 
 
 @pytest.mark.parametrize("index", [-1, -N, N, N + 7])
@@ -140,7 +133,7 @@ def test_rows_that_are_put_can_be_taken_again(indices):
     for position, index in enumerate(indices):
         for name in expected:
             expected[name][index] = new[name][position]
-    assert_equal(put, expected)
+    assert_same(put, expected)
 
 
 @pytest.mark.slow
@@ -175,7 +168,7 @@ def test_stacked_optimisers_are_independent(key):
         updates, states = stacked.update_optimizers(optimizer, grads, states, tree)
         for i in range(N):
             expected, alone[i] = optimizer.update(one(grads, i), alone[i], one(tree, i))
-            assert_equal(one(updates, i), expected, rtol=1e-6)
+            assert_close(one(updates, i), expected, rtol=1e-6)
 
 
 def test_an_optimiser_keeps_its_dtype_if_gradients_are_wider():

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from trees import assert_close, assert_same
 
 from elastic_jax import base, costs, data, devices, metrics, oracles, problems, run, stacked
 from elastic_jax._methods.packing import Packed
@@ -53,10 +54,6 @@ def pair():
     return packed, padded
 
 
-def assert_same(found, expected, rtol=0.0):
-    jax.tree.map(partial(np.testing.assert_allclose, rtol=rtol, strict=True), found, expected)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.5, 0.1, 0.01])
 def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha):
@@ -92,7 +89,7 @@ def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name,
 @pytest.mark.parametrize("own", [loss, masked_loss])
 def test_the_objective_and_its_gradient_are_those_of_padded_shards(own):
     both = build(own), with_padding(partial(build, own))
-    assert_same(*(jax.value_and_grad(problem.objective)(X, problem.data) for problem in both), rtol=1e-12)
+    assert_close(*(jax.value_and_grad(problem.objective)(X, problem.data) for problem in both), rtol=1e-12)
 
 
 @pytest.mark.slow
@@ -101,7 +98,7 @@ def test_finite_sums_are_those_of_padded_shards(pair):
         value = finite_sum.objective(X, problem.data, loss=loss)
         return value, finite_sum.moments(problem, X), finite_sum.enumerate_grads(problem, X)
 
-    assert_same(*(jax.jit(partial(exact, problem))() for problem in pair), rtol=1e-11)
+    assert_close(*(jax.jit(partial(exact, problem))() for problem in pair), rtol=1e-11)
 
 
 @pytest.mark.slow
@@ -166,7 +163,7 @@ def test_a_loop_over_workers_that_jax_has_traced_before_reads_the_given_shards()
 
     for factor in (1, 2):
         shards = data.shard({**EXAMPLES, "x": factor * EXAMPLES["x"]}, **SPLIT)
-        assert_same(jax.lax.scan(add, 0.0, shards)[0], shards.examples["x"][:, 0, 0].sum(), rtol=1e-12)
+        assert_close(jax.lax.scan(add, 0.0, shards)[0], shards.examples["x"][:, 0, 0].sum(), rtol=1e-12)
 
 
 def mapped_oracle(keys, views, shards, workers):
@@ -185,7 +182,7 @@ def test_a_run_pads_shards_once_if_an_oracle_reads_them_so(pair, oracle):
     algorithm = synchronous_sgd.build(oracle or (lambda *given: pair[0].oracle(*given)), num_workers=N)
     start = partial(run.run, algorithm, X, num_steps=3, key=KEY, metrics=measured, progress=False)
     found, expected = (start(problem.data) for problem in pair)
-    assert_same(found.params, expected.params, rtol=1e-13)
+    assert_close(found.params, expected.params, rtol=1e-13)
     assert found.history["is_packed"][1].all() == (oracle is None)
 
 
@@ -214,5 +211,5 @@ def test_a_run_resumes_with_or_without_padding_and_a_mesh(pair, tmp_path):
     with pytest.warns(UserWarning, match="4 -> 1 devices"):
         found = start(packed, 12, run_dir=tmp_path)
     expected = start(padded, 12)
-    assert_same((found.params, found.history["f"][1]), (expected.params, expected.history["f"][1]), rtol=1e-12)
+    assert_close((found.params, found.history["f"][1]), (expected.params, expected.history["f"][1]), rtol=1e-12)
     assert "_examples" not in vars(packed.data), "the padding was made"

@@ -44,7 +44,7 @@ def mesh() -> Mesh:
 def test_a_mesh_gives_the_trajectory_of_one_device_with_one_compilation(variant, dtype, mesh):
     """Law 8 with state, data and oracle sharded over 4 devices."""
     sharded = trajectories.run(variant, dtype, mesh=mesh, oracle_mesh=mesh)
-    trajectories.assert_same(sharded, trajectories.reference(variant, dtype), dtype)
+    trajectories.assert_agree(sharded, trajectories.reference(variant, dtype), dtype)
     assert sharded.num_compilations == 1
 
 
@@ -55,7 +55,7 @@ def test_a_mesh_gives_the_same_trajectory_if_some_workers_are_awaited(variant, m
     parts = {"num_awaited": 3}
     sharded = trajectories.run(variant, "float64", mesh=mesh, oracle_mesh=mesh, parts=parts)
     alone = trajectories.run(variant, "float64", strategy="vmap", parts=parts)
-    trajectories.assert_same(sharded, alone, "float64")
+    trajectories.assert_agree(sharded, alone, "float64")
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_mesh_gives_the_same_trajectory_if_some_workers_are_awaited(variant, m
 def test_pmap_of_the_oracle_gives_the_trajectory_of_one_device(variant, mesh):
     """Law 8 with the oracle under `jax.pmap`, in a step that is sharded over the same devices."""
     mapped = trajectories.run(variant, "float64", mesh=mesh, strategy="pmap")
-    trajectories.assert_same(mapped, trajectories.reference(variant, "float64"), "float64")
+    trajectories.assert_agree(mapped, trajectories.reference(variant, "float64"), "float64")
 
 
 @pytest.mark.slow
@@ -75,7 +75,7 @@ def test_threefry_keys_give_the_same_draws_on_a_mesh(variant, mesh):
     assert jax.config.jax_threefry_partitionable
     sharded = trajectories.run(variant, "float64", mesh=mesh, oracle_mesh=mesh, implementation="threefry2x32")
     alone = trajectories.run(variant, "float64", implementation="threefry2x32", strategy="vmap")
-    trajectories.assert_same(sharded, alone, "float64")
+    trajectories.assert_agree(sharded, alone, "float64")
 
 
 @pytest.mark.parametrize("variant", some(trajectories.VARIANTS))

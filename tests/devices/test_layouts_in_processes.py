@@ -20,10 +20,12 @@ import numpy as np
 import optax
 import pytest
 from test_runs_in_processes import ends, launch
+from trees import assert_close
 
 from elastic_jax import devices, metrics, oracles, processes, run
 from elastic_jax.algorithms import outer_optimizer_sgd
 
+ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*continues with other versions or devices")]
 NUM_PROCESSES = NUM_WORKERS = 4
 END = 10
@@ -156,7 +158,7 @@ def damage(folder):
 
 
 def unpack(folder):
-    with tarfile.open(Path(__file__).parent / "stored" / "format_3.tar.xz") as archive:
+    with tarfile.open(Path(__file__).parents[1] / "stored" / "format_3.tar.xz") as archive:
         archive.extractall(folder.parent, filter="data")
     return (folder.parent / STORED).rename(folder)
 
@@ -186,12 +188,6 @@ def resumed(place, begun):
     return in_processes("go_on", place)[1]  # their status is 1, since one of the runs fails
 
 
-def assert_close(found, expected, rtol=1e-9, atol=1e-12):
-    assert jax.tree.structure(found) == jax.tree.structure(expected)
-    for one, other in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
-        np.testing.assert_allclose(one, other, rtol=rtol, atol=atol)
-
-
 ON_ONE_DEVICE = {"host-fed": lambda: train(data=iter(BATCHES)), "seeds": lambda: train(seeds=2), "sweep": sweep}
 
 
@@ -199,7 +195,7 @@ ON_ONE_DEVICE = {"host-fed": lambda: train(data=iter(BATCHES)), "seeds": lambda:
 def test_two_axes_give_the_trajectory_of_one_device(begun, name):
     expected = outcome(ON_ONE_DEVICE[name])
     for found in begun:
-        assert_close(found[name], expected)
+        assert_close(found[name], expected, **ROUNDING)
 
 
 def test_processes_that_share_a_worker_pass_the_same_rows(begun, resumed):
@@ -223,17 +219,19 @@ def test_parameters_that_were_split_over_processes_are_recognised_on_the_host(be
         train(params=LARGE | {"unused": LARGE["unused"][::-1]}, run_dir=folder)
     with pytest.warns(UserWarning, match="4 -> 1 devices, 2 -> 1 devices per worker"):
         found = train(params=LARGE, run_dir=folder)
-    assert_close(seen(found), seen(train(params=LARGE)))
+    assert_close(seen(found), seen(train(params=LARGE)), **ROUNDING)
 
 
 @pytest.mark.parametrize("name", [*LAYOUTS, "of one process"])
 def test_a_run_resumes_with_another_layout(resumed, name):
     for found in resumed:
-        assert_close(found[name], outcome(train))
+        assert_close(found[name], outcome(train), **ROUNDING)
 
 
 def test_one_process_resumes_the_killed_run(begun, place, tmp_path):
-    assert_close(outcome(train, run_dir=shutil.copytree(place / "killed", tmp_path / "copy")), outcome(train))
+    assert_close(
+        outcome(train, run_dir=shutil.copytree(place / "killed", tmp_path / "copy")), outcome(train), **ROUNDING
+    )
 
 
 def test_one_changed_bit_is_noticed_with_another_layout(resumed):
@@ -241,7 +239,7 @@ def test_one_changed_bit_is_noticed_with_another_layout(resumed):
         numbers, (warning,) = found["damaged"]
         assert warning.startswith("checkpoint 7 cannot be read")
         assert "is not what was saved" in warning
-        assert_close(numbers, seen(train()))
+        assert_close(numbers, seen(train()), **ROUNDING)
 
 
 def test_checkpoints_of_format_3_are_read_and_checked(resumed, tmp_path):

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
+from trees import assert_close
 
 from elastic_jax import (
     algorithms,
@@ -72,20 +73,13 @@ def by_worker(rows, mesh):
     return jax.tree.map(lambda leaf, spec: jax.device_put(leaf, NamedSharding(mesh, spec)), rows, specs)
 
 
-def assert_close(found, expected, tolerance=1e-11):
-    assert jax.tree.structure(found) == jax.tree.structure(expected)
-    for one, other in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
-        assert (one.shape, one.dtype) == (other.shape, other.dtype)
-        np.testing.assert_allclose(np.asarray(one, float), np.asarray(other, float), tolerance, tolerance)
-
-
 @pytest.mark.ci
 @MESHES
 def test_operations_give_the_results_of_one_device(devices_per_worker):
     """The leaves divide over the devices in all ways, or in none."""
     mesh, rows = devices.make_mesh(4, devices_per_worker=devices_per_worker), draw(N)
     results = jax.jit(lambda rows: {name: operation(rows) for name, operation in OPERATIONS.items()})
-    assert_close(results(by_worker(rows, mesh)), results(rows))
+    assert_close(results(by_worker(rows, mesh)), results(rows), rtol=1e-11, atol=1e-11)
 
 
 @MESHES
@@ -99,7 +93,7 @@ def test_rows_keep_their_dtypes_and_nan_stays_in_its_row(devices_per_worker):
         return some, stacked.put_rows(rows, indices[2:], some)
 
     found = jax.jit(moved)(by_worker(rows, mesh))
-    assert_close(found, moved(jax.tree.map(jnp.asarray, rows)), 0)
+    assert_close(found, moved(jax.tree.map(jnp.asarray, rows)))
     assert np.isnan(np.asarray(found[1]["half"], float)).any(axis=(1, 2)).tolist() == [row == 1 for row in range(8)]
 
 
@@ -170,7 +164,7 @@ def test_pooled_fields_resume_with_other_layouts(key, tmp_path):
     with pytest.warns(UserWarning, match="1 -> 2 devices per worker"):
         resumed = state(6, devices.make_mesh(4, devices_per_worker=2), run_dir=tmp_path)
     assert resumed.pendings["even"].sharding.spec == PartitionSpec(None, None, "model", "workers")
-    assert_close(devices.gather(resumed), devices.gather(state(6, None)))
+    assert_close(devices.gather(resumed), devices.gather(state(6, None)), rtol=1e-11, atol=1e-11)
 
 
 def test_sampled_participants_with_optimiser_states_need_their_declaration():
@@ -184,7 +178,7 @@ def test_seeds_and_eager_calls_are_pooled_too():
     matrices = jnp.stack([MATRIX, MATRIX.T])
     for operation in (jax.vmap(products.product, (0, None)), stacked.weighted_sum):
         given = matrices[0] if operation is stacked.weighted_sum else matrices
-        assert_close(operation(given, by_worker(rows, mesh)), operation(given, rows))
+        assert_close(operation(given, by_worker(rows, mesh)), operation(given, rows), rtol=1e-11, atol=1e-11)
 
 
 def loss(params, target):
@@ -206,4 +200,6 @@ def test_large_rows_have_the_trajectory_of_one_device(name, given, devices_per_w
         result = run.run(algorithm, params, data, num_steps=12, key=key, mesh=mesh, metrics=measured, progress=False)
         return devices.gather((result.state, result.history["apart"][1]))
 
-    assert_close(results(devices.make_mesh(4, devices_per_worker=devices_per_worker)), results(None), 1e-9)
+    assert_close(
+        results(devices.make_mesh(4, devices_per_worker=devices_per_worker)), results(None), rtol=1e-9, atol=1e-9
+    )

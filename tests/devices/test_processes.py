@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import numpy as np
 import pytest
+from commands import with_test_modules
 
 pytestmark = pytest.mark.slow
 NUM_PROCESSES = 2
@@ -70,6 +71,7 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
+            env=with_test_modules(),
         )
         for process in range(NUM_PROCESSES)
     ]
@@ -88,7 +90,7 @@ def test_two_processes_give_the_trajectory_of_one(seen):
 
     for variant in trajectories.VARIANTS:
         for results in seen:
-            trajectories.assert_same(results[variant], trajectories.reference(variant, DTYPE), DTYPE)
+            trajectories.assert_agree(results[variant], trajectories.reference(variant, DTYPE), DTYPE)
             assert results[variant].num_compilations == 1
 
 

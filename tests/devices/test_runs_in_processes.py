@@ -21,6 +21,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from commands import with_test_modules
 
 pytestmark = pytest.mark.slow
 NUM_PROCESSES = 2
@@ -128,7 +129,8 @@ def launch(*command: Any, env: dict[str, str] | None = None, number: int = NUM_P
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
-            env=os.environ | {name: value.format(process=process, port=port) for name, value in (env or {}).items()},
+            env=with_test_modules()
+            | {name: value.format(process=process, port=port) for name, value in (env or {}).items()},
         )
         for process in range(number)
     ]

@@ -46,7 +46,7 @@ def trained(algorithm, params, data, mesh, num_steps=9, **options):
     return run.run(algorithm, params, data, num_steps=num_steps, mesh=mesh, **options)
 
 
-def assert_same(found, expected, start, tolerance):
+def assert_same_destination(found, expected, start, tolerance):
     """The distance between the runs is small against the distance travelled, and so is that between their losses."""
     distance, travelled = (
         np.sqrt(sum(np.sum((np.asarray(a, float) - np.asarray(b, float)) ** 2) for a, b in zip(*pair, strict=True)))
@@ -76,7 +76,7 @@ def test_two_axes_give_the_trajectory_of_one_device(case):
     if case.refusal():
         pytest.skip(case.refusal())
     split, alone = on(mesh_of(2, 2), case), on(None, case)
-    assert_same(split, alone, PARAMS, 1e-9)
+    assert_same_destination(split, alone, PARAMS, 1e-9)
     np.testing.assert_allclose(split.history["apart"][1], alone.history["apart"][1], rtol=1e-7, atol=1e-25)
     large = [leaf for leaf in jax.tree.leaves(split.state) if leaf.shape[-2:] == (2, 2048)]
     assert large
@@ -88,7 +88,7 @@ def test_two_axes_give_the_trajectory_of_one_device(case):
 @pytest.mark.parametrize("case", named(case for case in DEFAULTS if case.name in FIRST_OF_FAMILIES))
 def test_other_meshes_give_it_too(case, shape):
     """One group; one axis, on which few active workers share all devices; devices that divide nothing."""
-    assert_same(on(mesh_of(*shape), case), on(None, case), PARAMS, 1e-9)
+    assert_same_destination(on(mesh_of(*shape), case), on(None, case), PARAMS, 1e-9)
 
 
 def operations(mesh, variant):
@@ -202,7 +202,7 @@ def test_a_model_that_declares_its_partitioning_trains_with_it(name, shape):
         return trained(algorithm, params, data, mesh, num_steps=3)
 
     split = on(mesh_of(*shape))
-    assert_same(split, on(None), params, 1e-5)
+    assert_same_destination(split, on(None), params, 1e-5)
     rows, part = 4 // shape[0], 32 // shape[1]
     held = [leaf.addressable_shards[0].data.shape for leaf in jax.tree.leaves(split.state) if leaf.ndim == 3]
     assert held == [(rows, part, 128), (rows, 128, part)] * 2
@@ -228,7 +228,7 @@ def test_a_model_that_was_created_under_the_mesh_trains_under_it(variant):
         inside = on(mesh, params)
     on_host = jax.tree.map(np.asarray, params)
     for split in (inside, on(mesh, params)):
-        assert_same(split, on(None, on_host), on_host, 1e-5)
+        assert_same_destination(split, on(None, on_host), on_host, 1e-5)
 
 
 @pytest.mark.slow
@@ -238,7 +238,7 @@ def test_every_strategy_works_on_two_axes(options):
         oracle = oracles.from_loss(loss, batch_size=4, takes_key=True, mesh=mesh, **options)
         return trained(local_sgd.build(oracle, num_workers=4), PARAMS, DATA, mesh, key=jax.random.key(0))
 
-    assert_same(on(mesh_of(2, 2)), on(None), PARAMS, 1e-9)
+    assert_same_destination(on(mesh_of(2, 2)), on(None), PARAMS, 1e-9)
 
 
 @pytest.mark.slow
@@ -298,7 +298,7 @@ def test_networks_take_the_same_steps_on_two_axes(name, variant):
         return trained(algorithm, params, problem.data, mesh, num_steps=5), params
 
     alone, params = on(None)
-    assert_same(on(mesh_of(2, 2))[0], alone, params, 1e-4)
+    assert_same_destination(on(mesh_of(2, 2))[0], alone, params, 1e-4)
 
 
 @pytest.mark.slow

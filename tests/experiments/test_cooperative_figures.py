@@ -17,7 +17,9 @@ from experiments.parts import cooperative_figures, record
 from experiments.parts.experiment import Results
 from experiments.parts.ways_of_mixing import Way
 
-STORED = json.loads((Path(__file__).parent / "stored" / "experiments_of_size_paper.json").read_text(encoding="utf-8"))
+STORED = json.loads(
+    (Path(__file__).parents[1] / "stored" / "experiments_of_size_paper.json").read_text(encoding="utf-8")
+)
 """{experiment and commit: the config.json that this commit writes for the size paper}."""
 TINY = {"dataset": "digits", "channels": (4,), "num_examples": 128, "num_test": 32, "batch_size": 8}
 SCRIPTS = {error_floors: ("3b", "4a", "4b"), error_runtime_trade_off: ("5a", "5b", "5c", "5d", "6")}

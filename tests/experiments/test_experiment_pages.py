@@ -11,7 +11,7 @@ import experiments
 from experiments import local_against_gossip
 from experiments.parts import judging, pages, papers
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "experiments"
 ANSWERS = {name: json.loads((FOLDER / f"{name}.json").read_text(encoding="utf-8")) for name in experiments.names()}
 ROWS = [row for paper in papers.PAPERS for row in paper.rows]

@@ -11,6 +11,7 @@ import numpy as np
 import optax
 import pytest
 from quick import some
+from trees import assert_same
 
 from elastic_jax import (
     algorithms,
@@ -81,10 +82,6 @@ def course(algorithm):
         return jax.lax.scan(body, algorithm.init(jax.random.key(0), params), jnp.arange(NUM_STEPS))
 
     return jit_fast_compile(whole)(PARAMS)
-
-
-def assert_same(found, expected):
-    jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
 # Weights that the optimiser freezes stay as they are.

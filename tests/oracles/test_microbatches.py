@@ -2,12 +2,12 @@
 
 import inspect
 
-import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 from quick import some
+from trees import assert_close
 
 from elastic_jax import oracles, problems
 from elastic_jax.problems import cnn, finite_sum, logistic
@@ -35,11 +35,6 @@ def evaluated(oracle, views=VIEWS, data=DATA, call=lambda oracle, *given: jax.ji
     return call(oracle, jax.random.split(jax.random.key(0), k), views, data, np.arange(k, dtype=np.int32))
 
 
-def assert_close(found, expected, tolerance=1e-12):
-    chex.assert_trees_all_equal_shapes_and_dtypes(found, expected)
-    chex.assert_trees_all_close(found, expected, rtol=0, atol=tolerance)
-
-
 @pytest.mark.parametrize(
     ("build", "function", "num_microbatches", "strategy"),
     some(
@@ -53,7 +48,7 @@ def assert_close(found, expected, tolerance=1e-12):
 )
 def test_parts_give_the_mean_of_the_whole_batch(build, function, num_microbatches, strategy):
     in_parts = build(function, num_microbatches=num_microbatches, strategy=strategy)
-    assert_close(evaluated(in_parts), evaluated(build(function)))
+    assert_close(evaluated(in_parts), evaluated(build(function)), atol=1e-12)
 
 
 @pytest.mark.slow
@@ -61,7 +56,7 @@ def test_parts_count_by_their_weights():
     """The first worker has a part of weight 0, whose loss is 0/0; all weights of the second are 0."""
     data = DATA | {"weights": DATA["weights"] * [np.arange(12) % 3 > 0, np.zeros(12, bool)]}
     found = evaluated(oracles.from_loss(weighted, num_microbatches=3), data=data)
-    assert_close(found, evaluated(oracles.from_loss(weighted), data=data))
+    assert_close(found, evaluated(oracles.from_loss(weighted), data=data), atol=1e-12)
     assert found[0][0] > 0 == found[0][1]
 
 
@@ -78,7 +73,7 @@ def test_half_precision_is_summed_in_float32():
     """In bfloat16, 256 + 1 is 256."""
     oracle = oracles.from_loss(lambda x, batch: jnp.mean(x * batch), num_microbatches=1024)
     found = evaluated(oracle, np.ones(1, jnp.bfloat16), np.ones((1, 1024), jnp.bfloat16))
-    assert_close(found, (np.ones(1, jnp.bfloat16),) * 2, 0)
+    assert_close(found, (np.ones(1, jnp.bfloat16),) * 2)
 
 
 def test_a_gradient_that_is_not_finite_in_one_part_shows_in_the_loss():
@@ -149,11 +144,11 @@ def test_every_problem_with_batches_passes_it_on(name):
 def test_our_models_give_the_gradient_of_the_whole_batch(name, key):
     whole, in_parts = (problems.problem(name).build(num_workers=1, batch_size=4, num_microbatches=m) for m in (1, 2))
     views = views_of(whole, key)
-    assert_close(evaluated(in_parts.oracle, views, whole.data), evaluated(whole.oracle, views, whole.data), 1e-5)
+    assert_close(evaluated(in_parts.oracle, views, whole.data), evaluated(whole.oracle, views, whole.data), atol=1e-5)
 
 
 @pytest.mark.slow
 def test_exact_moments_do_not_depend_on_the_parts(key):
     whole, in_parts = (logistic.build(num_workers=2, batch_size=4, num_microbatches=m) for m in (1, 2))
     params = whole.init(key)
-    assert_close(finite_sum.moments(in_parts, params), finite_sum.moments(whole, params), 0)
+    assert_close(finite_sum.moments(in_parts, params), finite_sum.moments(whole, params))

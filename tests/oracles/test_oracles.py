@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import trajectories
 from quick import some
+from trees import assert_close
 
 from elastic_jax import base, devices, oracles
 from elastic_jax._core import convolutions, descriptions, jax_internals
@@ -64,13 +65,6 @@ def make_keys() -> jax.Array:
     return jax.random.split(quick_key(5), NUM_WORKERS)
 
 
-def assert_close(found: Any, expected: Any, tolerance: float) -> None:
-    assert jax.tree.structure(found) == jax.tree.structure(expected)
-    for one, other in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
-        assert one.dtype == other.dtype
-        np.testing.assert_allclose(one, other, rtol=tolerance, atol=tolerance)
-
-
 def views_like(params: Any) -> Any:
     """Return different parameters for each worker: [n, ...]."""
     draw = np.random.default_rng(2).standard_normal
@@ -111,7 +105,9 @@ def test_every_strategy_agrees_with_a_loop_over_workers(options, dtype):
     """Each worker's loss and gradient are at its own view, on its own row, with its own unchanged key."""
     views, data, expected = rows(dtype)
     oracle = build(oracles.from_loss, noisy_loss, options, takes_key=True)
-    assert_close(call(oracle, views, data), expected, trajectories.TOLERANCES[dtype])
+    assert_close(
+        call(oracle, views, data), expected, rtol=trajectories.TOLERANCES[dtype], atol=trajectories.TOLERANCES[dtype]
+    )
 
 
 def tell(params: Any, batch: Any, key: Any) -> Any:
@@ -229,7 +225,7 @@ def test_every_strategy_gives_the_same_convolutions_without_groups(options, conv
     views, data, expected = convolved
     oracle = build(oracles.from_loss, convolutional_loss, options)
     found = call(oracle, views, data, sets=["all"])
-    assert_close(found, {"all": expected["all"]}, 1e-12)
+    assert_close(found, {"all": expected["all"]}, rtol=1e-12, atol=1e-12)
     keys, workers = make_keys(), jnp.arange(NUM_WORKERS)
     seeds = jax.tree.map(lambda leaf: np.stack([leaf, leaf]), views)
     for function, each in ((oracle, views), (jax.vmap(oracle, (None, 0, None, None)), seeds)):
@@ -257,7 +253,7 @@ def test_oracles_can_be_vmapped_over_seeds(options, convolved):
     keys, workers = make_keys(), jnp.arange(NUM_WORKERS)
     seeds = jax.tree.map(lambda leaf: np.stack([leaf[::-1], leaf]), views)
     both = jit_fast_compile(jax.vmap(oracle, (None, 0, None, None)))(keys, seeds, data, workers)
-    assert_close(jax.device_get(jax.tree.map(lambda leaf: leaf[1], both)), expected["all"], 1e-12)
+    assert_close(jax.device_get(jax.tree.map(lambda leaf: leaf[1], both)), expected["all"], rtol=1e-12, atol=1e-12)
 
 
 @ALL_OPTIONS
@@ -307,7 +303,7 @@ def test_a_subset_of_workers_is_evaluated_on_all_devices():
     keys, data = jax.random.split(jax.random.key(0), 4), trajectories.make_data("float64")
     expected = jit_fast_compile(plain)(keys, views, data, workers)
     placed = (*devices.place_data((keys, views, data), mesh), devices.replicate(workers, mesh))
-    assert_close(jit_fast_compile(spread)(*placed), expected, 1e-12)
+    assert_close(jit_fast_compile(spread)(*placed), expected, rtol=1e-12, atol=1e-12)
     assert "shard_map" in str(jax.make_jaxpr(spread)(*placed))
 
 

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import pytest
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "from_pytorch.md"
 
 

@@ -2,9 +2,9 @@
 
 As a script, which needs PyTorch as well, it prints both losses and their means over blocks of steps:
 
-    python tests/resnet_in_pytorch.py                               losses that test_resnet_in_pytorch.py expects
-    python tests/resnet_in_pytorch.py --data cifar10 --steps 300    ResNet-20 with crops and flips, 128 images per step
-    python tests/resnet_in_pytorch.py --data cifar10 --steps 24 --batch 32 --double
+    python tests/problems/resnet_in_pytorch.py                             losses that test_models.py expects
+    python tests/problems/resnet_in_pytorch.py --data cifar10 --steps 300  crops and flips, 128 images per step
+    python tests/problems/resnet_in_pytorch.py --data cifar10 --steps 24 --batch 32 --double
 """
 
 import argparse

@@ -7,13 +7,12 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-import jax
-import numpy as np
 import offered
 import pytest
 import stored_commands
 from commands import exit_status
 from stored_commands import COMMANDS
+from trees import assert_close
 
 from elastic_jax.run._checkpoints import Checkpoints
 
@@ -32,7 +31,7 @@ pytestmark = [
 
 def folders():
     """Yield (archive, name) of all stored folders."""
-    for path in sorted((Path(__file__).parent / "stored").glob("commands_*.tar.xz")):
+    for path in sorted((Path(__file__).parents[1] / "stored").glob("commands_*.tar.xz")):
         with tarfile.open(path) as archive:
             yield from ((path, name) for name in archive.getnames() if "/" not in name)
 
@@ -99,12 +98,4 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     assert {path: path.read_bytes() for path in pieces} == pieces
     if found["metrics"] and "total_gradients" not in found["metrics"]:  # a run keeps the metrics that it began with
         found["metrics"]["total_gradients"] = expected["metrics"]["total_gradients"]
-    jax.tree.map(assert_close, found, expected)
-
-
-def assert_close(found, expected):
-    """Compare with a tolerance, since machines round differently."""
-    if isinstance(expected, float):
-        np.testing.assert_allclose(found, expected, rtol=1e-3, atol=1e-5)
-    else:
-        assert found == expected
+    assert_close(found, expected, rtol=1e-3, atol=1e-5)  # machines round differently

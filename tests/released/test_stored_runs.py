@@ -18,6 +18,7 @@ import pytest
 import quick
 import stored_runs
 from stored_runs import HALF
+from trees import assert_close
 
 import elastic_jax
 from elastic_jax import algorithms, clocks, compressors, delays, mixings, oracles, run, topologies  # noqa: F401
@@ -25,7 +26,7 @@ from elastic_jax._core import descriptions
 from elastic_jax.run import _folder, _old_rules
 
 HOME = Path(elastic_jax.__file__).parent
-STORED = Path(__file__).parent / "stored"
+STORED = Path(__file__).parents[1] / "stored"
 with tarfile.open(STORED / "format_2.tar.xz") as packed:
     FOLDERS = [("format_1", name) for name in stored_runs.PARTS]
     FOLDERS += [("format_2", name) for name in packed.getnames() if "/" not in name]
@@ -56,17 +57,6 @@ def uninterrupted(name):
     return stored_runs.start(name, END)
 
 
-def assert_close(found, expected, **tolerance):
-    """Compare state, parameters and measurements with a tolerance, since machines round differently."""
-    for field in ("state", "params", "history"):
-        ours, others = (jax.tree.leaves(getattr(result, field)) for result in (found, expected))
-        for one, other in zip(ours, others, strict=True):
-            if not jax.dtypes.issubdtype(one.dtype, jax.dtypes.prng_key):
-                assert one.dtype == other.dtype
-                one, other = (np.asarray(each, np.float64) for each in (one, other))
-                np.testing.assert_allclose(one, other, err_msg=field, **tolerance)
-
-
 @pytest.mark.filterwarnings("ignore:.*continues by its old rule")
 @pytest.mark.parametrize(("kind", "name"), quick.some(FOLDERS, every=len(FOLDERS)))
 def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
@@ -83,7 +73,8 @@ def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
             assert (one.shape, one.dtype) == (other.shape, other.dtype)
             assert np.isfinite(np.asarray(one, np.float64)).all()
     else:
-        assert_close(found, whole, rtol=1e-4, atol=1e-5)
+        compared = ((each.state, each.params, dict(each.history)) for each in (found, whole))
+        assert_close(*compared, rtol=1e-4, atol=1e-5)  # machines round differently
     assert json.loads((folder / "config.json").read_text())["format"] == 2
 
 
@@ -196,7 +187,7 @@ def later_version(tmp_path):
 def go_on(package, *arguments, script=GO_ON):
     """Return the exit status and output of a process that runs another copy of the library."""
     command = [sys.executable, "-P", "-W", "ignore", "-c", script, *map(str, arguments)]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(package.parent), str(Path(__file__).parent)])}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(package.parent), str(STORED.parent)])}
     ran = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     return ran.returncode, ran.stdout + ran.stderr
 

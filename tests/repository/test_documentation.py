@@ -16,7 +16,7 @@ from elastic_jax._core import by_name
 from elastic_jax.cli import list as list_command
 from elastic_jax.problems import log_cosh
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 CHOICE = (ROOT / "docs/choose.md").read_text(encoding="utf-8")
 VARIANTS = (ROOT / "docs/variants.md").read_text(encoding="utf-8")

@@ -13,7 +13,7 @@ import proofs_check
 from elastic_jax import algorithms
 from elastic_jax.cli._properties import Properties, properties
 
-sys.path.append(str(Path(__file__).parents[1] / "docs/_site"))
+sys.path.append(str(Path(__file__).parents[2] / "docs/_site"))
 import equations
 import executed
 import formulas

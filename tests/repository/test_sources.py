@@ -11,7 +11,7 @@ from experiments.parts import papers
 from proofs_check import listing
 from proofs_check.page import articles, tables
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/sources.md"
 MARK = usual_names.MARK.pattern
 ARXIV = r"arXiv[ :]\d{4}\.\d{4,5}"

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from trees import assert_same
 
 from elastic_jax import devices
 from elastic_jax.base import Stacked
@@ -39,15 +40,6 @@ def make_state(seed: int = 0) -> State:
         key=jax.random.split(jax.random.key(seed, impl="rbg")),
         inner=Inner((jnp.arange(3, dtype=jnp.bfloat16), jnp.array([True, False]), jnp.float32("nan")), ()),
     )
-
-
-def assert_same(one: Any, other: Any) -> None:
-    assert jax.tree.structure(one) == jax.tree.structure(other)
-    for a, b in zip(jax.tree.leaves(one), jax.tree.leaves(other), strict=True):
-        assert a.dtype == b.dtype
-        if jnp.issubdtype(a.dtype, jax.dtypes.prng_key):
-            a, b = jax.random.key_data(a), jax.random.key_data(b)
-        assert np.asarray(a).tobytes() == np.asarray(b).tobytes()
 
 
 def test_the_restored_state_equals_the_saved_one(tmp_path: Path) -> None:

@@ -20,6 +20,8 @@ import numpy as np
 import orbax.checkpoint as ocp
 import pytest
 import test_run
+from commands import with_test_modules
+from trees import assert_same
 
 from elastic_jax.algorithms import local_sgd
 
@@ -30,7 +32,7 @@ PATIENCE = 300
 @contextlib.contextmanager
 def started(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Start a process that ends with the block, even after an error."""
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=with_test_modules())
     try:
         yield process
     finally:
@@ -40,7 +42,9 @@ def started(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
 
 def finish(command: list[str]) -> None:
     """Run a command to its end and check that it succeeds."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE)
+    done = subprocess.run(
+        command, capture_output=True, text=True, check=False, timeout=PATIENCE, env=with_test_modules()
+    )
     assert done.returncode == 0, done.stderr
 
 
@@ -93,7 +97,7 @@ def test_a_run_survives_being_killed(tmp_path: Path) -> None:
     whole = test_run.start(local, 600)
     np.testing.assert_array_equal(np.load(final), whole.params["w"])
     again = test_run.start(local, 600, run_dir=folder)
-    test_run.assert_same_tree(again.history, whole.history)
+    assert_same(again.history, whole.history)
     assert not list((folder / "checkpoints").glob("*tmp*"))
 
 

@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 import warnings
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import numpy as np
 import pytest
 from quick import some
 from trajectories import FIRST_OF_FAMILIES
+from trees import assert_close, assert_same, assert_same_run
 
 from elastic_jax import algorithms, base, data, devices, metrics, oracles, run
 from elastic_jax.algorithms import delayed_sgd, local_sgd, parameter_server_sgd
@@ -58,20 +60,6 @@ def start(algorithm: base.Algorithm, num_steps: int = 23, data: Any = CENTERS, *
     return run.run(algorithm, PARAMS, data, num_steps=num_steps, **settings)
 
 
-def assert_same(one: run.Result, other: run.Result) -> None:
-    """Check that state, parameters and measurements agree bit for bit."""
-    assert one.num_steps == other.num_steps
-    for field in ("state", "params", "history"):
-        assert_same_tree(getattr(one, field), getattr(other, field))
-
-
-def assert_same_tree(one: Any, other: Any) -> None:
-    assert jax.tree.structure(one) == jax.tree.structure(other)
-    for a, b in zip(jax.tree.leaves(one), jax.tree.leaves(other), strict=True):
-        assert a.dtype == b.dtype
-        np.testing.assert_array_equal(np.asarray(a), np.asarray(b))
-
-
 @pytest.mark.parametrize(
     "name",
     [
@@ -85,11 +73,11 @@ def test_chunks_and_interruptions_do_not_change_the_result(name: str, tmp_path: 
     settings: dict[str, Any] = {"check": "every_step"}  # needs one program, while "chunks" needs two
     whole = start(algorithm, **settings)
     for chunk in (1, 5):
-        assert_same(start(algorithm, chunk=chunk, **settings), whole)
+        assert_same_run(start(algorithm, chunk=chunk, **settings), whole)
     first = start(algorithm, 14, run_dir=tmp_path, **settings)
     assert first.num_steps == 14
-    assert_same(start(algorithm, run_dir=tmp_path, chunk=4, **settings), whole)
-    assert_same(start(algorithm, run_dir=tmp_path, **settings), whole)  # no steps are left
+    assert_same_run(start(algorithm, run_dir=tmp_path, chunk=4, **settings), whole)
+    assert_same_run(start(algorithm, run_dir=tmp_path, **settings), whole)  # no steps are left
 
 
 @pytest.mark.slow
@@ -111,9 +99,9 @@ def test_chunks_do_not_change_the_result_if_losses_are_checked_between_them(
     """Metrics are measured in a separate program in this case."""
     whole = start(local, check="chunks")
     for chunk in (1, 5, 10):
-        assert_same(start(local, check="chunks", chunk=chunk), whole)
+        assert_same_run(start(local, check="chunks", chunk=chunk), whole)
     start(local, 14, run_dir=tmp_path, check="chunks")
-    assert_same(start(local, run_dir=tmp_path, check="chunks"), whole)
+    assert_same_run(start(local, run_dir=tmp_path, check="chunks"), whole)
 
 
 @pytest.mark.slow
@@ -161,12 +149,12 @@ def test_metrics_of_a_large_state_are_measured_separately_with_equal_results(
     within = start(local, metrics=measured, check="every_step")
     monkeypatch.setattr(_launch, "SMALL_STATE_BYTES", 0)
     apart = start(local, metrics=measured)
-    assert_same_tree(apart.history["apart"][0], within.history["apart"][0])
-    assert_close_tree(apart.history, within.history)
+    assert_same(apart.history["apart"][0], within.history["apart"][0])
+    assert_close(apart.history, within.history, rtol=1e-12)
     np.testing.assert_array_equal(apart.history["apart"][1][:, 0], apart.history["apart"][0])
     np.testing.assert_array_equal(apart.history["apart"][1][:, 1], apart.history["apart"][0] + 1)
-    assert_same(start(local, metrics=measured, chunk=5), apart)
-    assert_same_tree(start(local, metrics={"loss": metrics.loss(3)}).state, apart.state)
+    assert_same_run(start(local, metrics=measured, chunk=5), apart)
+    assert_same(start(local, metrics={"loss": metrics.loss(3)}).state, apart.state)
 
 
 def both_states(moment: metrics.Moment) -> Any:
@@ -193,7 +181,7 @@ def test_full_buffers_shorten_chunks(local: base.Algorithm, monkeypatch: pytest.
     """Even with room for only two rows, all measurements are the same."""
     whole = start(local)
     monkeypatch.setattr(_program, "MAX_ROWS", 2)
-    assert_same(start(local), whole)
+    assert_same_run(start(local), whole)
 
 
 @pytest.mark.slow
@@ -282,17 +270,12 @@ def test_each_seed_is_an_independent_run(strategy: str, is_pair: bool) -> None:
     assert many.seed_strategy == strategy
     for seed in range(3):
         one = start(algorithm, key=run.seed_key(key, seed))
-        compare = assert_same_tree if strategy == "loop" else assert_close_tree
+        compare = assert_same if strategy == "loop" else partial(assert_close, rtol=1e-12)
         compare(jax.tree.map(lambda leaf, s=seed: leaf[s], (many.state, many.params)), (one.state, one.params))
         for name, (steps, values) in one.history.items():
             np.testing.assert_array_equal(many.history[name][0], steps)
             compare(many.history[name][1][seed], values)
     assert len({float(value) for value in many.params["w"][:, 0]}) == 3
-
-
-def assert_close_tree(one: Any, other: Any) -> None:
-    for a, b in zip(jax.tree.leaves(one), jax.tree.leaves(other), strict=True):
-        np.testing.assert_allclose(a, b, rtol=1e-12)
 
 
 @pytest.mark.slow
@@ -341,7 +324,7 @@ def test_runs_with_several_seeds_resume(tmp_path: Path, local: base.Algorithm) -
         folder = tmp_path / strategy
         whole = start(local, seeds=2, seed_strategy=strategy)
         start(local, 14, seeds=2, seed_strategy=strategy, run_dir=folder, checkpoint_every=5)
-        assert_same(start(local, seeds=2, seed_strategy=strategy, run_dir=folder, checkpoint_every=5), whole)
+        assert_same_run(start(local, seeds=2, seed_strategy=strategy, run_dir=folder, checkpoint_every=5), whole)
 
 
 @pytest.mark.slow
@@ -359,9 +342,9 @@ def test_batches_from_the_host_equal_data_on_the_device(tmp_path: Path, local: b
             memory[:] = np.nan
 
     whole = start(local, check="every_step")
-    assert_same(start(local, data=loader(23)), whole)
+    assert_same_run(start(local, data=loader(23)), whole)
     start(local, 14, data=loader(14), run_dir=tmp_path)
-    assert_same(start(local, data=loader(23), run_dir=tmp_path), whole)
+    assert_same_run(start(local, data=loader(23), run_dir=tmp_path), whole)
     with pytest.raises(ValueError, match="ended after 20 batches"):
         start(local, data=loader(20))
 
@@ -576,7 +559,7 @@ def test_an_interrupted_run_is_saved_and_can_resume(tmp_path: Path, local: base.
         assert done > 0
         assert signal.getsignal(signal.SIGINT) is handler
         whole = start(local, done + 10, metrics=SELDOM)
-        assert_same(start(local, done + 10, metrics=SELDOM, run_dir=folder), whole)
+        assert_same_run(start(local, done + 10, metrics=SELDOM, run_dir=folder), whole)
 
 
 SELDOM = {"loss": metrics.loss(1000)}
@@ -597,8 +580,8 @@ def test_a_mesh_needs_one_compilation_and_gives_the_same_steps(
     whole = start(local, seeds=2)
     with jax.log_compiles(), caplog.at_level("WARNING"):
         sharded = start(local, mesh=devices.make_mesh(4), chunk=4, check="every_step", seeds=2)
-    assert_close_tree(sharded.params, whole.params)
-    assert_close_tree(sharded.history, whole.history)
+    assert_close(sharded.params, whole.params, rtol=1e-12)
+    assert_close(sharded.history, whole.history, rtol=1e-12)
     compilations = [line for line in caplog.messages if "Finished XLA compilation of jit(advance)" in line]
     assert len(compilations) == 1
 
@@ -664,7 +647,7 @@ def test_steps_before_the_end_of_the_data_are_kept(tmp_path: Path, local: base.A
         with pytest.raises((ValueError, TypeError), match=r"ended after 7 batches|batch 7"):
             start(local, 12, data=iter(given), run_dir=tmp_path / name)
         assert [path.name for path in (tmp_path / name / "checkpoints").iterdir()] == ["7"]
-        assert_same(start(local, 12, data=iter(batches), run_dir=tmp_path / name), whole)
+        assert_same_run(start(local, 12, data=iter(batches), run_dir=tmp_path / name), whole)
 
     def stop(num_steps: int, _: Any) -> None:
         raise ZeroDivisionError(num_steps)
@@ -687,7 +670,7 @@ def test_a_damaged_checkpoint_is_skipped_only_once(tmp_path: Path, local: base.A
         warnings.simplefilter("error")
         again = start(local, 23, run_dir=tmp_path, chunk=1, watch=lambda num_steps, _: taken.append(num_steps))
     assert taken == [21, 22, 23]
-    assert_same(again, start(local, 23))
+    assert_same_run(again, start(local, 23))
 
 
 @pytest.mark.slow
@@ -723,7 +706,7 @@ def test_an_error_between_two_seeds_saves_consistent_results(
     with pytest.raises(MemoryError):
         start(local, 12, run_dir=tmp_path, **settings)
     monkeypatch.undo()
-    assert_same(start(local, 12, run_dir=tmp_path, **settings), start(local, 12, **settings))
+    assert_same_run(start(local, 12, run_dir=tmp_path, **settings), start(local, 12, **settings))
 
 
 @pytest.mark.slow
@@ -743,4 +726,4 @@ def test_a_full_disk_leaves_no_truncated_table(
     with pytest.raises(OSError, match="No space left"):
         start(local, 12, chunk=4, run_dir=tmp_path)
     monkeypatch.undo()
-    assert_same(start(local, 12, run_dir=tmp_path), start(local, 12))
+    assert_same_run(start(local, 12, run_dir=tmp_path), start(local, 12))

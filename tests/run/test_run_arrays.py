@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 import test_run
+from trees import assert_same
 
 from elastic_jax import metrics, run
 from elastic_jax.algorithms import local_sgd
@@ -56,7 +57,7 @@ def test_a_resumed_run_only_reads_the_end_of_its_table(seeds: int | None, tmp_pa
     whole = start(tmp_path / "whole", 23, seeds=seeds)
     for num_steps in (6, 6, 9, 23, 23):
         found = start(tmp_path / "run", num_steps, seeds=seeds)
-    test_run.assert_same_tree(found.history, whole.history)
+    assert_same(found.history, whole.history)
     assert 0 not in reads
     tables = [(tmp_path / name / "metrics.csv").read_bytes().splitlines(keepends=True) for name in ("run", "whole")]
     assert tables[0][0] == tables[1][0]
@@ -66,7 +67,7 @@ def test_a_resumed_run_only_reads_the_end_of_its_table(seeds: int | None, tmp_pa
     assert 0 not in reads
     expected = _history.of_file(tmp_path / "run/metrics.csv")
     assert list(curves) == list(expected)
-    test_run.assert_same_tree(curves, expected)
+    assert_same(curves, expected)
 
 
 def flipped(folder: Path) -> None:
@@ -104,8 +105,8 @@ def test_the_table_is_read_if_the_arrays_do_not_match(
     assert reads[-1] == 0
     found = start(tmp_path, 17)
     assert reads.count(0) == 2
-    test_run.assert_same_tree(found.history, start(None, 17).history)
-    test_run.assert_same_tree(start(tmp_path, 23).history, start(None, 23).history)
+    assert_same(found.history, start(None, 17).history)
+    assert_same(start(tmp_path, 23).history, start(None, 23).history)
     assert reads.count(0) == 2
 
 
@@ -123,7 +124,7 @@ def test_a_process_may_end_after_writing_the_table_but_not_the_arrays(tmp_path: 
     assert curves["loss"][0].tolist() == [0, 3, 6, 9, 11, 12]
     assert curves["loss"][1][0, -1].tolist() == [1.5]
     assert curves["rarely"][0].tolist() == [0, 10, 11]  # only one of four workers has a value at this point
-    test_run.assert_same_tree(start(tmp_path, 17).history, start(None, 17).history)
+    assert_same(start(tmp_path, 17).history, start(None, 17).history)
     assert 0 not in reads
     table.write_bytes(table.read_bytes() + b"0,0,loss,0,1.5\r\n")
     with pytest.raises(ValueError, match="has twice"):

@@ -5,8 +5,9 @@ import time
 
 import numpy as np
 import pytest
-from test_run import assert_same, build, start
+from test_run import build, start
 from trajectories import FIRST_OF_FAMILIES
+from trees import assert_same_run
 
 from elastic_jax import algorithms, run
 from elastic_jax._reports import console
@@ -29,7 +30,7 @@ def test_results_are_those_of_separate_runs(names):
     settings[0] |= {"seeds": 3, "seed_strategy": "loop", "check": "every_step"}
     settings[1] |= {"metrics": {}}
     for one, apart in zip(run.side_by_side(lambda each: start(**each), settings), settings, strict=True):
-        assert_same(one, start(**apart))
+        assert_same_run(one, start(**apart))
 
 
 @pytest.mark.slow
@@ -73,7 +74,7 @@ def test_a_run_is_interrupted_and_resumed(tmp_path):
     modules = [local_sgd, gossip_sgd]
     run.side_by_side(lambda module: train(module, 10), modules)
     for module, whole in zip(modules, run.side_by_side(lambda module: train(module, 23), modules), strict=True):
-        assert_same(whole, start(build(module)))
+        assert_same_run(whole, start(build(module)))
 
 
 @pytest.mark.slow
@@ -89,7 +90,7 @@ def test_many_calls_are_made_in_groups(monkeypatch):
 def test_large_states_are_compiled_separately(monkeypatch):
     monkeypatch.setattr(_side_by_side, "MAX_BYTES", 0)
     for result in run.side_by_side(lambda module: start(build(module)), [local_sgd, local_sgd]):
-        assert_same(result, start(build(local_sgd)))
+        assert_same_run(result, start(build(local_sgd)))
 
 
 def test_the_first_error_ends_all_calls():
@@ -135,7 +136,7 @@ def test_data_from_the_host_are_fed_in_order():
         return start(build(module), num_steps=4, data=iter(batches))
 
     for module, result in zip([local_sgd, gossip_sgd], run.side_by_side(train, [local_sgd, gossip_sgd]), strict=True):
-        assert_same(result, train(module))
+        assert_same_run(result, train(module))
 
 
 def test_the_former_name_works():

@@ -18,7 +18,7 @@ from elastic_jax.cli import _statements
 from proofs_check.own import calls, checks, runs, statements
 from proofs_check.own.statements import Statement
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PARTS = {
     "head": '"""Gradient descent converges."""\nfrom elastic_jax import delays, topologies\n'
     "from elastic_jax.base import Constants",

@@ -11,7 +11,7 @@ from commands import exit_status
 import proofs_check
 from proofs_check import listing, record, report
 
-sys.path.append(str(Path(__file__).parents[2] / "docs/_site"))
+sys.path.append(str(Path(__file__).parents[3] / "docs/_site"))
 import proofs
 import statements
 

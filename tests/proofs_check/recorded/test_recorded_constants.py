@@ -14,7 +14,7 @@ from elastic_jax import cli
 from proofs_check import recorded
 from proofs_check.recorded import shown
 
-PAGE = Path(__file__).parents[2] / "docs/recorded_runs.md"
+PAGE = Path(__file__).parents[3] / "docs/recorded_runs.md"
 N, DIM, L = 4, 6, 2.0
 CENTRES = np.random.default_rng(7).normal(size=(N, DIM))
 HETEROGENEITY = L**2 * ((CENTRES - CENTRES.mean(0)) ** 2).sum(1).mean()

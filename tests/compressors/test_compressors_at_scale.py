@@ -1,5 +1,6 @@
-"""On any mesh a compressor gives one device's result, and a device holds no more than the compressor declares."""
+"""Compressors give the same results on any mesh and for many leaves, within their memory and number of kernels."""
 
+import functools
 import math
 import operator
 import re
@@ -11,11 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from jax.sharding import NamedSharding
+from trees import assert_close
 
-from elastic_jax import compressors, devices, oracles, reads, run
-from elastic_jax._core import descriptions, layouts
+from elastic_jax import algorithms, compressors, devices, keys, oracles, reads, run
+from elastic_jax._core import compiled_text, descriptions, kernels, layouts
 from elastic_jax._methods import cosines, exchanges, hooks, senders
 from elastic_jax.algorithms import swarm_sgd, synchronous_sgd
+from elastic_jax.compressors import entrywise, low_rank
 from elastic_jax.compressors.compressor import scoped
 from elastic_jax.run._footprint import compile_loop
 
@@ -89,10 +92,6 @@ def largest_array(program):
     return max(math.prod(map(int, shape.split(","))) for shape in re.findall(r"\w\[([\d,]+)\]\{", program.as_text()))
 
 
-def assert_same(actual, expected):
-    jax.tree.map(partial(np.testing.assert_allclose, rtol=0, atol=1e-11), actual, jax.device_get(expected))
-
-
 def test_the_law_covers_every_compressor():
     made = {name for name, item in vars(compressors).items() if hasattr(item, "__wrapped__")}
     used = {name.split(",")[0].split()[0] for name in COMPRESSORS}
@@ -106,12 +105,12 @@ def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared
     compress = partial(compressors.compress_rows, compressor, jax.random.split(jax.random.key(1), 2))
     expected = jax.jit(compress)(rows)
     actual, largest = on_mesh(compress, rows, 2)
-    assert_same(actual, expected)
+    assert_close(actual, expected, atol=1e-11)
     assert compressor.gathers == GATHERING.get(name, "nothing")
     assert (largest >= WHOLE) == (name in GATHERING)
 
     actual, largest = on_mesh(compress, rows, 1, num_devices=2)
-    assert_same(actual, expected)
+    assert_close(actual, expected, atol=1e-11)
     assert "model" in name or largest < 2 * WHOLE  # no leaf of two workers
 
 
@@ -120,7 +119,7 @@ def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared
 def test_fewer_or_more_workers_than_groups_of_devices(name, n, devices_per_worker):
     compress = partial(compressors.compress_rows, COMPRESSORS[name], jax.random.split(jax.random.key(1), n))
     actual, largest = on_mesh(compress, messages(n), devices_per_worker)
-    assert_same(actual, jax.jit(compress)(messages(n)))
+    assert_close(actual, jax.jit(compress)(messages(n)), atol=1e-11)
     assert largest < max(1, n // 2) * WHOLE
 
 
@@ -164,7 +163,7 @@ AROUND = {
 def test_what_surrounds_a_compressor_does_not_gather(name):
     n, function = AROUND[name]
     actual, largest = on_mesh(function, messages(n), 2)
-    assert_same(actual, jax.jit(function)(messages(n)))
+    assert_close(actual, jax.jit(function)(messages(n)), atol=1e-11)
     assert largest < WHOLE
 
 
@@ -173,7 +172,7 @@ def test_what_surrounds_a_compressor_does_not_gather(name):
     "mean", [_over_senders, partial(_hook, compressors.float16(), 0), partial(_hook, compressors.bfloat16(), 1)]
 )
 def test_means_that_are_not_sums_keep_their_order_on_one_axis(mean, n):
-    assert_same(on_mesh(mean, messages(n), 1)[0], jax.jit(mean)(messages(n)))
+    assert_close(on_mesh(mean, messages(n), 1)[0], jax.jit(mean)(messages(n)), atol=1e-11)
 
 
 @pytest.mark.parametrize("num_leaves", [1, 2])
@@ -187,7 +186,7 @@ def test_a_run_draws_only_its_share_of_the_random_numbers(num_leaves):
 
     mesh, given = devices.make_mesh(4, devices_per_worker=2), {"key": jax.random.key(0), "progress": False}
     assert largest_array(compile_loop(*start(mesh), mesh=mesh)) < WHOLE
-    assert_same(*(run.run(*start(each), num_steps=2, mesh=each, **given).params for each in (mesh, None)))
+    assert_close(*(run.run(*start(each), num_steps=2, mesh=each, **given).params for each in (mesh, None)), atol=1e-11)
 
 
 def _train(compressor, devices_per_worker, side=256, *, variant=synchronous_sgd, name="compressor"):
@@ -235,3 +234,152 @@ def test_what_is_gathered_is_checked_and_not_recorded():
     with pytest.raises(ValueError, match=r"compressor.gathers = 'none'"):
         compressors.check(HALVED._replace(gathers="none"))
     assert "gathers" not in descriptions.as_record(HALVED)
+
+
+# Compressors are compiled once for each shape of a leaf, and give what they give leaf by leaf.
+
+KEY = keys.unrolled(jax.random.key(3))
+PER_PLACE = ("random_k", "qsgd of chunks", "top_k, random values", "power", "lattice", "lattice, rotated")
+"""Compressors whose result depends on the place of a leaf."""
+
+
+def rows(shapes, n=2):
+    generator = np.random.default_rng(0)
+    return [generator.normal(size=(n, *shape)) for shape in shapes]
+
+
+MIXED = rows([(9, 8), (5,), (9, 8), (0,), (5,), (9, 8), (0,), (), (0,)])
+"""With `stacks_of_three`: a stack, leaves that share kernels, empty ones, and a single one."""
+
+
+@pytest.fixture
+def stacks_of_three(monkeypatch):
+    monkeypatch.setattr(kernels, "FEWEST_STACKED", 3)
+
+
+def assert_as_leaf_by_leaf(function, monkeypatch, *arguments):
+    actual = jax.jit(partial(function))(*arguments)
+    monkeypatch.setattr(kernels, "leaf_keys", lambda key, _: partial(jax.random.fold_in, key))
+    monkeypatch.setattr(
+        kernels, "map_leaves", lambda one, *lists: [one(*each) for each in zip(range(99), *lists, strict=False)]
+    )
+    assert_close(actual, jax.jit(partial(function))(*arguments), atol=1e-11)
+
+
+@pytest.mark.usefixtures("stacks_of_three")
+@pytest.mark.parametrize("name", [*PER_PLACE, "chunk_top_k", "own, of leaves"])
+def test_the_result_is_that_of_one_leaf_after_the_other(name, monkeypatch):
+    compress = partial(compressors.compress_rows, COMPRESSORS[name])
+    assert_as_leaf_by_leaf(compress, monkeypatch, jax.random.split(KEY), MIXED)
+
+
+@pytest.mark.usefixtures("stacks_of_three")
+def test_generators_that_depend_on_vmap_keep_their_numbers(monkeypatch):
+    compress = partial(compressors.compress, compressors.random_k(0.3))
+    assert_as_leaf_by_leaf(compress, monkeypatch, jax.random.key(0, impl="unsafe_rbg"), MIXED)
+
+
+@pytest.mark.usefixtures("stacks_of_three")
+def test_unseen_writes_are_those_of_one_leaf_after_the_other(monkeypatch):
+    assert_as_leaf_by_leaf(reads.ages(2).draw, monkeypatch, KEY, 0, MIXED)
+
+
+@pytest.mark.usefixtures("stacks_of_three")
+def test_each_matrix_keeps_its_factor(monkeypatch):
+    def step(key, rows):
+        return low_rank.shared_step(rows, low_rank.first_factors(key, [leaf[0] for leaf in rows], rank=2), rank=2)
+
+    assert_as_leaf_by_leaf(step, monkeypatch, KEY, MIXED)
+
+
+@pytest.mark.usefixtures("stacks_of_three")
+@pytest.mark.parametrize(("name", "devices_per_worker"), [("random_k", 1), ("random_k", 2), ("lattice", 2)])
+def test_equal_leaves_on_a_mesh_are_not_gathered(name, devices_per_worker):
+    compress = partial(compressors.compress_rows, COMPRESSORS[name], jax.random.split(jax.random.key(1), 2))
+    given = rows([(64, 80), (5,)] * 3)
+    actual, largest = on_mesh(compress, given, devices_per_worker, num_devices=2 * devices_per_worker)
+    assert_close(actual, jax.jit(compress)(given), atol=1e-11)
+    assert largest <= (3 * 64 * 80 if devices_per_worker == 1 else 64 * 80 // 2)
+
+
+def test_outside_of_a_program_a_function_gets_numbers():
+    assert kernels.map_leaves(lambda place, leaf: place + float(leaf), [jnp.ones(())] * 20) == list(range(1, 21))
+
+
+def _loss(layers, batch):
+    for weights, bias in layers:
+        batch = jnp.tanh(batch @ weights + bias[None])
+    return jnp.mean(batch**2)
+
+
+def compiled_step(name, num_layers, width, **given):
+    algorithm = algorithms.variant(name).build(oracles.from_loss(_loss), num_workers=2, **given)
+    params = [(np.ones((width, width), np.float32), np.ones(width, np.float32))] * num_layers
+    state, data = jax.eval_shape(algorithm.init, KEY, params), np.ones((2, 3, width), np.float32)
+    return jax.jit(lambda *given: algorithm.step(*given)[0]).lower(KEY, state, data).compile()
+
+
+@functools.cache
+def instructions_of_a_layer(name, **given):
+    few, more = (compiled_step(name, kernels.FEWEST_STACKED + extra, 12, **given).as_text() for extra in (0, 1))
+    return more.count(" = ") - few.count(" = ")
+
+
+@pytest.mark.parametrize(
+    ("name", "given"),
+    [("sparta_sgd", {}), ("demo_sgd", {}), ("power_sgd", {}), ("synchronous_sgd", {"compressor": compressors.qsgd(4)})],
+)
+def test_a_small_layer_adds_at_most_three_times_the_instructions_that_it_adds_to_plain_sgd(name, given):
+    assert 0 < instructions_of_a_layer(name, **given) <= 3 * instructions_of_a_layer("local_sgd")
+
+
+def compiled_for(compressor, number):
+    leaves = [jax.ShapeDtypeStruct((130, 128), np.float32)] * number
+    return jax.jit(partial(compressors.compress, compressor)).lower(KEY, leaves).compile()
+
+
+def different_kernels(program):
+    """Return the kernels without names and metadata: XLA compiles those that are equal once."""
+    _, bodies = compiled_text.computations(program.as_text())
+    fusions = [each for body in bodies.values() for each in body if each.operation == "fusion"]
+    return {
+        tuple((each.shape, each.operation, re.sub(r"%[\w.\-]+|, metadata=.*", "", each.rest)) for each in bodies[name])
+        for fusion in fusions
+        for name in fusion.called("calls")
+    }
+
+
+@pytest.mark.parametrize("name", ["random_k", "qsgd of chunks", "power", "lattice", "own, of leaves"])
+def test_a_large_leaf_adds_no_kernel_if_its_shape_is_known(name):
+    few, more = (different_kernels(compiled_for(COMPRESSORS[name], number)) for number in (3, 5))
+    assert 0 < len(more) <= len(few)
+
+
+def test_large_leaves_are_not_stacked():
+    program = compiled_for(compressors.qsgd(4), kernels.FEWEST_STACKED)
+    assert f"f32[{kernels.FEWEST_STACKED}," not in program.as_text()
+
+
+def test_a_function_is_traced_once_for_each_shape():
+    sizes = []
+
+    def compress(key, vector):
+        sizes.append(vector.size)
+        return vector * jax.random.uniform(key, (), vector.dtype)
+
+    counting = own("leaf")._replace(encode=partial(own("leaf").encode, compress=compress))
+    jax.eval_shape(partial(compressors.compress, counting), KEY, [np.ones(3), np.ones(4), np.ones(3)] * 6)
+    assert sorted(sizes) == [3, 4]
+
+
+def test_sparta_draws_the_numbers_of_a_large_leaf_once():
+    """A draw is twenty rounds of Threefry, each of which shifts to the left."""
+    text = compiled_step("sparta_sgd", 1, 230).as_text()
+    shapes = re.findall(r"= (\S+) shift-left\(", text)
+    assert sum(compiled_text.num_bytes(shape) >= 4 * 230**2 for shape in shapes) == 20
+
+
+def test_all_passes_of_a_selection_read_the_same_magnitudes():
+    """If XLA computed them again, it could round them differently, and other than k entries would be kept."""
+    program = jax.jit(lambda x, y: entrywise.by_digits(jnp.abs(x * y + x), 50)).lower(*np.ones((2, 999))).compile()
+    assert len(re.findall(r"= f64\S+ multiply\(", program.as_text())) == 1
