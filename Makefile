@@ -26,10 +26,13 @@ WRITE_BYTECODE = PYTHONDONTWRITEBYTECODE= $(BIN)/python -c \
 	'import flax.linen, matplotlib.pyplot, orbax.checkpoint, elastic_jax.cli._runs' && \
 	$(BIN)/python -m compileall -q elastic_jax experiments proofs_check
 
+PYTEST = $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q
+WITH_PAGE = PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html"
 # The files with tests of a mark: to read all others takes a quarter of a minute.
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
 
-.PHONY: help install install-docs demo test test-ci test-slow test-other test-optimized test-proofs test-wheel test-site test-pytorch check-all
+.PHONY: help install install-docs demo test test-all test-ci test-slow test-other test-optimized test-proofs test-smoke
+.PHONY: measure test-wheel test-site test-pytorch check-all check-release
 .PHONY: install-peers test-peers peers-table lint types prove bench bench-peers data test-data docs site accelerator clean
 
 help:  ## what can be made
@@ -51,19 +54,33 @@ demo: install  ## the main job: train a CNN on real digits with each family of m
 	$(BIN)/elastic-jax reproduce families_on_digits $(ARGS)
 
 test: install  ## the quick tests
-	$(QUICK) $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m 'not (realdata or slow or proofs or optimized)' $(ARGS)
+	$(QUICK) $(PYTEST) --quick $(ARGS)
+
+test-all: install  ## the quick and the slow tests, and the proofs; of one folder with ARGS=tests/run
+	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (ci_only or optimized or realdata or smoke)' $(ARGS)
 
 test-ci: install  ## the quick tests, and the slow ones of `.ci/run`: the two promises, the laws, each statement in one setting
-	$(QUICK) $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m '(ci or not slow) and not (realdata or proofs or optimized)' $(ARGS)
+	$(QUICK) $(PYTEST) -m '(ci or not slow) and not (optimized or proofs or realdata or smoke)' $(ARGS)
 
-test-slow: install  ## tests that take more than 0.25 s with nothing compiled, or are one of many alike
-	$(QUICK) $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m 'slow and not (optimized or realdata)' $(ARGS)
+test-slow: install  ## the tests that are too slow for `make test`, without the proofs
+	$(QUICK) $(PYTEST) -m 'slow and not (optimized or proofs or realdata or smoke)' $(ARGS)
+
+test-other: install
+	$(MAKE) test-slow ARGS="-m 'slow and not (ci or optimized or proofs or realdata or smoke)' $(ARGS)"
 
 test-optimized: install  ## bit-for-bit tests of programs as XLA optimises them
-	$(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q -m 'optimized and not realdata' $(call marked,optimized) $(ARGS)
+	$(PYTEST) -m 'optimized and not realdata' $(call marked,optimized) $(ARGS)
 
 test-proofs: install  ## every statement of the theory in all its settings, and every bug that is planted for it
-	PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html" $(QUICK) $(KEPT) $(BIN)/python -m pytest -q -m proofs $(call marked,proofs) $(ARGS)
+	$(WITH_PAGE) $(QUICK) $(PYTEST) -m proofs $(call marked,proofs) $(ARGS)
+
+test-smoke: install  ## every experiment at size smoke: its files, resuming, and refusals
+	$(PYTEST) -m smoke $(call marked,smoke) $(ARGS)
+
+measure: install  ## time the tests with nothing compiled, which decides which are slow; of one folder with ARGS=tests/run
+	empty=$$(mktemp -d) && trap 'rm -rf "$$empty"' EXIT && \
+	$(MAKE) test-all PROGRAMS="$$empty/all" ARGS="--measure $(ARGS)" && \
+	$(MAKE) test PROGRAMS="$$empty/quick" ARGS="--measure $(ARGS)"
 
 test-wheel: install  ## the wheel alone, on the newest Python with the newest packages: commands, first examples, some tests
 	$(KEPT) .ci/wheel
@@ -97,10 +114,11 @@ test-peers: install-peers  ## real PyTorch, in several processes, and Flower giv
 peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/from_pytorch.md
 	$(WITH_PEERS) $(BIN)/python tests/peers/side_by_side.py
 
-test-other: install
-	$(MAKE) test-slow ARGS="-m 'slow and not (ci or optimized or realdata)' $(ARGS)"
+check-all: install-docs  ## lint, types, every test that needs no download, and all proofs; goes on after a failure
+	$(MAKE) --keep-going lint types test-all test-optimized
 
-check-all: install-docs lint types test-ci test-other test-optimized test-wheel test-proofs test-site test-pytorch test-peers data test-data  ## everything
+check-release: install-peers data  ## the site, the wheel, PyTorch and Flower, downloaded data, every experiment at size smoke
+	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-peers test-pytorch test-data test-smoke
 
 lint: install  ## style and imports
 	$(BIN)/ruff check .

@@ -7,6 +7,9 @@ import hypothesis
 import jax
 import pytest
 
+pytest_plugins = ["timing"]
+pytest.register_assert_rewrite("elastic_jax.laws")  # failing laws show their values, as failing tests do
+
 hypothesis.settings.register_profile("seeded", derandomize=True)
 hypothesis.settings.load_profile("seeded")
 gc.set_threshold(100_000, 50, 100)  # tracing creates many small objects, few of which are in reference cycles
@@ -19,6 +22,21 @@ jax.config.update("jax_numpy_dtype_promotion", "strict")
 def pytest_configure(config):
     """Most tests try every optimiser with every variant on purpose; those of this warning ask for it."""
     config.addinivalue_line("filterwarnings", "ignore:.* gives each worker its own optimiser")
+
+
+def pytest_collection_modifyitems(items):
+    """Move the tests of a file that share the parameter named by `grouped_by` next to the first of them."""
+    first, places = {}, {}
+    for place, item in enumerate(items):
+        mark = item.get_closest_marker("grouped_by")
+        value = mark and hasattr(item, "callspec") and item.callspec.params.get(mark.args[0])
+        places[item] = first.setdefault((item.path, value), place) if value else place
+    items.sort(key=places.__getitem__)
+
+
+def pytest_collection_finish():
+    """Keep the collected tests out of all later garbage collections."""
+    gc.freeze()
 
 
 @pytest.fixture

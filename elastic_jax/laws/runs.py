@@ -74,7 +74,7 @@ def batch_of(num_workers: int) -> tuple[jax.Array, settings.Setting]:
     return keys, jax.tree.map(lambda *leaves: np.stack(leaves), *batch)
 
 
-@functools.lru_cache(maxsize=4)
+@functools.lru_cache(maxsize=16)
 def programs(case: Case) -> tuple[Callable[..., Any], Callable[..., Any]]:
     """Return `init(keys) -> (states, x_0)` and `step(states, t, keys, data) -> (states, (x, info))` for a batch.
 
@@ -90,7 +90,7 @@ def programs(case: Case) -> tuple[Callable[..., Any], Callable[..., Any]]:
     return jit_fast_compile(jax.vmap(init)), jit_fast_compile(step)
 
 
-@functools.lru_cache(maxsize=4)
+@functools.lru_cache(maxsize=16)
 def run(case: Case) -> Run:
     """Return the run that all laws read; only the last few are cached, because tests proceed case by case."""
     keys, data = batch_of(case.num_workers)

@@ -39,7 +39,6 @@ def updates_of(algorithm, num_steps, data=TARGETS):
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_awaited", [1, 2, 5])
 @pytest.mark.parametrize("waiting", schedules.growing.RULES)
 def test_with_constant_k_it_equals_the_algorithm_with_fixed_k(waiting, num_awaited):
@@ -58,7 +57,6 @@ def test_with_constant_k_it_equals_the_algorithm_with_fixed_k(waiting, num_await
     assert len({tuple(x) for x, *_ in found}) > 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("waiting", schedules.growing.RULES)
 def test_k_grows_as_the_loss_falls_without_recompiling(waiting):
     """K never decreases, follows the rule for the loss after each window, and needs only one compiled program."""
@@ -88,7 +86,6 @@ def test_k_grows_as_the_loss_falls_without_recompiling(waiting):
     assert last > 2
 
 
-@pytest.mark.slow
 def test_only_gradients_that_are_used_are_computed():
     """An arrival computes one gradient. The losses of all workers are in a branch that is taken once per window."""
     rows = []
@@ -134,7 +131,6 @@ def test_the_rules_are_the_closed_forms_rounded_and_clipped(clock, rule, shape):
             assert int(grown.awaited(jnp.float32(ratio), jnp.float32(1.0), jnp.int32(k0))) == expected
 
 
-@pytest.mark.slow
 def test_other_clocks_minimise_the_bound_over_integers_to_within_one():
     """These clocks have no closed form for the slope of the mean order statistic. A search over K is the reference."""
     for clock in (
@@ -179,7 +175,6 @@ def test_with_equal_times_it_waits_for_all_workers():
     assert int(grown.awaited(jnp.float32(1.0), jnp.float32(1.0), jnp.int32(2))) == 6
 
 
-@pytest.mark.slow
 def test_infinite_waiting_times_are_refused():
     heavy = clocks.per_worker(clocks.pareto(0.15), (1.0, 2.0, 3.0, 4.0))
     with pytest.raises(ValueError, match=r"^clock has an infinite E X_\{K:P\} for K = 2, P = 4"):

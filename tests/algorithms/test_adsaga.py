@@ -39,7 +39,6 @@ def steps(algorithm, data, number, *, params=None, keys=None):
     return tuple(jax.tree.map(lambda *leaves: np.stack(leaves), *each) for each in found)
 
 
-@pytest.mark.slow
 def test_two_machines_by_hand():
     """The functions are (x - 1)²/2 and (x - 3)²/2, one per machine.
 
@@ -63,7 +62,6 @@ def test_two_machines_by_hand():
     np.testing.assert_array_equal(info.shift.ravel(), [0.0, -0.25, 0.125, 0.625])
 
 
-@pytest.mark.slow
 def test_a_step_writes_one_entry_of_the_machine_that_finished():
     """The entry belongs to the function whose loss is reported and becomes the gradient at the view.
 
@@ -82,7 +80,6 @@ def test_a_step_writes_one_entry_of_the_machine_that_finished():
     np.testing.assert_allclose(states.mean_grad, states.tables.mean(axis=(1, 2)), atol=1e-14)
 
 
-@pytest.mark.slow
 def test_functions_are_drawn_from_the_key_of_the_samples_and_uniformly():
     """Changing the schedule key keeps the functions, changing the sample key keeps the machines.
 
@@ -104,7 +101,6 @@ def test_functions_are_drawn_from_the_key_of_the_samples_and_uniformly():
     assert np.all(np.abs(counts - 150) < 4 * np.sqrt(600 * 3 / 16)), counts
 
 
-@pytest.mark.slow
 def test_the_optimiser_is_given_the_corrected_gradient():
     """With momentum, x follows optax for h + ū, and `updates` is what optax would do for g alone."""
     optimizer = optax.sgd(0.1, momentum=0.9)
@@ -120,7 +116,6 @@ def test_the_optimiser_is_given_the_corrected_gradient():
         np.testing.assert_allclose(info.shift[t], -0.1 * (velocity - alone), atol=1e-14)
 
 
-@pytest.mark.slow
 def test_logistic_regression_converges_where_asynchronous_sgd_does_not():
     """ADSAGA reaches the optimum to 1e-9, also on a mesh.
 
@@ -140,7 +135,6 @@ def test_logistic_regression_converges_where_asynchronous_sgd_does_not():
     assert distance(parameter_server_sgd.build(problem.oracle, **plain)) > 1e-2
 
 
-@pytest.mark.slow
 def test_tables_are_updated_in_place():
     """Beyond its state, a run needs less memory than a copy of the tables, the largest part of the state."""
     data = shards(4, 256, 16)
@@ -172,7 +166,6 @@ def trace(algorithm, data):
         (5, (4, 4, 4), r"num_functions = 5 does not fit examples "),
     ],
 )
-@pytest.mark.slow
 def test_a_partition_of_another_size_is_refused_during_tracing(num_functions, sizes, message):
     data = shards()._replace(sizes=jnp.array(sizes, jnp.int32))
     with pytest.raises(ValueError, match=f"^{message}"):
@@ -181,7 +174,6 @@ def test_a_partition_of_another_size_is_refused_during_tracing(num_functions, si
         build(num_functions).step(KEY, build(num_functions).init(KEY, jnp.zeros(2)), data)
 
 
-@pytest.mark.slow
 def test_shards_of_unequal_length_are_refused_or_give_nan():
     """Known sizes [3, 4] are refused. While traced they are unknown, so only the short shard's gradient becomes NaN."""
     data, clock = shards()._replace(sizes=jnp.array([4, 3, 4], jnp.int32)), clocks.constant()
@@ -192,7 +184,6 @@ def test_shards_of_unequal_length_are_refused_or_give_nan():
     np.testing.assert_array_equal(np.isnan(info.grads).all(axis=(1, 2)), [False, True])
 
 
-@pytest.mark.slow
 def test_other_data_and_larger_batches_are_refused():
     """Rows of data hold one function each, and a mini-batch must consist of one example."""
     with pytest.raises(TypeError, match=r"^num_functions = 4 needs a base\.Shards.* is a ArrayImpl"):

@@ -60,7 +60,6 @@ SMALL = {"num_workers": 4, "step_size": 0.1}
 MOMENTUM = {"num_workers": 4, "optimizer": optax.sgd(0.1, momentum=0.5)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("one", "other"),
     [
@@ -84,7 +83,6 @@ def test_two_variants_are_equal(one, other):
     np.testing.assert_allclose(found, rows(other), rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_ef21_with_momentum_and_no_compression_is_sgd_with_momentum():
     """M = β m + (1 - β) g moves x like heavy ball with step size α (1 - β)."""
     one = ef21_sgd.build(NOISY, num_workers=4, step_size=0.2, momentum=0.5)
@@ -93,7 +91,6 @@ def test_ef21_with_momentum_and_no_compression_is_sgd_with_momentum():
     np.testing.assert_allclose(found, expected, rtol=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "build",
     [
@@ -117,7 +114,6 @@ def test_a_decreasing_step_size_does_not_move_workers_at_the_optimum(build):
 W = topologies.ring(4).mixing_matrix
 
 
-@pytest.mark.slow
 def test_the_order_half_is_that_of_pu_and_nedic():
     """X' = W (x - α y) and y' = W y + g' - g, from y_0 = g_0.
 
@@ -155,7 +151,6 @@ def test_ef21_starts_from_the_compressed_first_gradient(momentum, share):
 
 
 @pytest.mark.parametrize("compressor", [compressors.qsgd(1), compressors.terngrad()])
-@pytest.mark.slow
 def test_lead_reaches_the_optimum_with_two_bits_per_number(compressor):
     """Each message has one additional number of 64 bits."""
     assert compressor.bits(jnp.zeros(3)) == 64 + 2 * 3
@@ -163,7 +158,6 @@ def test_lead_reaches_the_optimum_with_two_bits_per_number(compressor):
     np.testing.assert_allclose(infos.views[-1], np.tile(DATA.mean(axis=0), (4, 1)), atol=1e-9)
 
 
-@pytest.mark.slow
 def test_classical_error_feedback_stops_where_ef21_does_not():
     """Workers have different data and exact gradients, and send one number of three.
 

@@ -9,8 +9,8 @@ import ml_dtypes
 import numpy as np
 import optax
 import pytest
-import quick
 import trajectories
+from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, compressors, devices, oracles, run
@@ -24,7 +24,6 @@ CLIPPED = optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1))
 MOMENTUM = optax.sgd(0.1, momentum=0.9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [optax.adamw(0.01), CLIPPED], ids=["adamw", "clipped"])
 def test_it_is_one_optimizer_on_the_mean_gradient(optimizer):
     x = jnp.zeros(1)
@@ -42,7 +41,6 @@ def test_it_is_one_optimizer_on_the_mean_gradient(optimizer):
     assert abs(trajectories.states(own, TARGETS, 20)[2][-1] - x) > 0.1
 
 
-@pytest.mark.slow
 def test_memories_hold_gradients_and_the_optimizer_acts_after_decompression():
     """Step 0 is uncompressed. Then (3, 2) sends 3 and keeps 2, and (3, 4) sends 4, with the step size of that time."""
     algorithm = data_parallel_sgd.build(
@@ -59,7 +57,6 @@ def test_memories_hold_gradients_and_the_optimizer_acts_after_decompression():
     np.testing.assert_array_equal(infos.bits_sent[:, 0], [128, 65, 65])
 
 
-@pytest.mark.slow
 def test_power_sgd_is_the_hook_as_pytorch_writes_it():
     """There, each memory loses the mean, Q is normalised, and a 3 × 3 matrix is too small for rank 1."""
     draw = np.random.default_rng(0).standard_normal
@@ -81,7 +78,6 @@ def test_power_sgd_is_the_hook_as_pytorch_writes_it():
     assert algorithm.communication[::3] == ("all_reduce", 2, False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 3, 4])
 @pytest.mark.parametrize(
     ("hook", "dtype"), [(compressors.float16(), np.float16), (compressors.bfloat16(), ml_dtypes.bfloat16)]
@@ -98,7 +94,6 @@ def test_casts_are_added_up_in_half_precision_around_a_ring(hook, dtype, num_wor
     assert algorithm.communication.collective == "all_reduce"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hook", [compressors.float16(), compressors.power_sgd(1, min_compression_rate=1)])
 def test_hooks_give_the_same_on_a_mesh(hook):
     parts = {"compressor": hook, "error_feedback": True, "warmup_steps": 2}
@@ -148,7 +143,7 @@ NOT_LINEAR = {
 }
 
 
-@pytest.mark.parametrize("name", quick.some([*LINEAR, *NOT_LINEAR]))
+@pytest.mark.parametrize("name", partly_in_ci([*LINEAR, *NOT_LINEAR]))
 def test_linear_optimizers_are_told_from_the_others(name):
     assert linearity.is_linear((LINEAR | NOT_LINEAR)[name], jnp.zeros((2, 2), jnp.float32)) == (name in LINEAR)
 
@@ -197,7 +192,6 @@ def test_an_optimizer_for_named_leaves_is_judged_on_the_real_parameters(key):
     assert (len(early), len(late)) == (0, 1)
 
 
-@pytest.mark.slow
 def test_a_run_resumes_after_the_warning_is_switched_off(tmp_path):
     for num_steps, is_meant in ((2, False), (4, True)):
         algorithm = synchronous_sgd.build(QUADRATIC, num_workers=4, optimizer=CLIPPED, own_optimizers=is_meant)

@@ -24,7 +24,6 @@ def moved(**parts):
     return jax.tree.map(lambda new, old: np.asarray(new - old), found[2].params, found[1].params), found[2].momenta
 
 
-@pytest.mark.slow
 def test_without_a_compressor_parameters_move_by_the_signs_of_the_mean_gradient():
     """The transform and its inverse cancel, and no momentum is left."""
     moves, momenta = moved(compressor=compressors.identity())
@@ -33,7 +32,6 @@ def test_without_a_compressor_parameters_move_by_the_signs_of_the_mean_gradient(
         np.testing.assert_allclose(momenta[name], 0, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_every_parameter_moves_although_few_frequencies_are_sent():
     """One frequency of a chunk is enough. The rest, orthogonal to it, stays in the momentum."""
     moves, momenta = moved(momentum=0.5)
@@ -43,7 +41,6 @@ def test_every_parameter_moves_although_few_frequencies_are_sent():
         assert np.all((lengths > 0) & (lengths < 1.5 * np.sqrt(np.sum(np.square(grads).reshape(3, -1), axis=1))))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(64, 64), (7, 10), (1, 35), (5, 1)])
 def test_the_transform_is_that_of_scipy(shape):
     rows = np.random.default_rng(0).normal(size=(2, *shape))
@@ -52,7 +49,6 @@ def test_the_transform_is_that_of_scipy(shape):
         np.testing.assert_allclose(jax.jit(ours, static_argnums=1)(rows, None), expected, rtol=0, atol=1e-13)
 
 
-@pytest.mark.slow
 def test_a_parameter_at_a_zero_of_the_only_frequency_has_no_sign():
     """cos(π k (2 j + 1)/20) is 0 for k = 2 and j = 2 or 7."""
     assert np.flatnonzero(cosines.inverse(np.eye(10)[2:3], None)[0] == 0).tolist() == [2, 7]

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, clocks, optimizers, oracles
@@ -72,8 +72,7 @@ def by_events(num_updates, num_awaited, local_steps, exponent, step_size, presen
     return reached, ends
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("exponent", some([0.0, 0.5]))
+@pytest.mark.parametrize("exponent", partly_in_ci([0.0, 0.5]))
 @pytest.mark.parametrize(("num_awaited", "local_steps"), [(1, 1), (1, 3), (3, 2), (4, 2), (6, 1), (1, (1, 4, 2, 3))])
 def test_it_agrees_with_an_event_simulation(num_awaited, local_steps, exponent):
     """Both give the same x at the same seconds, since the gradients are not random."""
@@ -88,7 +87,6 @@ def test_it_agrees_with_an_event_simulation(num_awaited, local_steps, exponent):
 
 
 @pytest.mark.parametrize("num_awaited", [1, 3])
-@pytest.mark.slow
 def test_the_job_of_a_worker_that_leaves_is_lost(num_awaited):
     """The event simulation agrees, with workers that are away for one update or for several."""
     present = np.random.default_rng(3).random((20, N)) < 0.6
@@ -101,7 +99,6 @@ def test_the_job_of_a_worker_that_leaves_is_lost(num_awaited):
     assert all(present[t, info.workers].all() for t, info in enumerate(infos))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_awaited", [1, 3])
 def test_one_step_and_equal_weights_are_k_batch_async_sgd(num_awaited):
     """They are equal except for the order of sums. With K = 1, the server applies each gradient as it arrives."""
@@ -121,7 +118,6 @@ def test_one_step_and_equal_weights_are_k_batch_async_sgd(num_awaited):
         assert one.elapsed == another.elapsed
 
 
-@pytest.mark.slow
 def test_a_server_with_momentum_reports_its_shift():
     """Without an outer optimiser, x moves by Σ w u. With one, it also moves by the shift."""
     for outer, is_plain in ((None, True), (optax.sgd(0.7, momentum=0.9), False)):
@@ -133,14 +129,12 @@ def test_a_server_with_momentum_reports_its_shift():
         assert np.allclose(infos[-1].shift, 0, atol=1e-6) == is_plain
 
 
-@pytest.mark.slow
 def test_each_job_sends_its_bits_once():
     algorithm = build("fedbuff_sgd", num_awaited=2, local_steps=3)
     found, infos = run(algorithm, 2)
     np.testing.assert_array_equal(infos[1].bits_sent, [0, 0, 8 * found[0].nbytes] * 2)
 
 
-@pytest.mark.slow
 def test_times_in_a_row_are_sums():
     """Recorded times are summed in order, and means and `order` follow from the clock."""
     recorded = clocks.in_a_row(clocks.recorded([[1.0, 2.0, 4.0], [5.0, 5.0, 5.0]]), 2)
@@ -159,7 +153,6 @@ def test_times_in_a_row_are_sums():
         clocks.mean_of_kth(sums, 2, 5)
 
 
-@pytest.mark.slow
 def test_delayed_nesterov_momentum_counts_n_pushes_as_one_step():
     """With N = 1 it equals optax.
 

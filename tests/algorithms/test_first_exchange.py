@@ -57,7 +57,6 @@ def test_every_variant_with_a_period_checks_it(name, wrong):
         build(WITH_PERIOD[name], first_exchange=wrong)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_PERIOD)
 def test_exchanges_begin_at_the_first_and_follow_every_period(name):
     """The first may be before or after step H; at step H itself, the run is the default one."""
@@ -72,7 +71,6 @@ def test_exchanges_begin_at_the_first_and_follow_every_period(name):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-13, atol=1e-13), found, expected)
 
 
-@pytest.mark.slow
 def test_other_periods_are_counted_from_the_first_exchange():
     """Each worker may have its own, or the period may change."""
     _, infos, _ = trajectories.states(build(local_sgd, period=(2, 2, 3, 3), first_exchange=5), TARGETS, 11)
@@ -83,7 +81,6 @@ def test_other_periods_are_counted_from_the_first_exchange():
         assert sent_after(infos) == periods.averagings(period, 12, first_exchange=3) == [3, 4, 8, 12]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("module", "more"), [(local_sgd, {}), (outer_optimizer_sgd, {"outer_optimizer": PLAIN})])
 def test_rounds_of_members_end_at_the_same_steps(module, more):
     """Worker 1 misses step 2, so it does not count after step 3, but does after step 5."""
@@ -93,7 +90,6 @@ def test_rounds_of_members_end_at_the_same_steps(module, more):
     assert found.local_params[3:, :, 0].tolist() == [[3, 3], [4, 8], [9, 9]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", [gossip_sgd, cooperative_sgd])
 def test_the_first_exchange_has_the_first_matrix(module):
     """Simulated time follows the same matrices: worker 0 waits for worker 1, and only later for the slow ones."""
@@ -114,7 +110,6 @@ def waits_for(algorithm, infos, t):
     return np.flatnonzero(algorithm.communication.waits(moment_of(algorithm, infos, t))[0] >= 0).tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("warmup", "period", "every"), [(0, 2, 4), (1, 2, 4), (3, 2, 6), (7, 2, 6), (2, 3, 3)])
 def test_groups_average_as_in_the_rule_of_pytorch(warmup, period, every):
     """From step w on, counted from 0, its averager takes the level with the largest period that divides the step."""
@@ -142,7 +137,6 @@ def test_the_first_exchange_of_groups_must_lead_to_that_of_all():
             build(hierarchical_sgd, **given, first_group_exchange=wrong)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "more", "num_steps"),
     [
@@ -168,7 +162,6 @@ def test_a_long_first_round_attains_the_bound(module, more, num_steps):
     assert np.max(infos.views[1] ** 2) == promised == (0.25 * num_steps) ** 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step_size", [0.25, lambda t: 1.0 / (2.0 + t.astype(float))], ids=["constant", "schedule"])
 @pytest.mark.parametrize("first", [1, 5])
 def test_corrections_are_means_over_the_first_round_as_it_was(step_size, first):
@@ -182,7 +175,6 @@ def test_corrections_are_means_over_the_first_round_as_it_was(step_size, first):
     np.testing.assert_allclose(found.duals[[first, -1], :, 0], [[2, -2], [2, -2]], rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_meeting_in_the_first_step_takes_its_time():
     """A gradient takes 1 second, and the two messages of a meeting 0.25 each."""
     times = {"clock": clocks.constant(1.0), "link": links.link(0.25)}
@@ -197,7 +189,6 @@ def test_statements_about_multiples_of_the_period_leave_other_runs_alone():
         assert mixed.of(build(local_sgd, period=3, **other)) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 6])
 def test_the_law_of_periods_notices_a_first_exchange_that_is_ignored(first):
     """Negative control."""

@@ -43,7 +43,6 @@ def test_fragments_are_chosen_by_tree_mapping_or_function(fragments, num_fragmen
     assert [list(pieces) for pieces in cuts.pieces(PARAMS, *cuts.check(fragments, num_fragments))] == leaves
 
 
-@pytest.mark.slow
 def test_fragments_are_sent_in_the_order_of_their_numbers():
     """As in torchft, they are sent D steps before a multiple of H / F, and arrive at it."""
     algorithm = build(period=4, fragments=[1, 0], overlap=1, first_exchange=1)
@@ -53,7 +52,6 @@ def test_fragments_are_sent_in_the_order_of_their_numbers():
     assert found.local_params[1][1:, :, 0].tolist() == [[1, 3], [2, 2], [3, 5], [4, 8], [5, 11], [8, 8]]
 
 
-@pytest.mark.slow
 def test_rows_of_a_leaf_are_like_leaves_of_their_own():
     """Also for the outer optimisers, the memories and the bits."""
     given = {
@@ -72,7 +70,6 @@ def test_rows_of_a_leaf_are_like_leaves_of_their_own():
     np.testing.assert_array_equal(of_cut.bits_sent, of_apart.bits_sent)
 
 
-@pytest.mark.slow
 def test_with_merge_1_only_the_outer_parameters_follow_the_mean():
     """The workers drift apart without a bound."""
     algorithm = build(period=2, merge=1)
@@ -83,7 +80,6 @@ def test_with_merge_1_only_the_outer_parameters_follow_the_mean():
     assert algorithm.consistency_bound(base.Constants(grad_second_moment=1.0), np.zeros(1)) is None
 
 
-@pytest.mark.slow
 def test_the_memory_of_an_absent_worker_waits_for_it():
     """It neither decays nor counts in Δ, and the worker is not a sender."""
     push = oracles.from_loss(lambda x, slope: jnp.sum(slope * x))
@@ -123,7 +119,6 @@ def test_wrong_fragments_are_explained(given, message):
         build(**given).init(jax.random.key(0), PARAMS)
 
 
-@pytest.mark.slow
 def test_a_run_folder_knows_its_fragments(tmp_path):
     """Another order of a mapping gives other fragments, and is refused."""
 
@@ -137,7 +132,6 @@ def test_a_run_folder_knows_its_fragments(tmp_path):
         train({"layer1/": 1, "bias": 0, "layer10": 0, "kernel": 0}, 6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variant", "argument"),
     [

@@ -135,7 +135,6 @@ def test_one_worker_takes_the_optimistic_step():
     assert params[:, 0].tolist() == [1.0, 0.0, 0.5, 0.0, 0.25]
 
 
-@pytest.mark.slow
 def test_muon_as_the_optimiser_gives_nsisa():
     """With penalty σ and muon's step size 1/σ, each dual is minus the orthogonalised direction of its worker."""
     written = by_name.assignments(["optimizer=muon(0.25)"], flag="--set")
@@ -169,7 +168,6 @@ def _bias(name, **given):
     return params[-1]
 
 
-@pytest.mark.slow
 def test_weights_and_decay_move_the_fixed_point():
     """There, Σ a_i ∇f_i(x) + λ x = 0. With equal weights and no decay, it is the fixed point of synchronous SGD."""
     np.testing.assert_allclose(_bias("admm", rho=0.0), _bias("synchronous"), rtol=1e-10)

@@ -72,7 +72,6 @@ FORWARD = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FORWARD)
 def test_the_stages_of_our_models_follow_their_forward_pass(name):
     given, modules = FORWARD[name]
@@ -85,7 +84,6 @@ def test_the_stages_of_our_models_follow_their_forward_pass(name):
     assert found[0] > found[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "wrap"), [(0, lambda function: function), (1, jax.jit), (2, jax.checkpoint)])
 def test_stages_do_not_depend_on_names(seed, wrap):
     names = np.random.default_rng(seed).permutation(NAMES).tolist()
@@ -95,7 +93,6 @@ def test_stages_do_not_depend_on_names(seed, wrap):
         assert [late[f"{name}/{leaf}"] for name in names] == [5, 4, 3, 2, 1, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERED)
 def test_a_run_does_not_depend_on_the_names_of_its_layers(name):
     """Sorted, the names a, b, c are in the order of the forward pass. By names, the other run differs."""
@@ -112,7 +109,6 @@ def test_a_run_does_not_depend_on_the_names_of_its_layers(name):
 
 
 @pytest.mark.parametrize("name", ORDERED)
-@pytest.mark.slow
 def test_a_guess_is_shown(name):
     problem = chain(["stem", "head"])
 
@@ -152,7 +148,6 @@ def without_the_argument(folder):
         path.write_text(json.dumps(json.loads(path.read_text(), object_hook=without)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERED)
 def test_a_stored_run_keeps_its_order(name, tmp_path):
     """The checks during training follow it, too."""
@@ -176,7 +171,6 @@ def test_a_stored_run_keeps_its_order(name, tmp_path):
     after(9, None)
 
 
-@pytest.mark.slow
 def test_a_stored_run_whose_order_was_right_is_resumed_silently(tmp_path):
     problem = chain(["layer_2", "layer_10"])
     after = partial(trained, pipeline_sgd.build(problem.oracle, num_workers=2), problem, run_dir=tmp_path)

@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 import trajectories
-from quick import some
+from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import base, clocks, compressors, members, metrics, oracles, run
@@ -87,7 +87,6 @@ def test_every_worker_has_its_own_period():
 
 
 @pytest.mark.parametrize("what", ["kept", "reset"])
-@pytest.mark.slow
 def test_sampled_workers_start_from_the_server_and_others_have_no_parameters(what):
     """In each round c workers act, and the server takes their mean.
 
@@ -182,7 +181,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.parametrize("optimizer", some(SCHEDULES.values()), ids=SCHEDULES)
+@pytest.mark.parametrize("optimizer", partly_in_ci(SCHEDULES.values()), ids=SCHEDULES)
 @pytest.mark.parametrize(
     ("variant", "parts"),
     [
@@ -279,10 +278,9 @@ def as_float4(ways):
     ("overlap", "merge", "num_steps", "weight"),
     [
         (3, 0.0, 8, 6.0),  # only steps 1 to 6, since the first merge is after the seventh
-        pytest.param(1, 0.5, 120, 7.0, marks=pytest.mark.slow),  # weights 1 (3 steps), 1/2 (4), 1/4 (4), ...
+        (1, 0.5, 120, 7.0),  # weights 1 (3 steps), 1/2 (4), 1/4 (4), ...
     ],
 )
-@pytest.mark.slow
 def test_the_bound_counts_the_steps_until_a_fragment_arrives(overlap, merge, num_steps, weight):
     """Gradients ±M drive two workers apart, so x - v is α M times the weights of a worker's steps."""
     push = oracles.from_loss(lambda x, slope: jnp.sum(slope * x))
@@ -322,7 +320,6 @@ def test_pseudo_gradients_are_compressed_before_averaging():
     assert lost > 0.05
 
 
-@pytest.mark.slow
 def test_error_feedback_sends_what_was_dropped_in_later_rounds():
     """Two workers move by (4, 1) and (0, 2) in each round, and send the largest entry of that plus half of the memory.
 
@@ -342,7 +339,6 @@ def test_error_feedback_sends_what_was_dropped_in_later_rounds():
     np.testing.assert_array_equal(found.outer_memories[1:, 0], [[0, 0], [0, 1], [0, 1], [0, 1.5]])
 
 
-@pytest.mark.slow
 def test_memories_of_fragments_decay_when_they_are_sent():
     """With two leaves and H = 2, each memory is written in one of two steps, and equals that of the leaf alone."""
     parts = {"num_workers": 3, "step_size": 0.25, "period": 2, "outer_optimizer": optax.sgd(1.0)}
@@ -358,7 +354,6 @@ def test_memories_of_fragments_decay_when_they_are_sent():
             assert is_same == (t % 2 == 0)
 
 
-@pytest.mark.slow
 def test_error_feedback_in_every_step_is_that_of_synchronous_sgd():
     """With H = 1 and an outer step size of 1, the outer parameters are those that synchronous SGD stores."""
     memory = {"num_workers": 3, "step_size": 0.25, "compressor": compressors.top_k(0.5), "error_feedback": True}
@@ -371,7 +366,6 @@ def test_error_feedback_in_every_step_is_that_of_synchronous_sgd():
     np.testing.assert_allclose(found.outer_memories, -expected.memories, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_a_meeting_with_the_anchor_moves_both_equally():
     """Σ x^i + z only changes by the updates, in whatever order workers meet.
 
@@ -425,7 +419,6 @@ def test_cocod_adds_a_rounds_progress_to_the_average_at_its_start():
         np.testing.assert_allclose(found[t + 1].local_params, x, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_averages_of_half_precision_are_rounded_once():
     """Three workers that start from 1 in bfloat16 agree with a hand-written loop and stay near 1."""
 
@@ -458,7 +451,6 @@ PUSH = oracles.from_loss(lambda x, slope: jnp.sum(slope * x))
 SLOPES = [[-1.0], [-3.0], [-5.0], [-11.0]]
 
 
-@pytest.mark.slow
 def test_all_average_in_the_warm_up_and_then_the_groups():
     """The record has each worker's own gradient, and every message that it sends."""
     given = {"period": 2, "warmup_steps": 1, "first_exchange": 3, "group_size": 2}
@@ -469,7 +461,6 @@ def test_all_average_in_the_warm_up_and_then_the_groups():
     assert (infos.bits_sent[:, 0] / 64).tolist() == [1, 1, 2, 1]
 
 
-@pytest.mark.slow
 def test_gradients_have_the_weights_of_their_workers():
     """So averaging them does not move x."""
     given = {"warmup_steps": 1, "group_size": 2, "worker_weights": (3, 1, 2, 2)}
@@ -478,7 +469,6 @@ def test_gradients_have_the_weights_of_their_workers():
     assert params.ravel().tolist() == [4.75, 9.5]
 
 
-@pytest.mark.slow
 def test_the_warm_up_is_one_optimizer_on_the_mean_gradient():
     """Local steps begin with its state on all workers; no gradients are sent after that."""
     adam, targets = optax.adam(0.1), np.array([[-4.0], [1.0], [9.0]])
@@ -499,7 +489,6 @@ def test_the_warm_up_is_one_optimizer_on_the_mean_gradient():
     np.testing.assert_allclose(np.diff(params, axis=0, prepend=0), infos.updates.mean(axis=1) + infos.shift, atol=1e-14)
 
 
-@pytest.mark.slow
 def test_groups_that_push_apart_attain_the_bound():
     """A group counts as one worker of its weight."""
     algorithm = local_sgd.build(PUSH, num_workers=4, step_size=0.5, period=4, group_size=2)
@@ -508,7 +497,6 @@ def test_groups_that_push_apart_attain_the_bound():
     assert np.max(infos.views**2) == promised == 1.5**2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("warmup_steps", "group_size", "seconds"), [(0, 1, 12), (0, 2, 16), (0, 4, 24), (1, 1, 14), (1, 2, 18)]
 )
@@ -544,7 +532,6 @@ NESTEROV = optax.sgd(0.7, momentum=0.9, nesterov=True)
 
 
 @pytest.mark.parametrize(("merge", "num_exchanges", "promised"), [(0.0, 1, 46 / 3), (0.5, 12, 94 / 3)])
-@pytest.mark.slow
 def test_the_bound_is_attained(merge, num_exchanges, promised):
     """Six workers in three groups, H₁ = 3 and H₂ = 4: worker 0 is 15.3 α M from x, or 31.3 if groups keep a half.
 
@@ -571,7 +558,6 @@ def test_momentum_in_the_groups_has_no_bound():
     assert algorithm.consistency_bound(base.Constants(grad_second_moment=4.0), jnp.zeros(1)) is None
 
 
-@pytest.mark.slow
 def test_one_worker_of_each_group_sends_for_it():
     algorithm = hierarchical_sgd.build(QUADRATIC, num_workers=6, num_groups=3, period=2, global_period=2)
     _, infos, _ = trajectories.states(algorithm, jnp.asarray(OF_GROUPS), 4)

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, keys, metrics, mixings, oracles, presets, stacked
 from elastic_jax._core import arguments, shuffles, work
@@ -38,7 +38,6 @@ def assert_drawn_as_by_jax(key, size, number, num_keys=20):
 
 
 # JAX sorts twice from 1,626 entries on; among 100,000 numbers of 32 bits, two are equal more often than not
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "number"),
     [(256, 3), (257, 256), (512, 1), (513, 100), (1625, 10), pytest.param(1626, 10, marks=pytest.mark.ci), (10**5, 99)],
@@ -47,20 +46,17 @@ def test_participants_are_the_first_of_the_permutation_of_jax(size, number):
     assert_drawn_as_by_jax(quick_key(size), size, number, num_keys=min(20, 10**5 // size))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", GENERATORS)
 def test_participants_are_those_of_jax_with_every_generator(name):
     assert_drawn_as_by_jax(GENERATORS[name](1), 2000, 10)
 
 
-@pytest.mark.slow
 def test_seeds_side_by_side_draw_the_participants_that_they_draw_alone():
     draw = partial(mixings.draw_participants, num_workers=300, num_sampled=5)
     seeds = jax.random.split(quick_key(0), 8)
     np.testing.assert_array_equal(*jit_fast_compile(lambda: (jax.vmap(draw)(seeds), jax.lax.map(draw, seeds)))())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, pytest.param(64, marks=pytest.mark.ci), 65])
 def test_places_are_those_of_a_stable_sort_also_with_ties_and_full_buckets(size):
     random, find = np.random.default_rng(size), jit_fast_compile(shuffles.argsort_at)
@@ -94,7 +90,6 @@ SAMPLING = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", SAMPLING)
 def test_a_sample_is_drawn_only_when_it_is_due(name):
@@ -122,7 +117,6 @@ RUNS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_no_kernel_of_a_step_passes_over_a_table_of_all_clients(name):
     build, measured = RUNS[name]
@@ -132,7 +126,7 @@ def test_no_kernel_of_a_step_passes_over_a_table_of_all_clients(name):
     assert largest.cost.num_bytes < 1000 * stacked.num_bytes(PARAMS) / 4, largest.what
 
 
-@pytest.mark.parametrize("name", some(algorithms.variants(), every=8))
+@pytest.mark.parametrize("name", partly_in_ci(algorithms.variants(), every=8))
 def test_init_makes_no_rows_for_all_workers_that_it_throws_away(name):
     """Outside of `jit`, as users and small runs call it, every array of the traced program is allocated."""
     algorithm = algorithms.variant(name).build(ORACLE, num_workers=16)
@@ -141,7 +135,6 @@ def test_init_makes_no_rows_for_all_workers_that_it_throws_away(name):
     assert made == needed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer", [optax.adagrad(0.1), optax.contrib.schedule_free_sgd(0.1), optax.noisy_sgd(0.1, key=0)]
 )
@@ -163,7 +156,6 @@ def test_the_weights_of_clients_are_summed_once(monkeypatch):
     assert len(sums) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("build", [federated_averaging_sgd.build, partial(local_sgd.build, period=(2, 3) * 50)])
 def test_jax_does_not_inspect_a_python_number_for_each_client(build, monkeypatch):
     def only_short(given, *more, convert=jnp.asarray, **named):

@@ -36,7 +36,6 @@ def test_two_workers_by_hand(module, params, seconds):
     assert (found[0][: len(params)], found[1][: len(params)]) == (params, seconds)
 
 
-@pytest.mark.slow
 def test_malenia_with_equal_times_is_synchronous():
     """Each round of n arrivals is one step; with S = 2 n it takes two gradients of each worker."""
     targets = jnp.arange(3.0)[:, None]
@@ -49,7 +48,6 @@ def test_malenia_with_equal_times_is_synchronous():
         assert len(np.unique(params)) == 5
 
 
-@pytest.mark.slow
 def test_a_worker_that_keeps_its_parameters_only_sends():
     """A message takes 0.5 seconds. Worker 0 finishes after 2, 3.5, 5 and 6.5 seconds, when it reads, and after 8.5."""
     given = {"clock": clocks.recorded([[1.0], [4.2]]), "link": links.link(0.5)}
@@ -72,7 +70,6 @@ def test_bounds_of_ringleader_hold_for_every_clock():
     assert bound("ia2_sgd", clock=clocks.gamma(2.0)) is bound("ia2_sgd", link=links.link(1.0)) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", [ringleader_sgd, malenia_sgd, ia2_sgd])
 def test_tables_are_updated_in_place(module):
     """Beyond its state, a run needs less memory than a copy of the gradients of all workers."""

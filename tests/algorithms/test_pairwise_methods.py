@@ -78,7 +78,6 @@ def pairs_of(before, t):
     return {tuple(sorted((int(workers[k]), int(workers[p])))) for k, p in enumerate(partners) if p != k}
 
 
-@pytest.mark.slow
 @over_forms
 def test_every_step_follows_the_equations(form):
     """NumPy computes the rows after each step from those before, pair by pair."""
@@ -114,7 +113,6 @@ def test_every_step_follows_the_equations(form):
     assert num_meetings >= 5
 
 
-@pytest.mark.slow
 @over_forms
 def test_conserved_quantities(form):
     """The mean only moves by the updates. With lagging, half of each batch before the last is lost and declared."""
@@ -132,7 +130,6 @@ def test_conserved_quantities(form):
     assert np.abs(lost).max() > 1e-3
 
 
-@pytest.mark.slow
 def test_workers_with_fewer_steps_start_later_and_all_end_together():
     """All workers are active before a meeting, and the numbers of steps are those drawn."""
     before, _, info = traced("blocking", "geometric", True)
@@ -156,7 +153,6 @@ def test_fixed_and_geometric_steps_have_the_same_mean():
     assert abs(found.var() - 6) < 0.3
 
 
-@pytest.mark.slow
 def test_every_edge_is_equally_likely_in_both_orders():
     """χ² over the directed edges of a star. Two workers are tested with k = 2 in both orders."""
     drawn = jax.vmap(meetings.edges(topologies.star(4)).draw)(jax.random.split(jax.random.key(1), 6000))
@@ -169,7 +165,6 @@ def test_every_edge_is_equally_likely_in_both_orders():
     assert two.draw(jax.random.key(3))[0].tolist() == [0, 1]
 
 
-@pytest.mark.slow
 def test_in_a_matching_of_odd_size_one_worker_rests():
     """Partners are mutual. One of five workers rests, and none of four on a ring."""
     for n, num_resting in ((5, 1), (4, 0)):
@@ -181,7 +176,6 @@ def test_in_a_matching_of_odd_size_one_worker_rests():
         assert np.all((partners == here).sum(axis=1) == num_resting)
 
 
-@pytest.mark.slow
 def test_one_of_each_pair_commits_and_resting_workers_do_not():
     """Each of the two is chosen with probability 1/2."""
     partners = jnp.array([1, 0, 2, 4, 3], jnp.int32)
@@ -193,7 +187,6 @@ def test_one_of_each_pair_commits_and_resting_workers_do_not():
     assert abs(chosen[:, 0].mean() - 0.5) < 5 * 0.5 / np.sqrt(2000)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [False, True])
 def test_a_meeting_takes_two_nths_of_parallel_time(parallel):
     """`elapsed` makes the forms comparable: on average, each worker meets once per unit of time."""
@@ -215,7 +208,6 @@ def test_the_spread_of_edges_is_a_fixed_point():
     assert meetings.edges(topologies.complete(2)).spread(3) == 2
 
 
-@pytest.mark.slow
 def test_matchings_of_meetings_and_mixings_agree():
     """`mixings.matchings` and `meetings.matchings` have the same table and the same p."""
     meeting = meetings.matchings(RING)
@@ -254,7 +246,6 @@ def _near(distance=0.5, *, is_running=False):
     return compressors.identity()._replace(decode=decode, nearness=nearness)
 
 
-@pytest.mark.slow
 def test_messages_beyond_the_distance_are_counted():
     """A message counts once, however many of its entries are too far from the receiver's."""
     keys_, rows = jax.random.split(jax.random.key(0), 2), {"a": jnp.array([[0.0, 0.0], [1.0, 0.2]])}
@@ -263,7 +254,6 @@ def test_messages_beyond_the_distance_are_counted():
     assert found.rows["a"].tolist() == [[0.0, 0.2], [1.0, 0.0]]
 
 
-@pytest.mark.slow
 def test_running_distances_adapt_to_the_observed_ones():
     """Before the first meeting, the distance is twice the worker's own steps.
 
@@ -281,7 +271,6 @@ def test_running_distances_adapt_to_the_observed_ones():
     assert again.distances.tolist() == [5.0, 5.0]
 
 
-@pytest.mark.slow
 def test_a_run_warns_of_wrongly_decoded_messages_with_their_number():
     """There is no warning if all were decoded correctly."""
     algorithm = swarm(quantizer=_near(), local_steps=1)
@@ -297,7 +286,6 @@ def test_a_run_warns_of_wrongly_decoded_messages_with_their_number():
 # asynchronous gossip
 
 
-@pytest.mark.slow
 def test_asynchronous_gossip_agrees_with_a_replay():
     """Each step computes a gradient at the parameters read earlier, averages a pair, and updates one of the two."""
     algorithm = asynchronous_gossip_sgd.build(
@@ -327,7 +315,6 @@ def test_asynchronous_gossip_agrees_with_a_replay():
 # devices
 
 
-@pytest.mark.slow
 def test_a_swarm_on_four_devices_equals_that_on_one():
     """Rows of both forms agree in float32, up to rounding."""
     num_workers, mesh = 8, devices.make_mesh(4)

@@ -34,7 +34,6 @@ def trained(algorithm, params=PARAMS, batches=BATCHES):
     return [*params_of_steps, algorithm.global_params(state)], infos
 
 
-@pytest.mark.slow
 def test_weight_prediction_extrapolates_the_last_step_of_each_leaf():
     """With f = (a + b - 4)²/2 and a one step late, its view at t = 2 is 1 + (1 - 0) = 2, and g = 2 + 1.75 - 4."""
     oracle = oracles.from_loss(lambda params, batch: 0.5 * (params["a"] + params["b"] - batch) ** 2)
@@ -44,7 +43,6 @@ def test_weight_prediction_extrapolates_the_last_step_of_each_leaf():
 
 
 @pytest.mark.parametrize("make", [lambda: optax.sgd(0.1, momentum=0.9), lambda: optax.contrib.muon(0.1)])
-@pytest.mark.slow
 def test_one_delay_for_all_leaves_is_delayed_sgd(make):
     """Both also declare the same bound and the same waiting times."""
     staged = pipeline_sgd.build(ORACLE, num_workers=2, optimizer=make(), leaf_delays=3)
@@ -54,7 +52,6 @@ def test_one_delay_for_all_leaves_is_delayed_sgd(make):
     assert staged.communication == whole.communication
 
 
-@pytest.mark.slow
 def test_late_leaves_are_late_gradients_with_muon():
     """Views are the parameters of a loop that passes gradients to the optimiser of each leaf as late as the leaf is."""
     late, optimizer = {"first": 2, "last": 0}, optax.contrib.muon(0.1, weight_decay=0.1)
@@ -140,7 +137,6 @@ LATE_BY_ONE = {
 
 
 @pytest.mark.parametrize("build", LATE_BY_ONE.values(), ids=LATE_BY_ONE)
-@pytest.mark.slow
 def test_gradients_are_compensated_before_the_optimizer(build):
     """With f = x²/2 and τ = λ = x_0 = 1, α = 1/2; then with λ = 1/√(q + 1e-7), q the mean of g²."""
     batches = jnp.zeros((3, 2))

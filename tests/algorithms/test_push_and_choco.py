@@ -8,7 +8,7 @@ import networkx
 import numpy as np
 import optax
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from trajectories import QUADRATIC, states
 
 from elastic_jax import base, compressors, mixings, oracles, shares, topologies
@@ -34,8 +34,7 @@ ALL = {
 }
 
 
-@pytest.mark.parametrize("made", some(ALL.values()), ids=ALL)
-@pytest.mark.slow
+@pytest.mark.parametrize("made", partly_in_ci(ALL.values()), ids=ALL)
 def test_shares_add_up_to_one(made):
     """Columns of P sum to 1, and `push` splits P into its diagonal and the rest, for every key and k.
 
@@ -62,7 +61,6 @@ def test_shares_add_up_to_one(made):
         np.testing.assert_array_equal(matrices, made.matrices[np.arange(6) % len(made.matrices)])
 
 
-@pytest.mark.slow
 def test_random_peers_are_uniform_over_the_others():
     """Each sender chooses every other worker equally often and never itself, so some receivers get no message."""
     keys = jax.random.split(jax.random.key(1), 3000)
@@ -73,7 +71,6 @@ def test_random_peers_are_uniform_over_the_others():
     assert np.any(drawn.sum(2) == 0.5)
 
 
-@pytest.mark.slow
 def test_a_directed_ring_by_hand():
     """Each worker keeps half of its y and gets half of its predecessor's, for two steps with α = 1/2.
 
@@ -87,7 +84,6 @@ def test_a_directed_ring_by_hand():
     assert np.all(np.asarray(infos.bits_sent) == 64 + 32)
 
 
-@pytest.mark.slow
 def test_delayed_pushes_by_hand():
     """With a delay of one, only the kept share is there after the first step.
 
@@ -105,7 +101,6 @@ def test_delayed_pushes_by_hand():
 
 
 @pytest.mark.parametrize("delay", [0, 1, 3])
-@pytest.mark.slow
 def test_mass_is_in_workers_or_in_flight(delay):
     """Σ w = n and the sum of numerators only changes by the updates, if messages in flight are included.
 
@@ -123,7 +118,6 @@ def test_mass_is_in_workers_or_in_flight(delay):
     assert np.ptp(found.push_weights) > 0.1
 
 
-@pytest.mark.slow
 def test_push_sum_with_symmetric_shares_is_gossip():
     """With W of an undirected graph, all weights stay 1, and rows equal those of gossip that adapts first."""
     ring = topologies.ring(5)
@@ -135,7 +129,6 @@ def test_push_sum_with_symmetric_shares_is_gossip():
     np.testing.assert_allclose(found.pushed_params, expected.local_params, atol=1e-13)
 
 
-@pytest.mark.slow
 def test_with_uneven_shares_views_converge_to_the_mean_and_numerators_do_not():
     """Without gradients, views converge to the mean of the initial values.
 
@@ -149,7 +142,6 @@ def test_with_uneven_shares_views_converge_to_the_mean_and_numerators_do_not():
     assert np.ptp(found.push_weights[-1]) > 0.5
 
 
-@pytest.mark.slow
 def test_weight_decay_acts_on_views():
     """The optimiser gets v, not x, so u = -α (g + λ v)."""
     optimizer = optax.chain(optax.add_decayed_weights(0.5), optax.sgd(0.25))
@@ -184,7 +176,7 @@ def response(matrix, delay, num_steps):
     return worst
 
 
-@pytest.mark.parametrize("delay", some([0, 1, 2]))
+@pytest.mark.parametrize("delay", partly_in_ci([0, 1, 2]))
 @pytest.mark.parametrize("name", ["directed ring", "uneven", "a matrix", "everybody"])
 def test_the_spread_is_the_worst_case_of_accumulated_steps(name, delay):
     """It agrees with a simulation of every message, including the time before the weights converge."""
@@ -205,7 +197,6 @@ def test_the_spread_of_symmetric_shares_equals_that_of_their_mixing():
     assert shares.spread(shares.cycle([np.eye(2), np.full((2, 2), 0.5)])) == pytest.approx(1.0)
 
 
-@pytest.mark.slow
 def test_choco_by_hand():
     """The larger coordinate of each difference is sent, and workers move halfway to the mean of the estimates."""
     algorithm = choco_sgd.build(QUADRATIC, num_workers=2, step_size=0.5, compressor=compressors.top_k(0.5))
@@ -229,7 +220,6 @@ def test_mixing_first_by_hand():
     np.testing.assert_allclose(params, [[2, 5], [3, 7.5]])
 
 
-@pytest.mark.slow
 def test_the_two_orders_differ_by_half_a_step():
     """If gradients do not depend on x, mixing first gives x equal to h of quantising first, and its next estimates."""
     slopes = np.random.default_rng(2).normal(size=(4, 5))
@@ -244,7 +234,6 @@ def test_the_two_orders_differ_by_half_a_step():
     np.testing.assert_allclose(second.estimates, first.estimates[1:], atol=1e-12)
 
 
-@pytest.mark.slow
 def test_each_neighbour_gets_a_message():
     """There is one message for each non-zero weight, with the compressor's number of bits."""
     compressor = compressors.random_k(0.5)
@@ -253,7 +242,6 @@ def test_each_neighbour_gets_a_message():
     np.testing.assert_array_equal(infos.bits_sent[0], compressor.bits(jnp.zeros(4)) * np.array([4, 1, 1, 1, 1]))
 
 
-@pytest.mark.slow
 def test_the_consensus_step_size_defaults_to_the_contraction_factor():
     """It is δ for these parameters. If the compressor has none, the error asks for a step size."""
     targets = np.random.default_rng(3).normal(size=(3, 8))
@@ -281,7 +269,6 @@ def test_a_bound_is_declared_only_without_compression_error():
     assert lossy.consistency_bound(known, params) is None
 
 
-@pytest.mark.slow
 def test_top_k_with_a_small_step_size_reaches_consensus():
     """Without gradients, all workers converge to the mean of the initial values.
 

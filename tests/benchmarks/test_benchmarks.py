@@ -23,7 +23,6 @@ from elastic_jax.cli import _benchmarks
 from elastic_jax.problems import quadratic
 
 
-@pytest.mark.slow
 def test_the_hand_written_loop_takes_the_expected_steps():
     """On a noiseless quadratic, every worker takes the given number of optax steps, with one or two threads."""
     work = workloads.quadratics(5, 0.0, 3, None)
@@ -37,7 +36,6 @@ def test_the_hand_written_loop_takes_the_expected_steps():
             np.testing.assert_allclose(params, expected, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_the_record_of_a_small_benchmark(tmp_path):
     file = tmp_path / "bench.json"
     argv = ["bench", "--workloads", "quadratic d=100", "--num-workers", "4", "--num-devices", "1", "--rounds", "1"]
@@ -105,7 +103,6 @@ def peer(tmp_path):
     return peers.Peer("itself", "ours.py", ())
 
 
-@pytest.mark.slow
 def test_two_programs_are_timed_alternately(tmp_path, peer):
     work = peers.Comparison("a ring", peer, ("gossip", "10"), ("gossip", "100"))
     row = peers.compare(work, tmp_path, num_rounds=3)
@@ -114,7 +111,6 @@ def test_two_programs_are_timed_alternately(tmp_path, peer):
     assert row.ratio == pytest.approx(row.theirs_ms / row.ours_ms)
 
 
-@pytest.mark.slow
 def test_a_program_that_ends_early_is_named_with_its_last_message(tmp_path, peer):
     work = peers.Comparison("nothing", peer, ("gossip", "10"), ("swim",))
     with pytest.raises(RuntimeError, match=r"^ours\.py: KeyError: 'swim'$"):
@@ -131,7 +127,6 @@ def ours(monkeypatch):
     del sys.modules["ours"], sys.modules["work"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "message"),
     [
@@ -205,7 +200,6 @@ def test_large_ratios_have_no_exponent():
 SHORT = "train --algorithm local_sgd --problem quadratic --num-steps 2"
 
 
-@pytest.mark.slow
 def test_a_first_result_is_timed_from_start_to_end_next_to_the_import(tmp_path, monkeypatch):
     """Running the command again reuses its compiled programs.
 
@@ -225,7 +219,6 @@ def test_a_first_result_is_timed_from_start_to_end_next_to_the_import(tmp_path, 
     assert f"| first | {first['seconds']:.1f} | {first['ratio']:.1f} |" in _benchmarks.read_parts(page)["first result"]
 
 
-@pytest.mark.slow
 def test_a_failing_command_is_named_with_its_last_message():
     """It is not timed as if it had ended early."""
     with pytest.raises(RuntimeError, match=r"exit status 2: .*no_such_sgd"):

@@ -54,7 +54,6 @@ def test_a_chunk_has_whole_periods():
     assert all(case.job.chunk % case.job.arguments.get("period", 1) == 0 for case in _cliffs.CASES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", _cliffs.CASES, ids=lambda case: case.name)
 def test_every_case_can_be_measured(case):
     row = _cliffs.measure(shrunk(case), 1)
@@ -62,7 +61,6 @@ def test_every_case_can_be_measured(case):
     assert row.baseline > 0
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_the_record_of_small_cases(tmp_path, monkeypatch):
     monkeypatch.setattr(_cliffs, "CASES", [shrunk(case) for case in _cliffs.CASES])

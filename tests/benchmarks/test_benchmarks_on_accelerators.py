@@ -67,7 +67,6 @@ def planted(tmp_path, monkeypatch):
     return part
 
 
-@pytest.mark.slow
 def test_a_part_that_crashes_loses_only_its_own_results(tmp_path, planted, capsys):
     out = report.Report(tmp_path / "out")
     chosen = [planted("device", "gpu"), planted("crashes"), planted("beyond"), planted("good", "{size}")]
@@ -88,7 +87,6 @@ def test_a_part_that_crashes_loses_only_its_own_results(tmp_path, planted, capsy
     assert "NO  too slow: 3 s, limit 2" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_part_that_hangs_is_stopped_with_its_child_processes(tmp_path, planted):
     """The other parts get their share of the time."""
     file, out = tmp_path / "pid", report.Report(tmp_path / "out")
@@ -145,7 +143,6 @@ def test_a_result_beyond_its_tolerance_is_reported():
     assert not lost.is_met
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_rounded_layers_are_noticed():
     """The limit must catch an accelerator that computes in bfloat16 instead of float32."""
@@ -154,7 +151,6 @@ def test_rounded_layers_are_noticed():
     assert not agreement.compared("rounded", rounded, exact, agreement.MODEL_LIMIT).is_met
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_a_device_that_holds_more_than_its_footprint_is_noticed(monkeypatch):
     """A CPU does not count its peak, so one is planted."""
@@ -166,7 +162,6 @@ def test_a_device_that_holds_more_than_its_footprint_is_noticed(monkeypatch):
     assert (peak.value, peak.is_met) == (2, False)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_devices_that_compute_another_gradient_are_noticed(monkeypatch):
     spread = on_mesh.spread
@@ -265,7 +260,6 @@ def few_packages(tmp_path):
     return {**os.environ, "PYTHONPATH": str(tmp_path), "JAX_PLATFORMS": "cpu"}
 
 
-@pytest.mark.slow
 def test_all_parts_run_on_a_cpu_with_few_packages(tmp_path, few_packages):
     """`make accelerator` runs the same program."""
     command = [sys.executable, "-m", program.__package__, str(tmp_path / "out"), "--minutes", "60"]

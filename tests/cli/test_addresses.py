@@ -123,7 +123,6 @@ def test_the_variable_for_data_is_named(monkeypatch):
         data.load("mnist")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", [name for name in COMMANDS if name != "new" and ".py" not in name])
 def test_commands_refuse_addresses(command, capsys):
     """Every flag that is a path, or may be the name of a file; the folder for --json is not created either."""

@@ -9,7 +9,7 @@ import pytest
 from commands import exit_status
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import cli, planning
 from elastic_jax.cli import _benchmarks, bench, check, compare, data, plan, prove, reproduce, sweep, train
@@ -108,7 +108,7 @@ def place(tmp_path_factory):
         yield folder
 
 
-@pytest.mark.parametrize("command", some(COMMANDS, every=16))
+@pytest.mark.parametrize("command", partly_in_ci(COMMANDS, every=16))
 @settings(deadline=None, max_examples=60, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(choice=st.data())
 def test_bad_input_is_refused_in_a_line_or_work_begins(command, choice, place):

@@ -50,7 +50,6 @@ def test_the_help_of_train_lists_every_problem(capsys):
     assert listed == list(problems.problems())
 
 
-@pytest.mark.slow
 def test_list_writes_every_registered_variant(tmp_path):
     file = tmp_path / "list.json"
     assert exit_status("list", "--json", str(file)) == 0
@@ -67,7 +66,6 @@ def train(run_dir, *more: str, steps: int = 20) -> list[str]:
     ]
 
 
-@pytest.mark.slow
 def test_train_writes_its_record_and_resumes_in_the_same_folder(tmp_path):
     first, second, whole = (tmp_path / name for name in ("first.json", "second.json", "whole.json"))
     assert exit_status(*train(tmp_path / "run", "--json", str(first), steps=20)) == 0
@@ -85,7 +83,6 @@ def test_train_writes_its_record_and_resumes_in_the_same_folder(tmp_path):
     assert resumed["final"] == uninterrupted["final"]
 
 
-@pytest.mark.slow
 def test_train_measures_what_is_named(tmp_path, capsys):
     """The metrics are in the record and the table; an unknown name is refused."""
     file = tmp_path / "record.json"
@@ -101,7 +98,6 @@ def test_train_measures_what_is_named(tmp_path, capsys):
     assert "did you mean 'curvature'?" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_metrics_that_do_not_exist_for_a_method_have_a_dash(tmp_path, capsys):
     """The table of the run, that of the comparison and its CSV file have "–", and JSON null."""
     file, names = tmp_path / "record.json", ("critical_batch_size", "update_cosine", "matrix_rank")
@@ -123,7 +119,6 @@ def test_metrics_that_do_not_exist_for_a_method_have_a_dash(tmp_path, capsys):
     assert table.with_suffix(".csv").read_text().count("–") == 4
 
 
-@pytest.mark.slow
 def test_train_checks_every_step_and_fails_on_a_violation(tmp_path, monkeypatch, capsys):
     """The record has a verdict for each check over all steps.
 
@@ -177,7 +172,6 @@ def test_bad_input_is_one_line_that_names_it(tmp_path, capsys, argv, message):
     assert "Traceback" not in written
 
 
-@pytest.mark.slow
 def test_a_diverging_run_ends_with_status_1_and_says_where(tmp_path, capsys):
     argv = ["train", "--algorithm", "synchronous_sgd", "--problem", "quadratic", "--num-workers", "2"]
     assert exit_status(*argv, "--num-steps", "5000", "--step-size", "1e6", "--run-dir", str(tmp_path / "run")) == 1
@@ -217,7 +211,6 @@ def test_an_unknown_experiment_or_statement_gets_the_closest_name(capsys):
     assert "EC:I2" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_tighten_saves_instances_and_replays_them(tmp_path, monkeypatch):
     words = ("delayed_sgd", "constant", "--folder", str(tmp_path / "found"), "--json", str(tmp_path / "found.json"))
     assert exit_status("tighten", *words) == 0
@@ -262,13 +255,11 @@ def test_tighten_reports_an_exceeded_bound_and_the_reasons_for_omitted_settings(
     assert "--seed = -1 is out of range" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_tighten_explains_why_an_average_is_omitted(capsys):
     assert exit_status("tighten", "swarm_sgd") == 0
     assert "swarm_sgd, gradients: the bound is an average over all that `meeting` can draw" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_tighten_refuses_a_word_that_matches_no_setting(capsys):
     assert exit_status("tighten", "telepathy") == 2
     assert "settings = 'telepathy'" in capsys.readouterr().err
@@ -291,7 +282,6 @@ def test_processes_say_which_gpus_they_use(num_devices, is_shown, monkeypatch, c
     assert is_shown or not output
 
 
-@pytest.mark.slow
 def test_warnings_of_commands_do_not_show_code(monkeypatch):
     monkeypatch.setattr(warnings, "formatwarning", warnings.formatwarning)  # restored afterwards
     assert exit_status("list") == 0
@@ -450,7 +440,6 @@ def test_bad_input_is_answered_in_one_line(flags, message, tmp_path, monkeypatch
     assert message in line
 
 
-@pytest.mark.slow
 def test_names_are_not_interpreted_as_markup(tmp_path, capsys):
     """Folder names may contain brackets."""
     assert exit_status(*train(tmp_path / "x[", steps=3)) == 0
@@ -458,7 +447,6 @@ def test_names_are_not_interpreted_as_markup(tmp_path, capsys):
     assert "b]" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_clock_and_a_link_measure_the_seconds_of_any_variant(tmp_path, capsys):
     """They go to the variant if its steps depend on them, and are refused if another argument holds the clock."""
     steps = tmp_path / "steps.csv"

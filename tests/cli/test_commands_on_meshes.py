@@ -74,7 +74,6 @@ def test_every_suggested_number_of_devices_per_worker_fits():
     assert num_suggested > 1000
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_a_run_is_resumed_with_another_layout_and_ends_as_on_one_device(capsys):
     alone = written(f"{TRAIN} --run-dir alone")
@@ -87,14 +86,12 @@ def test_a_run_is_resumed_with_another_layout_and_ends_as_on_one_device(capsys):
     assert ended["final"] == pytest.approx(alone["final"], rel=1e-5)
 
 
-@pytest.mark.slow
 def test_seeds_that_began_on_a_mesh_are_resumed_without_one():
     written(f"{TRAIN.replace('steps 6', 'steps 3')} {SHARED} --num-seeds 2")
     with pytest.warns(UserWarning, match="continues with other versions or devices"):
         assert written(f"{TRAIN} --num-seeds 2")["final"]["num_steps"] == 6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "tolerance"),
     [
@@ -113,7 +110,6 @@ def test_shared_workers_end_as_on_one_device(command, tolerance):
     assert verdicts[0] == verdicts[1]
 
 
-@pytest.mark.slow
 def test_a_sweep_of_several_variants_keeps_its_layout_to_the_end():
     record = written(f"{SWEEP.replace('local_sgd', 'local_sgd,synchronous_sgd')} {SHARED} --final-seeds 2 --run-dir s")
     assert record["layout"]["devices_per_worker"] == 2
@@ -121,7 +117,6 @@ def test_a_sweep_of_several_variants_keeps_its_layout_to_the_end():
     assert [(each["num_devices"], each["devices_per_worker"]) for each in stored] == [(4, 2)] * 4
 
 
-@pytest.mark.slow
 def test_an_oracle_without_a_mesh_splits_its_gradients_over_that_of_an_experiment():
     """Left to itself, XLA computes all convolutions on every device."""
     mesh = devices.make_mesh(4, devices_per_worker=2)
@@ -147,7 +142,6 @@ def test_an_experiment_says_if_no_run_has_used_the_devices():
         assert processes.get_default_mesh(2).shape == {"workers": 2, "model": 2}
 
 
-@pytest.mark.slow
 def test_steps_are_timed_with_shared_workers(monkeypatch):
     monkeypatch.setattr(grid, "ROUND_SECONDS", 1e-3)
     record = written(f"bench --workloads logistic --num-workers 2 3 {SHARED} --rounds 1 --no-rates --no-relaxed")
@@ -155,7 +149,6 @@ def test_steps_are_timed_with_shared_workers(monkeypatch):
     assert (row["num_workers"], row["num_devices"], row["devices_per_worker"], row["limit"]) == (2, 4, 2, None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "num_held"),
     [(f"{TRAIN} --prove", 1), (f"{SWEEP} --num-seeds 2", 4), (SWEEP.replace("local_sgd", "local_sgd,gossip_sgd"), 5)],
@@ -172,7 +165,6 @@ def test_a_dry_run_counts_the_states_that_a_device_holds_and_writes_no_folder(co
     assert "compiled for virtual CPU devices, not for a GPU" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.slow
 def test_a_dry_run_says_if_a_device_is_too_small(monkeypatch, capsys):
     monkeypatch.setitem(costs.ACCELERATORS, "a100", costs.ACCELERATORS["a100"]._replace(memory=1e4))
     assert not written(f"{TRAIN} --dry-run --accelerator a100", status=1)["fits"]
@@ -186,7 +178,6 @@ def test_a_dry_run_plans_for_all_processes_without_connecting_to_them():
         assert flags.mesh(1).shape == {"workers": 1, "model": 4}
 
 
-@pytest.mark.slow
 def test_a_dry_run_of_ten_billion_parameters_allocates_none_of_them():
     """The process may have 2 GB, and the parameters alone take 41."""
     command = (

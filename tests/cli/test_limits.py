@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from expected_errors import HOME, refuses
-from quick import some
+from in_ci import partly_in_ci
 from test_bad_commands import COMMANDS, Begun, begin, place  # noqa: F401  # a fixture
 
 from elastic_jax import (
@@ -147,7 +147,7 @@ def values_for(case):
 OF_VARIANTS = [f"{variant}-{name}" for variant, build in BUILDS.items() for name in sizes_of(build)]
 
 
-@pytest.mark.parametrize("case", some(OF_VARIANTS, every=16))
+@pytest.mark.parametrize("case", partly_in_ci(OF_VARIANTS, every=16))
 def test_sizes_of_variants_and_presets(case, start):
     variant, name = case.split("-")
     for value in values_for(case):
@@ -185,7 +185,7 @@ OF_PARTS = {
 }
 
 
-@pytest.mark.parametrize("case", some(OF_PARTS, every=16))
+@pytest.mark.parametrize("case", partly_in_ci(OF_PARTS, every=16))
 def test_sizes_of_parts(case, start):
     """The part is given to the first variant that takes its kind."""
     argument, make, name = OF_PARTS[case]
@@ -206,7 +206,7 @@ PROBLEMS |= {make.__name__: make for make in (sequences.chain, sequences.copying
 OF_PROBLEMS = [f"{problem}-{name}" for problem, build in PROBLEMS.items() for name in sizes_of(build)]
 
 
-@pytest.mark.parametrize("case", some(OF_PROBLEMS, every=40))
+@pytest.mark.parametrize("case", partly_in_ci(OF_PROBLEMS, every=40))
 def test_sizes_of_problems(case, monkeypatch):
     """Searches for minimisers and checks of models are left out: they come after the sizes, and take long."""
     problem, name = case.split("-")
@@ -222,7 +222,7 @@ def test_sizes_of_problems(case, monkeypatch):
 
 @pytest.mark.parametrize(
     ("problem", "name", "value"),
-    some([("mlp", "widths", (10**7,)), ("resnet", "width", 10**6), ("transformer", "hidden_width", 10**7)]),
+    partly_in_ci([("mlp", "widths", (10**7,)), ("resnet", "width", 10**6), ("transformer", "hidden_width", 10**7)]),
 )
 def test_a_model_that_is_too_large_has_shapes_but_no_parameters(problem, name, value):
     init = PROBLEMS[problem](num_workers=2, **{name: value}).init
@@ -253,7 +253,7 @@ FUNCTIONS = {
 
 
 @pytest.mark.parametrize(
-    ("function", "name"), some([(function, name) for function, names in FUNCTIONS.items() for name in names])
+    ("function", "name"), partly_in_ci([(function, name) for function, names in FUNCTIONS.items() for name in names])
 )
 def test_sizes_of_runs_records_and_metrics(function, name, start):
     for value in HUGE:
@@ -271,7 +271,6 @@ def test_sizes_of_runs_records_and_metrics(function, name, start):
         ("gossip_sgd", {"num_workers": 10**4, "mixing": mixings.exponential}),
     ],
 )
-@pytest.mark.slow
 def test_products_of_sizes_name_their_factors(build, given, start):
     settings = {"num_workers": 4} | {name: value for name, value in given.items() if name != "seeds"}
 
@@ -285,7 +284,6 @@ def test_products_of_sizes_name_their_factors(build, given, start):
         assert callable(value) or f"{name} = {value}" in str(caught.value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("share_schedule", [False, True])
 def test_many_seeds_get_the_same_keys_from_one_program(share_schedule, monkeypatch):
     def given_to_lane(most):
@@ -315,7 +313,6 @@ NEVER = ("period", "global_period", "first_exchange", "warmup_steps", "threshold
 """Arguments that a short run cannot tell from any other number of steps beyond its end."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [case for case in OF_VARIANTS if case.endswith(tuple(f"-{name}" for name in NEVER)) and "_sgd-" in case]
 )
@@ -343,7 +340,6 @@ def test_a_period_that_changes_does_not_overflow():
 
 
 @pytest.mark.parametrize("number", [65, (65, 3, 70)])
-@pytest.mark.slow
 def test_many_draws_in_a_row_are_a_loop_with_the_same_times(number, monkeypatch):
     draw = partial(clocks.in_a_row(clocks.exponential(), number).draw, KEY, *jnp.int32([[0, 1, 2], [4, 5, 6]]))
     looped = draw()
@@ -362,7 +358,7 @@ FLAGS = [
 ]
 
 
-@pytest.mark.parametrize(("command", "flag"), some(FLAGS, every=16))
+@pytest.mark.parametrize(("command", "flag"), partly_in_ci(FLAGS, every=16))
 def test_sizes_of_commands(command, flag, place, capsys, tmp_path):  # noqa: F811
     for value in values_for(command + flag):
         more = ["--run-dir", tmp_path / str(value)] * (command in ("train", "sweep"))
@@ -402,7 +398,6 @@ def test_the_memory_of_the_host_is_at_most_its_address_space(monkeypatch):
     refuses("num_workers = 10000: not enough memory for the mixing matrix", topologies.ring, 10_000)
 
 
-@pytest.mark.slow
 def test_train_refuses_a_large_model_before_it_draws_the_parameters(capsys):
     model = ["--problem", "mlp", "--problem-set", "widths=[1000000]"]
     assert exit_status("train", "--algorithm", "local_sgd", *model) == 2

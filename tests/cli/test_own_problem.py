@@ -47,7 +47,6 @@ def result():
     return json.loads(Path("out.json").read_text(encoding="utf-8"))
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_a_run_resumes_and_notices_edits(capsys):
     """Another default is another run; other edits of the file give a warning."""
@@ -64,7 +63,6 @@ def test_a_run_resumes_and_notices_edits(capsys):
     assert result()["final"]["objective"] < first
 
 
-@pytest.mark.slow
 def test_an_edited_variant_gives_the_same_warning():
     assert exit_status("new", "line") == 0
     train = ("train", "--algorithm", "./line.py", "--problem", "quadratic", "--num-workers", 2, "--num-steps", 2)
@@ -74,7 +72,6 @@ def test_an_edited_variant_gives_the_same_warning():
         assert exit_status(*train) == 0
 
 
-@pytest.mark.slow
 def test_data_and_arguments_reach_build():
     """Targets are 0, so x = 0 stays. Runs are of the same problem, however its path is written."""
     write()
@@ -87,7 +84,6 @@ def test_data_and_arguments_reach_build():
     assert "another problem" not in json.dumps(result())
 
 
-@pytest.mark.slow
 def test_a_file_may_read_its_own_format():
     loader = """
 def load(name, root, *, scale=1.0):
@@ -100,7 +96,6 @@ def load(name, root, *, scale=1.0):
     assert result()["final"]["objective"] == 9
 
 
-@pytest.mark.slow
 def test_variants_are_compared_on_the_problem_to_start_from():
     assert exit_status("new", "line", "--problem") == 0
     flags = ("--algorithm", "synchronous_sgd,local_sgd", "--problem", "./line.py", *SMALL, "width=8")
@@ -131,7 +126,7 @@ OF_THREE = "from elastic_jax.problems import log_cosh\ndef build(num_workers): r
         (["./line.py", "--data", "digits"], "def build(num_workers): ...", "would need an argument `dataset`"),
         (["./line.py", "--problem-set", "dept=1"], "def build(num_workers, depth=2): ...", "did you mean 'depth'"),
         (["./line.py", "--problem-set", "rigde=1"], LINE, "rigde"),
-        pytest.param(["./line.py"], OF_THREE, "for 3 workers, but --num-workers = 8", marks=pytest.mark.slow),
+        (["./line.py"], OF_THREE, "for 3 workers, but --num-workers = 8"),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else "",
 )

@@ -60,7 +60,6 @@ def test_an_argument_with_a_prefix_replaces_that_for_all(tmp_path, monkeypatch):
     assert (own.set, own.over) == (("rate=2",), ("seed=0:2", "step_size=0.1,0.2"))
 
 
-@pytest.mark.slow
 def test_variants_are_tuned_with_equal_gradients_and_compared_with_other_seeds(tmp_path, monkeypatch, capsys):
     """An argument may change the gradients of a step. The runs at the best points are those of `train`."""
     monkeypatch.chdir(tmp_path)
@@ -94,7 +93,6 @@ def test_variants_are_tuned_with_equal_gradients_and_compared_with_other_seeds(t
     assert json.loads(Path("again.json").read_text()) == found
 
 
-@pytest.mark.slow
 def test_the_documented_comparison_runs(tmp_path, monkeypatch):
     """With fewer steps."""
     page = (Path(__file__).parents[2] / "docs/sweeps.md").read_text(encoding="utf-8")
@@ -108,7 +106,6 @@ def test_the_documented_comparison_runs(tmp_path, monkeypatch):
     assert {file.suffix for file in folder.glob("comparison.*")} == {".png", ".pdf", ".tex", ".md", ".csv"}
 
 
-@pytest.mark.slow
 def test_a_step_size_in_an_optimiser_is_widened_and_values_can_be_added(tmp_path, monkeypatch, capsys):
     """Points that were run are kept, also in a folder of an earlier version, which does not have their list."""
     monkeypatch.chdir(tmp_path)
@@ -130,7 +127,6 @@ def test_a_step_size_in_an_optimiser_is_widened_and_values_can_be_added(tmp_path
     assert points[0]["value"] > points[1]["value"] > points[2]["value"]
 
 
-@pytest.mark.slow
 def test_another_best_point_replaces_the_run_of_the_former_one(tmp_path, monkeypatch):
     """Without losing that run; a variant without anything to tune takes part, too."""
     monkeypatch.chdir(tmp_path)
@@ -146,7 +142,6 @@ def test_another_best_point_replaces_the_run_of_the_former_one(tmp_path, monkeyp
     assert len(list(Path("s/earlier").iterdir())) == 1
 
 
-@pytest.mark.slow
 def test_a_variant_that_diverges_with_the_other_seeds_is_left_out(tmp_path, capsys):
     """Also if the command is started again."""
     flags = Train("local_sgd", "quadratic", num_workers=2, num_steps=9, step_size=1e30, run_dir=tmp_path / "local_sgd")

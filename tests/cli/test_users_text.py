@@ -86,7 +86,6 @@ def test_a_long_path_in_a_narrow_table_is_shown_whole():
     assert screen.getvalue().count("x") == 100
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_there_is_no_other_console():
     """One of rich's own would read markup; and ours would show ours."""
@@ -130,7 +129,6 @@ def test_latex_code(label, code):
     assert f"\\midrule\n{code} \\\\\n" in tables.as_latex([tables.Column("name", [label])])
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not (shutil.which("pdflatex") and shutil.which("pdftotext")), reason="needs pdfLaTeX and Poppler")
 @pytest.mark.parametrize("encoding", ["OT1", "T1"])
 def test_pdflatex_shows_every_label(encoding, tmp_path):
@@ -152,7 +150,6 @@ def test_pdflatex_shows_every_label(encoding, tmp_path):
         assert all(letter in shown for letter in letters), label
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("font", [pytest.param("latex", marks=pytest.mark.ci), "sans", "times"])
 def test_a_legend_shows_every_label(font, tmp_path):
     """Matplotlib warns of a glyph that is missing, and raises an error for mathematics that it cannot read."""
@@ -182,7 +179,6 @@ def drawn(text):
     return re.sub(r"\[U\+(\w+)\]", lambda found: chr(int(found[1], 16)), content)
 
 
-@pytest.mark.slow
 def test_a_character_that_no_font_has_is_shown_by_its_number(tmp_path):
     with figures.paper():
         figure, (axis,) = figures.flat_panels(1, height=1)
@@ -197,7 +193,6 @@ TRAIN = ("--algorithm", "local_sgd", "--problem", "quadratic", "--num-workers", 
 PLAN = ("--num-workers", 2, "--step-seconds", 1, "--num-parameters", 9, "--bandwidth", 1e9)
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.usefixtures("as_users_run")
 def test_commands_show_paths_and_labels_as_they_are(tmp_path, monkeypatch, capsys):
@@ -229,7 +224,6 @@ def test_commands_show_paths_and_labels_as_they_are(tmp_path, monkeypatch, capsy
     assert "$_<i>" not in page
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param("[ours]", marks=pytest.mark.ci), "a**", "a\\b", "\udcff", "a.__lock"])
 def test_checkpoints_can_be_read_in_a_folder_of_any_name(name, tmp_path):
     folder = tmp_path / name / "checkpoints"

@@ -245,7 +245,6 @@ def test_curves_can_be_distinguished_without_colour(matrix):
 
 
 @pytest.mark.parametrize("font", figures.FONTS)
-@pytest.mark.slow
 def test_fonts_have_every_character_of_a_name(font, tmp_path, caplog):
     name = '_a{b}_c <d> |e| \\f ~^" $5 τ = 8 – 50 % é'
     with figures.paper("column", font=font), caplog.at_level(logging.WARNING):

@@ -45,7 +45,6 @@ def start(problem, algorithm=None, *, num_steps=T, **options):
     return run.run(algorithm or usual, problem.init(jax.random.key(0)), problem.data, num_steps=num_steps, **options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [None, 2])
 def test_a_frame_has_every_number_in_a_row(seeds, problem, tmp_path):
     """The frame agrees with the history, and with the one read from the folder without the algorithm."""
@@ -65,7 +64,6 @@ def test_a_frame_has_every_number_in_a_row(seeds, problem, tmp_path):
     np.testing.assert_array_equal(ours["value"], theirs["value"])
 
 
-@pytest.mark.slow
 def test_a_frame_of_a_sweep_has_its_names(problem):
     def build(step_size, period):
         return local_sgd.build(problem.oracle, num_workers=N, step_size=step_size, period=period)
@@ -87,15 +85,13 @@ def test_a_frame_of_a_sweep_has_its_names(problem):
     np.testing.assert_array_equal(values, found.history["f"][1][2, 1])
 
 
-@pytest.mark.slow
 def test_a_frame_needs_pandas(problem, monkeypatch):
     monkeypatch.setitem(sys.modules, "pandas", None)
     with pytest.raises(ImportError, match=r"to_frame\(\) needs pandas: pip install pandas"):
         start(problem).to_frame()
 
 
-@pytest.mark.parametrize("seeds", [None, pytest.param(2, marks=pytest.mark.slow)])
-@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [None, 2])
 def test_all_measurements_are_reported_once(seeds, problem, tmp_path):
     """They are reported chunk by chunk, also in a resumed run, and together give the history."""
     seen = []
@@ -118,7 +114,6 @@ def test_all_measurements_are_reported_once(seeds, problem, tmp_path):
         np.testing.assert_array_equal(values.compress(is_kept, axis=axis), result.history[name][1])
 
 
-@pytest.mark.slow
 def test_a_run_can_be_read_while_it_is_running(problem, tmp_path):
     """An incomplete step is left out. A file that another program has changed is refused."""
     start(problem, run_dir=tmp_path)
@@ -138,7 +133,6 @@ def test_a_run_can_be_read_while_it_is_running(problem, tmp_path):
         run.read(tmp_path)
 
 
-@pytest.mark.slow
 def test_totals_are_interpolated_before_a_step(problem, tmp_path):
     """They are known after steps 0, 7, 14 and 20, and assumed to grow linearly in between."""
     start(problem, run_dir=tmp_path)
@@ -147,14 +141,12 @@ def test_totals_are_interpolated_before_a_step(problem, tmp_path):
     assert run.read(tmp_path).along("total_seconds", np.array([0])) is None
 
 
-@pytest.mark.slow
 def test_only_gradients_that_are_used_in_updates_are_counted(problem):
     """Unfinished and discarded gradients do not count."""
     algorithm = k_sync_sgd.build(problem.oracle, num_workers=N, num_awaited=3, clock=exponential(1.0))
     assert start(problem, algorithm).history["gradients"][1][-1] == 3 * T
 
 
-@pytest.mark.slow
 def test_runs_are_compared(problem, tmp_path):
     """The comparison shows their differing settings and their results, whatever names their metrics have."""
     folders = [tmp_path / name / "_run$" for name in "ab"]
@@ -187,7 +179,6 @@ def test_runs_are_compared(problem, tmp_path):
         (lambda folder: [folder, folder.parent / "nowhere"], "is not a run folder: config.json is missing"),
     ],
 )
-@pytest.mark.slow
 def test_anything_but_a_run_is_refused(change, message, problem, tmp_path):
     start(problem, run_dir=tmp_path / "runs/run")
     with pytest.raises(ValueError, match=message):
@@ -208,7 +199,6 @@ def test_a_folder_of_runs_stands_for_all_its_runs(tmp_path):
     assert list(comparisons.read([tmp_path / "other", tmp_path / "runs/b", tmp_path / "runs"])) == ["other", "b", "a"]
 
 
-@pytest.mark.slow
 def test_a_metric_that_is_missing_in_a_run_is_named(problem, tmp_path):
     start(problem, run_dir=tmp_path / "one")
     start(problem, run_dir=tmp_path / "two", metrics={"f": metrics.objective(problem, 5)})
@@ -224,7 +214,6 @@ def called(*words, status=0):
     assert exit_status(*words) == status
 
 
-@pytest.mark.slow
 def test_runs_are_compared_from_the_command_line(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for period in "14":
@@ -241,7 +230,6 @@ def test_runs_are_compared_from_the_command_line(tmp_path, monkeypatch, capsys):
     assert "period=4" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_seconds_are_not_shown_without_a_clock(tmp_path, monkeypatch, capsys):
     """Tables and figures omit them instead of showing 0, while files keep the number."""
     monkeypatch.chdir(tmp_path)
@@ -259,7 +247,6 @@ def test_seconds_are_not_shown_without_a_clock(tmp_path, monkeypatch, capsys):
     assert ["total_seconds" in each for each in titles] == [False, True]
 
 
-@pytest.mark.slow
 def test_a_sweep_from_the_command_line(tmp_path, monkeypatch, capsys):
     """Its seeds are those of `train`, which gives the same result.
 
@@ -288,7 +275,6 @@ def test_a_sweep_from_the_command_line(tmp_path, monkeypatch, capsys):
     assert "is part of a sweep" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_best_value_at_the_edge_gives_a_warning(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     called("sweep", *FLAGS, "--over", "step_size=0.001,0.01")
@@ -313,7 +299,6 @@ def test_an_invalid_sweep_is_refused_in_one_line(words, message, tmp_path, monke
     assert re.search(message, capsys.readouterr().err)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_the_examples_in_the_documentation_run(tmp_path, monkeypatch, capsys):
     """They run unchanged, write what they say, and the service receives the measurements."""

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
+from in_ci import partly_in_ci
 from jax import lax
-from quick import some
 
 from elastic_jax import compressors, stacked
 from elastic_jax.compressors import entrywise
@@ -75,7 +75,6 @@ def residuals_sq(compressor, keys, message):
     return stacked.norms_sq(jax.tree.map(jnp.subtract, messages, compressors.compress_rows(compressor, keys, messages)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CONTRACTIONS)
 def test_contraction_factor_holds(name):
     """‖C(w) - w‖² <= (1 - δ) ‖w‖² holds for every draw if pathwise, else on average within 5 standard errors."""
@@ -89,7 +88,6 @@ def test_contraction_factor_holds(name):
     assert compressors.residual_fraction(compressor, message) == 1 - kept
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(MESSAGES, st.integers(1, 12))
 def test_top_k_identities(message, kept):
@@ -108,7 +106,6 @@ def test_top_k_identities(message, kept):
     assert rest @ rest == np.sum(np.sort(message**2)[: d - kept])
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(MESSAGES)
 def test_scaled_sign_identities(message):
@@ -129,7 +126,6 @@ def test_a_sign_with_the_wrong_scale_is_not_a_contraction():
     assert norm_sq(right - entry) == pytest.approx(1 - 1 / 8)  # δ = 1/d is attained
 
 
-@pytest.mark.slow
 def test_top_k_attains_its_factor_on_a_flat_message():
     """The factor is δ = k/d with k rounded up, so a quarter of six entries keeps two."""
     flat, compressor = np.ones(6), compressors.top_k(0.25)
@@ -139,7 +135,6 @@ def test_top_k_attains_its_factor_on_a_flat_message():
 
 
 @pytest.mark.parametrize("is_scaled", [False, True])
-@pytest.mark.slow
 def test_random_k_is_uniform_over_all_choices(is_scaled):
     """All six pairs of four occur equally often (χ² with 5 degrees of freedom exceeds 37.0 once in 1.7 million).
 
@@ -167,7 +162,6 @@ def test_random_k_is_uniform_over_all_choices(is_scaled):
         assert compressor.variance_factor(message) is None
 
 
-@pytest.mark.slow
 def test_random_k_draws_different_entries_for_each_leaf():
     """Leaves of equal shape use independent draws."""
     twins = {"a": np.ones(64), "b": np.ones(64)}
@@ -176,7 +170,6 @@ def test_random_k_draws_different_entries_for_each_leaf():
     assert np.sum(sent["a"]) == np.sum(sent["b"]) == 32
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [compressors.top_k, compressors.random_k])
 def test_scope_decides_what_k_is_counted_over(make):
     """With scope "leaf", ⌈fraction · d⌉ entries of every leaf are kept; with "model", of the whole tree."""
@@ -191,7 +184,6 @@ def test_scope_decides_what_k_is_counted_over(make):
     assert make(0.3, scope="model").contraction_factor(message) == 4 / 11
 
 
-@pytest.mark.slow
 def test_model_scope_compares_entries_of_all_leaves():
     """With scope "model", the leaf with large entries takes all places, and one scale serves all signs."""
     sent = compress(compressors.top_k(0.3, scope="model"), KEY, tree())
@@ -235,7 +227,6 @@ def test_bits_follow_the_published_formula(compressor, bits):
     assert compressor.bits(jax.tree.map(lambda leaf: leaf.astype(np.float32), tree())) == bits
 
 
-@pytest.mark.slow
 def test_chunks_are_compressed_like_leaves_of_their_own():
     """A matrix with 65 rows and 130 columns has chunks of 33 and 32 by 44 and 42; a prime side costs no more bits."""
     message = np.random.default_rng(0).normal(size=(5, 13, 130)).astype(np.float32)
@@ -251,7 +242,6 @@ def test_chunks_are_compressed_like_leaves_of_their_own():
     assert np.flatnonzero(compressed(in_chunks, vector)).tolist() == [*range(2016, 2049), *range(4065, 4097)]
 
 
-@pytest.mark.slow
 def test_four_means_sends_the_mean_of_each_bin():
     """With mean 1 and standard deviation 2, the bins end at -3.5, -0.5 and 2.5."""
     message = np.array([-4.0, -1, -1, -1, 0, 1, 1, 1, 2, 2, 2, 2, 2, 2, 3, 5])
@@ -262,7 +252,6 @@ def test_four_means_sends_the_mean_of_each_bin():
 
 
 @pytest.mark.parametrize("num_far", [88, 0])
-@pytest.mark.slow
 def test_the_factor_of_four_means_is_nearly_attained(num_far):
     """The worst message has one large entry in a bin with many small ones, and all others cancel in the middle bin."""
     message = np.full(10_000, -0.7)
@@ -275,7 +264,6 @@ def test_the_factor_of_four_means_is_nearly_attained(num_far):
     assert (kept <= expected) == (num_far > 0)
 
 
-@pytest.mark.slow
 def test_the_values_of_a_sparse_message_can_be_compressed():
     """The values 3, -2, 4 and 1 become signs and their mean magnitude. Entries that are 0 stay 0, even if selected."""
     message = {"a": np.array([0.0, 3, -2, 0, 4, 1]), "b": np.array([0.0, 0.0, 5.0])}
@@ -329,7 +317,6 @@ def test_selection_by_digits_equals_top_k(dtype):
         assert sorted(order[:k]) == np.flatnonzero(mask).tolist()
 
 
-@pytest.mark.slow
 def test_ties_go_to_the_lowest_places_also_if_these_have_several_digits():
     magnitudes = np.random.default_rng(0).integers(0, 2, (3, 5000)).astype(np.float32)
     select = jax.jit(jax.vmap(entrywise.by_digits, (0, None)))
@@ -337,8 +324,7 @@ def test_ties_go_to_the_lowest_places_also_if_these_have_several_digits():
         np.testing.assert_array_equal(select(magnitudes, k), [judge(row, k) for row in magnitudes])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dtype", some([np.float32, np.float64]))
+@pytest.mark.parametrize("dtype", partly_in_ci([np.float32, np.float64]))
 @pytest.mark.parametrize("d", [entrywise.LARGE, entrywise.LARGE + 1])
 @pytest.mark.parametrize("fraction", [0.004, 0.1])
 def test_selection_does_not_depend_on_the_algorithm(dtype, d, fraction):
@@ -352,7 +338,6 @@ def test_selection_does_not_depend_on_the_algorithm(dtype, d, fraction):
 
 
 @pytest.mark.parametrize("d", [40, entrywise.LARGE + 1])
-@pytest.mark.slow
 def test_nan_counts_as_the_largest(d):
     """A NaN is sent, so that an error feedback memory cannot hide it."""
     magnitudes = np.where(np.arange(d) == 7, np.nan, 1.0)
@@ -361,7 +346,6 @@ def test_nan_counts_as_the_largest(d):
     assert mask[7]
 
 
-@pytest.mark.slow
 def test_compressing_rows_one_by_one_gives_the_same_messages(monkeypatch):
     """Workers may be compressed one after the other or together."""
     rows = jax.random.normal(KEY, (3, 40))
@@ -374,7 +358,7 @@ def test_compressing_rows_one_by_one_gives_the_same_messages(monkeypatch):
         np.testing.assert_allclose(in_turn, at_once, rtol=1e-15)
 
 
-@pytest.mark.parametrize("name", some(CONTRACTIONS))
+@pytest.mark.parametrize("name", partly_in_ci(CONTRACTIONS))
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32, jnp.float64])
 def test_messages_keep_tree_shapes_and_dtypes(name, dtype):
     """Leaves may have different dtypes."""

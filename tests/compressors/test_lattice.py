@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, compressors, stacked
 
@@ -65,7 +65,7 @@ def error(decoded, message):
 
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.float64])
-@pytest.mark.parametrize("rounding", some(ROUNDINGS))
+@pytest.mark.parametrize("rounding", partly_in_ci(ROUNDINGS))
 @pytest.mark.parametrize("num_levels", [3, 16, 200, 65536])
 def test_messages_at_the_boundary_are_decoded_correctly(num_levels, rounding, dtype):
     """|x - y| = y_∞ in every coordinate, and the point next to x is found even if x and y are far from zero."""
@@ -118,7 +118,6 @@ def test_stochastic_rounding_needs_its_own_scale():
         assert (int(num_wrong) == 0) == is_right
 
 
-@pytest.mark.slow
 def test_a_receiver_with_another_key_decodes_noise():
     """Planted bug: the receiver has a different shift, so errors are as large as the distance between colours."""
     x, y = ends(jnp.float64)
@@ -150,7 +149,6 @@ def test_decoding_is_unbiased_and_has_the_variance_of_a_cell(num_levels, roundin
     assert np.abs(biased.mean(axis=0)).max() * math.sqrt(len(errors)) / errors.std() > band(24)
 
 
-@pytest.mark.slow
 def test_errors_of_two_coordinates_are_uncorrelated():
     """Tested over keys, for neighbours and for coordinates whose distance is a power of two."""
     places = np.array([0, 1, 2, 3, 5, 8, 64, 1024, 2**14, 2**15, 2**16, 2**17])
@@ -163,7 +161,6 @@ def test_errors_of_two_coordinates_are_uncorrelated():
         assert np.abs(parts.mean(axis=0)).max() <= band(len(places)) / math.sqrt(12 * len(drawn))
 
 
-@pytest.mark.slow
 def test_each_hashed_word_is_a_bijection():
     """For every b it is a bijection of a, and of the two words of the key, so uniform inputs stay exactly uniform."""
     firsts = np.arange(2**16, dtype=np.uint32) * np.uint32(2**16 + 3)
@@ -191,7 +188,6 @@ def test_a_hashed_bit_only_depends_on_its_position(size):
     np.testing.assert_array_equal(jax.jit(module.bits, static_argnums=(1, 2))(words, start, size), expected)
 
 
-@pytest.mark.slow
 def test_stochastic_rounding_is_unbiased_for_every_shift(monkeypatch):
     """With one fixed shift and many rounding keys, E z = x. With nearest rounding it is not."""
     fixed, words = module._shifts, SEED(jax.random.key(5), module.SHIFTS)
@@ -210,7 +206,6 @@ def test_stochastic_rounding_is_unbiased_for_every_shift(monkeypatch):
     assert np.abs(nearest.mean(axis=0)).max() > 0.2 * step(16, "nearest")
 
 
-@pytest.mark.slow
 def test_the_error_depends_on_the_distance_not_on_the_norm():
     """Moving x and y far from zero keeps the error, up to rounding. The error of a norm-based quantiser grows."""
     x, y = ends(jnp.float64)
@@ -227,7 +222,6 @@ def test_the_error_depends_on_the_distance_not_on_the_norm():
     assert grows[1] > 100 * grows[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_levels", [16, 256])
 def test_float32_is_exact_up_to_its_limit_and_off_by_two_ulps_beyond(num_levels):
     """For |x| <= 2¹² q s nothing is lost at the boundary.
@@ -250,7 +244,6 @@ def test_float32_is_exact_up_to_its_limit_and_off_by_two_ulps_beyond(num_levels)
     assert 3.0 / step(num_levels, "nearest", 2.0**-22) > 2**24
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rounding", "is_rotated"), [("nearest", False), ("stochastic", True)])
 def test_a_distance_of_zero_returns_the_reference(rounding, is_rotated):
     """If x equals the reference, the result is exact and not NaN. Any difference counts as a failure."""
@@ -265,7 +258,6 @@ def test_a_distance_of_zero_returns_the_reference(rounding, is_rotated):
         assert int(num_failures(found)(KEY, x + 1, x)) == 4  # 1e30 + 1 is 1e30
 
 
-@pytest.mark.slow
 def test_nan_and_infinity_are_failures_and_a_nan_distance_shows():
     """They are decoded to finite numbers near the receiver and counted, and other entries are unaffected."""
     y = np.arange(5.0)
@@ -288,7 +280,7 @@ def packed_and_unpacked(codes, width):
     return words, module.unpack(words, width, codes.size)
 
 
-@pytest.mark.parametrize("width", some(range(1, 17)))
+@pytest.mark.parametrize("width", partly_in_ci(range(1, 17)))
 @settings(deadline=None, max_examples=8)
 @given(size=st.sampled_from([0, 1, 29]), seed=st.integers(0, 2**31))
 def test_packed_codes_are_unpacked_correctly(width, size, seed):
@@ -326,7 +318,6 @@ def tree():
 
 
 @pytest.mark.parametrize("num_levels", [3, 100, 256])
-@pytest.mark.slow
 def test_the_number_of_colours_equals_the_number_of_levels(num_levels):
     """All of 0, ..., q - 1 occur, and no others."""
     x, encode = np.linspace(0.0, 1.0, 20_000), lattice(num_levels, distance=DISTANCE).encode
@@ -351,7 +342,6 @@ def test_bits_are_the_size_of_the_code(num_levels, is_rotated):
     assert lattice(256, distance=1.0).bits(jax.ShapeDtypeStruct((1000,), jnp.float32)) == 8000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rounding", "is_rotated"), [("nearest", False), ("stochastic", True)])
 def test_trees_of_several_dtypes(rounding, is_rotated):
     """Each leaf keeps its dtype and shape.
@@ -378,7 +368,6 @@ def test_trees_of_several_dtypes(rounding, is_rotated):
             assert np.abs(error(leaf, message[name])).max() <= most * float(distance) + half
 
 
-@pytest.mark.slow
 def test_messages_can_be_mapped_over():
     """`vmap` over keys, messages, references and distances gives the individual results, with and without jit."""
     running = lattice(16)
@@ -400,7 +389,6 @@ def test_messages_can_be_mapped_over():
 
 
 @pytest.mark.parametrize("size", [0, 1, 8, 100, 5000])
-@pytest.mark.slow
 def test_a_rotation_is_orthogonal_and_invertible(size):
     """‖R v‖ = ‖v‖, ⟨R v, R w⟩ = ⟨v, w⟩ and R⁻¹ R v = v. Different keys give different rotations."""
     words = module._signs(KEY)
@@ -422,8 +410,7 @@ TURNED = jax.jit(jax.vmap(lambda key, v: module.rotate(v, module._signs(key), 0)
 
 
 @pytest.mark.parametrize("size", [5, 5000])
-@pytest.mark.parametrize("kind", some(["flat", "one", "alternating", "gaussian", "chirp"]))
-@pytest.mark.slow
+@pytest.mark.parametrize("kind", partly_in_ci(["flat", "one", "alternating", "gaussian", "chirp"]))
 def test_the_bound_on_a_rotated_message_holds(size, kind):
     """No coordinate exceeds it in 50 rotations. Half of the bound would be exceeded in long messages."""
     places = np.arange(size)
@@ -442,7 +429,6 @@ def test_the_bound_on_a_rotated_message_holds(size, kind):
         assert found > claimed / 2.5
 
 
-@pytest.mark.slow
 def test_rotation_helps_if_few_coordinates_differ():
     """If one coordinate in 4096 differs, the same bits give a much smaller error. Failures are counted."""
     y = np.zeros(4096)
@@ -464,7 +450,6 @@ def test_rotation_helps_if_few_coordinates_differ():
 # Use in variants
 
 
-@pytest.mark.slow
 def test_without_a_distance_the_error_names_what_is_missing():
     """The communicating variant tracks a running maximum, and `within` creates the compressor for it."""
     running, x = lattice(), np.ones(3)
@@ -481,7 +466,6 @@ def test_without_a_distance_the_error_names_what_is_missing():
             call()
 
 
-@pytest.mark.slow
 def test_it_is_refused_where_receivers_have_no_reference():
     """This applies to variants that send updates, and to functions that scale unbiased compressors."""
     found = lattice(16, distance=0.5)
@@ -501,7 +485,6 @@ def test_it_is_refused_where_receivers_have_no_reference():
     assert compressors.residual_fraction(found, np.ones(3)) is None
 
 
-@pytest.mark.slow
 def test_invalid_messages():
     """Examples are integers, codes of another structure, and references from another tree.
 

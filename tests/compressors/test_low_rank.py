@@ -37,7 +37,6 @@ def test_a_matrix_keeps_the_declared_share_on_average(values, is_attained, num_i
     assert (kept < declared + 1e-9) == is_attained
 
 
-@pytest.mark.slow
 def test_a_matrix_of_that_rank_is_sent_exactly_and_so_are_vectors():
     """The cost is that of the two factors. A convolution's kernel counts as a matrix with one column per output."""
     message = {"kernel": jnp.asarray(matrix([3.0, 1.0], rows=9, columns=6)).reshape(3, 3, 6), "bias": jnp.ones(6)}
@@ -47,7 +46,6 @@ def test_a_matrix_of_that_rank_is_sent_exactly_and_so_are_vectors():
     assert compressors.power(4).bits(message) == 64 * (9 * 6 + 6)
 
 
-@pytest.mark.slow
 def test_power_sgd_sends_the_projection_of_the_mean_and_remembers_the_rest():
     """‖M̄‖² = ‖sent‖² + ‖M̄ - sent‖² for the mean message M̄, so nothing is lost."""
     algorithm = power_sgd.build(MATRICES, num_workers=4, step_size=0.2, rank=2)
@@ -63,7 +61,6 @@ def test_power_sgd_sends_the_projection_of_the_mean_and_remembers_the_rest():
     assert np.abs(params[-1]["kernel"] - plain[-1]["kernel"]).max() > 1e-3
 
 
-@pytest.mark.slow
 def test_momentum_acts_before_compression():
     """For constant gradients, x̂ plus the unsent rest equals SGD with momentum."""
     same = oracles.from_loss(lambda x, slope: sum(jnp.vdot(slope[k], x[k]) for k in x))
@@ -75,7 +72,6 @@ def test_momentum_acts_before_compression():
     jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, atol=1e-12), found, expected)
 
 
-@pytest.mark.slow
 def test_the_factors_converge_to_the_best_ones():
     """With one product per step on the same matrix, the error falls to that of the best approximation of this rank."""
     values = np.array([4.0, 3.0, 2.0, 1.0, 0.5])
@@ -92,7 +88,6 @@ def test_the_factors_converge_to_the_best_ones():
     np.testing.assert_allclose(left[-1], best, rtol=1e-3)
 
 
-@pytest.mark.slow
 def test_power_sgd_converges_to_the_optimum_for_heterogeneous_workers():
     """This needs exact gradients. Top-k with the same memory does not converge."""
     algorithm = power_sgd.build(MATRICES, num_workers=4, step_size=0.1, rank=1)
@@ -101,7 +96,6 @@ def test_power_sgd_converges_to_the_optimum_for_heterogeneous_workers():
         np.testing.assert_allclose(found[-1].params[name], target.mean(axis=0), atol=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_parameters_can_have_half_precision(dtype):
     """State and updates keep the dtype, and the result is as close as the dtype allows."""

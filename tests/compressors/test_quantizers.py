@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, compressors
 from elastic_jax.compressors import Compressor
@@ -79,7 +79,6 @@ def norm_sq(message):
 # Signs
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=80)
 @given(MESSAGES)
 def test_two_means_identities(message):
@@ -100,7 +99,6 @@ def test_two_means_identities(message):
 
 @settings(deadline=None, max_examples=80)
 @given(MESSAGES)
-@pytest.mark.slow
 def test_sign_l2_identities(message):
     """‖C‖ = ‖w‖ and ‖w - C‖² = 2 ‖w‖² - 2 ‖w‖₁ ‖w‖₂/√d.
 
@@ -143,7 +141,6 @@ def test_the_wrong_scale_is_not_a_contraction_from_four_entries_on():
 # Random levels
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(MESSAGES, st.sampled_from([1, 2, 3]), st.integers(0, 2**31))
 def test_qsgd_sends_a_neighbouring_level(message, num_levels, seed):
@@ -161,7 +158,6 @@ def test_qsgd_sends_a_neighbouring_level(message, num_levels, seed):
 
 @settings(deadline=None, max_examples=40)
 @given(MESSAGES, st.integers(0, 2**31))
-@pytest.mark.slow
 def test_terngrad_sends_the_largest_value_or_zero(message, seed):
     """C_j is 0 or ±‖w‖∞ with the sign of w_j. The largest entries are always sent, and zeros stay zeros."""
     sent, largest = compressed(TERNGRAD, message, quick_key(seed)), np.abs(message).max()
@@ -188,7 +184,6 @@ def test_compressors_with_a_variance_factor_are_unbiased(compressor, dtype):
     assert lost.mean() <= compressor.variance_factor(message) * norm_sq(message) + error
 
 
-@pytest.mark.slow
 def test_a_bias_is_noticed():
     """Negative control: top-k, a contracted compressor, and rounding to the nearest level fail the test above."""
     for compressor in (compressors.top_k(0.3), compressors.contracted(QSGD[3])):
@@ -252,7 +247,6 @@ def test_the_factors_of_qsgd_are_within_those_of_its_paper(d, num_levels):
     assert 2 ** (width - 2) < num_levels + 1 <= 2 ** (width - 1)
 
 
-@pytest.mark.slow
 def test_contracted_divides_the_inner_compressor():
     """(1 + ω) C(w) = Q(w) for the same key, where ω is the largest over the leaves. The identity stays unchanged."""
     inner = SCALED_RANDOM_K
@@ -357,7 +351,7 @@ EVERY = {
 }
 
 
-@pytest.mark.parametrize("name", some(EVERY))
+@pytest.mark.parametrize("name", partly_in_ci(EVERY))
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32, jnp.float64])
 def test_zeros_and_one_entry(name, dtype):
     """Zeros are returned as zeros. A single entry is returned unchanged, or divided if the compressor is contracted."""
@@ -389,7 +383,6 @@ def test_a_nan_is_sent(name):
     assert np.isnan(compressed(EVERY[name], message)).any()
 
 
-@pytest.mark.slow
 def test_leaves_use_independent_draws():
     """Leaves of equal shape are rounded differently."""
     twins = {"a": jnp.ones(64), "b": jnp.ones(64)}
@@ -398,7 +391,6 @@ def test_leaves_use_independent_draws():
         assert not np.array_equal(sent["a"], sent["b"])
 
 
-@pytest.mark.slow
 def test_scope_determines_the_entries_of_a_norm():
     """The largest entry for TernGrad and the two means of a sign are those of each leaf or of the whole tree."""
     for scope, sizes in (("leaf", {3.0, 30.0}), ("model", {30.0})):

@@ -13,7 +13,7 @@ import pytest
 from expected_errors import refuses, rejects
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import (
     algorithms,
@@ -142,7 +142,7 @@ BUILD_PARAMETERS = [
 
 @pytest.mark.parametrize(
     ("module", "parameter"),
-    some(BUILD_PARAMETERS, every=8),
+    partly_in_ci(BUILD_PARAMETERS, every=8),
     ids=[f"{module.__name__.rpartition('.')[2]}-{parameter.name}" for module, parameter in BUILD_PARAMETERS],
 )
 @settings(deadline=None, max_examples=25)
@@ -389,7 +389,7 @@ PART_PARAMETERS = [
 
 @pytest.mark.parametrize(
     ("make", "others", "name", "values"),
-    some(PART_PARAMETERS),
+    partly_in_ci(PART_PARAMETERS),
     ids=[f"{make.__module__}.{make.__name__}-{name}" for make, _, name, _ in PART_PARAMETERS],
 )
 @settings(deadline=None, max_examples=25)

@@ -7,7 +7,7 @@ import pytest
 from expected_errors import refuses
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from quick import some
+from in_ci import partly_in_ci
 from trees import assert_same
 
 from elastic_jax import algorithms, base, data, devices, metrics, oracles, run, stacked
@@ -68,7 +68,6 @@ def ask(oracle, params=PARAMS, rows=(), k=N):
     return jax.eval_shape(lambda *given: oracle(*given, workers), keys, views, rows)
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(TREES | NEARLY_PARAMS)
 def test_a_gradient_fits_its_parameters_or_is_refused(tree):
@@ -95,10 +94,9 @@ def step(module, oracle):
     return jax.eval_shape(algorithm.step, jax.random.key(0), state, ())
 
 
-@pytest.mark.parametrize("module", some(VARIANTS.values()), ids=VARIANTS)
+@pytest.mark.parametrize("module", partly_in_ci(VARIANTS.values()), ids=VARIANTS)
 @settings(deadline=None, max_examples=10)
 @given(tree=TREES | NEARLY_PARAMS, num_losses=st.sampled_from([0, N - 1, N + 1]))
-@pytest.mark.slow
 def test_every_variant_refuses_wrong_results_of_a_stacked_oracle(module, tree, num_losses):
     """Gradients must have the shapes of the views, and there must be one loss per active worker."""
     refuses(r"grads\b", step, module, lambda *given: (jnp.zeros(given[3].shape), tree))
@@ -322,7 +320,6 @@ def test_a_description_of_a_large_tree_is_short():
 
 
 @pytest.mark.parametrize("order", [">", "<"])
-@pytest.mark.slow
 def test_arrays_may_have_another_byte_order(order):
     """Old file formats have them. Parameters, batches and examples keep their values."""
     inputs, targets = np.arange(12.0).reshape(6, 2).astype(f"{order}f4"), np.arange(6).astype(f"{order}i4")

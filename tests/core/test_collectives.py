@@ -3,10 +3,10 @@
 import jax
 import jax.numpy as jnp
 import pytest
+from in_ci import partly_in_ci
 from jax import lax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as Spec
-from quick import some
 
 from elastic_jax import devices
 from elastic_jax._core import collectives
@@ -131,7 +131,7 @@ SPLIT = Spec("workers", "model")
 
 @pytest.mark.parametrize(
     ("function", "result", "between", "within"),
-    some(
+    partly_in_ci(
         [
             (lambda rows, _: rows.sum(0), Spec("model"), (400, 400), (0, 0)),
             (lambda rows, _: rows, Spec(None, "model"), (400, 400), (0, 0)),

@@ -92,7 +92,6 @@ def kept_by(tmp_path, **environment):
     return ran.stdout.strip()
 
 
-@pytest.mark.slow
 def test_the_users_settings_take_precedence(tmp_path):
     """By default programs are in the user's cache folder.
 

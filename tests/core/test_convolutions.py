@@ -150,7 +150,6 @@ def gradients_of_all(configurations: list[Configuration], rewrite: Any, argument
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_space", [1, 2, 3])
 def test_any_convolution_and_its_gradients_keep_their_values(num_space: int) -> None:
     """Output and both gradients agree for any order, groups, stride, dilation and padding, with and without vmap."""
@@ -161,7 +160,6 @@ def test_any_convolution_and_its_gradients_keep_their_values(num_space: int) -> 
     assert_up_to_rounding(compiled(partial(gradients_of_all, configurations, canonicalize))(arguments), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_space", [1, 2, 3])
 def test_any_convolution_is_rewritten_to_the_fast_layout(num_space: int) -> None:
     """For any order, groups, stride, dilation and padding, the result has no permuted or grouped convolution."""
@@ -486,7 +484,6 @@ def permuted(kernel: Any, inputs: Any) -> Any:
 
 
 @pytest.mark.parametrize("hidden", [hidden_jvp, hidden_vjp])
-@pytest.mark.slow
 def test_custom_derivatives_are_kept_in_either_order(hidden: Any, arguments: Any) -> None:
     """The user's rule applies whether rewriting comes before or after `grad`.
 
@@ -579,7 +576,6 @@ class Network(nn.Module):
         return nn.Dense(3, param_dtype=jnp.float64)(x.mean((1, 2)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [None, 2])
 def test_a_network_has_the_same_gradients(num_workers: int | None, key: jax.Array) -> None:
     """Loss and gradients of a Flax network with a depthwise convolution agree, with and without a vmap over workers."""

@@ -58,7 +58,6 @@ def test_missing_names_are_listed():
     assert gone(text) == ["jax.extend.core.Gone", "jax.extend.nowhere.anything"]
 
 
-@pytest.mark.slow
 def test_only_one_file_uses_unstable_interfaces():
     """All other code goes through `jax_internals`."""
     files = [
@@ -139,7 +138,6 @@ for function in (lax.sin, spread(one), spread(two)):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     ["devices.make_mesh()", "devices.check_mesh('mesh', mesh)", "strategies.pmap(lambda rows: rows, (np.ones(2),), 2)"],

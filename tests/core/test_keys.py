@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import keys, run
 from elastic_jax.algorithms import local_sgd
@@ -31,7 +31,7 @@ DRAWS = {
 }
 
 
-@pytest.mark.parametrize("draw", some(DRAWS.values(), every=8), ids=DRAWS)
+@pytest.mark.parametrize("draw", partly_in_ci(DRAWS.values(), every=8), ids=DRAWS)
 def test_unrolled_keys_draw_the_same_numbers(draw):
     for key, for_init in ((jax.random.key(0), False), (jax.random.key(2**40 + 7), False), (jax.random.key(1), True)):
         unrolled = keys.unrolled(key, for_init=for_init)
@@ -39,7 +39,6 @@ def test_unrolled_keys_draw_the_same_numbers(draw):
         np.testing.assert_array_equal(jax.jit(draw)(unrolled), draw(key))
 
 
-@pytest.mark.slow
 def test_a_wrong_rotation_is_noticed(monkeypatch):
     """Negative control for the test above."""
     key = jax.random.key(0)
@@ -68,7 +67,6 @@ def test_other_keys_are_unchanged(monkeypatch):
     assert keys.unrolled(key) is key
 
 
-@pytest.mark.slow
 def test_a_run_does_not_depend_on_the_kind_of_its_key(monkeypatch):
     """Both kinds of keys give the same final parameters."""
     problem = quadratic.build(num_workers=3, dim=5)

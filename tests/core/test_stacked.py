@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from trajectories import num_compilations
 from trees import assert_close, assert_same
 
@@ -57,7 +57,6 @@ def test_new_stacks_are_made_without_compilation(function):
     assert_same(function(bound), found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 256])
 def test_the_memory_of_a_large_stack_can_be_reused(num_workers):
     """A step that gets the stack as a donated argument writes into the same memory, wherever that begins."""
@@ -136,7 +135,6 @@ def test_rows_that_are_put_can_be_taken_again(indices):
     assert_same(put, expected)
 
 
-@pytest.mark.slow
 def test_distances_and_products_agree_with_numpy():
     """‖·‖², ⟨·, ·⟩ and ‖row - params‖² are over all leaves, which may differ in dtype."""
     tree, params = rows(), one(rows(), 1)
@@ -157,7 +155,6 @@ def test_worker_keys_only_depend_on_the_worker(key):
     assert len(np.unique(jax.random.key_data(all_keys), axis=0)) == 8
 
 
-@pytest.mark.slow
 def test_stacked_optimisers_are_independent(key):
     """N stacked optimisers agree with n separate ones."""
     optimizer, tree = optax.sgd(0.1, momentum=0.9), rows()
@@ -196,7 +193,7 @@ def test_elements_and_bytes_are_counted():
     assert stacked.num_bytes(()) == 0
 
 
-@pytest.mark.parametrize("name", some(algorithms.variants()))
+@pytest.mark.parametrize("name", partly_in_ci(algorithms.variants()))
 def test_optimisers_may_use_the_loss(name, as_users_run):
     """`reduce_on_plateau` needs its value to lower the step size when the loss stops improving."""
     optimizer = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(patience=1, factor=0.5))

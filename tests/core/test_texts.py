@@ -170,7 +170,6 @@ ROWS = st.lists(
 )
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(ROWS, st.sampled_from(",;\t "), st.sampled_from(["\n", "\r\n", "\r"]))
 def test_tables_are_the_same_whole_and_line_by_line(rows, separator, end):

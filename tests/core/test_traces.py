@@ -300,7 +300,6 @@ def test_functions_of_earlier_releases_read_tables(tmp_path):
         traces.as_seconds("a", 3, "0", above=0.0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "heading", "line"),
     [

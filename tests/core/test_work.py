@@ -8,7 +8,7 @@ from jax import lax
 
 from elastic_jax._core import work
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
+pytestmark = pytest.mark.ci
 
 N, D = 64, 4096
 ROW = 4 * D

@@ -126,7 +126,6 @@ def test_an_array_in_fortran_order_is_read_correctly(tmp_path):
 
 @settings(deadline=None, max_examples=30)
 @given(size=st.integers(0, 4 * 3073))
-@pytest.mark.slow
 def test_a_binary_file_of_an_odd_size_is_refused(tmp_path_factory, size):
     """A file must hold a whole number of examples, and at least one."""
     path = tmp_path_factory.getbasetemp() / "test_batch.bin"

@@ -294,7 +294,6 @@ def serve_cifar100(site, monkeypatch, files):
 CIFAR_FILES = {"cifar-100-binary/train.bin": bytes(3 * 3074), "cifar-100-binary/test.bin": bytes(2 * 3074)}
 
 
-@pytest.mark.slow
 def test_an_archive_is_verified_unpacked_and_removed(site, tmp_path, monkeypatch):
     """The hashes of its files are recorded, so the next call requests nothing unless a file has changed."""
     serve_cifar100(site, monkeypatch, CIFAR_FILES)

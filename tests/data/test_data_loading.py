@@ -96,7 +96,6 @@ def test_an_unknown_name_is_answered_with_the_closest_one(tmp_path):
     array=hnp.arrays(np.uint8, hnp.array_shapes(min_dims=1, max_dims=4, max_side=5)),
     is_compressed=st.booleans(),
 )
-@pytest.mark.slow
 def test_idx_is_read_as_written(tmp_path_factory, array, is_compressed):
     """This holds for any byte array, compressed or not."""
     path = tmp_path_factory.getbasetemp() / ("array.gz" if is_compressed else "array")
@@ -138,7 +137,6 @@ def test_idx_with_a_wrong_header_is_refused(tmp_path, content, message):
         idx.read(path)
 
 
-@pytest.mark.slow
 def test_a_compression_bomb_is_not_unpacked_beyond_its_declared_size(tmp_path, monkeypatch):
     """Bytes after the declared end are not read."""
     path = tmp_path / "bomb.gz"
@@ -337,7 +335,6 @@ def test_damaged_libsvm_text_is_refused(tmp_path, text, message):
 
 @no_deadline
 @given(content=st.binary(max_size=60) | st.text(alphabet="01-+.:e \n#", max_size=60).map(str.encode))
-@pytest.mark.slow
 def test_any_bytes_give_a_data_set_or_a_value_error(tmp_path_factory, content):
     """No content causes another error or numbers that are not finite."""
     path = tmp_path_factory.getbasetemp() / "bytes"

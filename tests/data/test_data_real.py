@@ -93,7 +93,6 @@ def test_the_help_pages_have_the_expected_number_of_pairs():
     assert known["Opens the selected macro or dialog for editing."].endswith("ausgewählten Dialog zur Bearbeitung.")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SETS)
 def test_packages_contain_the_real_data(name, tmp_path):
     """The test is skipped if the package clients have no connection."""

@@ -81,7 +81,6 @@ def test_by_label_gives_consecutive_labels_to_each_worker(case):
         assert before.max() <= after.min()
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(st.integers(1, 9), st.integers(1, 5), st.integers(0, 3), st.floats(0.1, 10.0), st.integers(0, 10**6))
 def test_dirichlet_respects_the_minimum_size(num_workers, min_size, spare, alpha, seed):
@@ -119,7 +118,6 @@ def test_dirichlet_ranges_from_one_worker_per_label_to_iid():
     assert len(set(shares(1e-3, num_labels=30).argmax(axis=0).tolist())) == 4
 
 
-@pytest.mark.slow
 def test_dirichlet_shares_have_the_moments_of_the_distribution():
     """Var p_i = (n - 1) / (n² (n α + 1)) holds to 10 % over 2,000 draws."""
     for alpha in (0.3, 2.0):
@@ -143,7 +141,6 @@ def test_iid_shards_are_random():
         assert abs(labels[part].mean() - 4.5) < 0.4
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(cases)
 def test_shards_hold_each_example_once_and_are_padded_with_their_beginning(case):
@@ -161,7 +158,6 @@ def test_shards_hold_each_example_once_and_are_padded_with_their_beginning(case)
         np.testing.assert_array_equal(row, part[np.arange(len(row)) % size])
 
 
-@pytest.mark.slow
 def test_an_oracle_on_shards_only_uses_each_workers_own_examples(key):
     """The loss is the number of the drawn example, which must belong to the worker that reports it."""
     labels = np.arange(50) % 3
@@ -350,7 +346,6 @@ class Source:
 
 
 @pytest.mark.parametrize("num_threads", [0, 2])
-@pytest.mark.slow
 def test_grain_uses_each_example_once_per_epoch_in_a_new_order(num_threads):
     """The rows of worker i are epochs of shard i."""
     pytest.importorskip("grain", reason="the extra `grain` is not installed")
@@ -366,7 +361,6 @@ def test_grain_uses_each_example_once_per_epoch_in_a_new_order(num_threads):
     assert len({epoch["number"].tobytes() for epoch in epochs}) == 4
 
 
-@pytest.mark.slow
 def test_grain_resumes_from_a_saved_state():
     pytest.importorskip("grain", reason="the extra `grain` is not installed")
     arguments = {"num_workers": 3, "batch_size": 4, "seed": 1, "num_threads": 1}

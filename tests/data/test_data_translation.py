@@ -313,7 +313,6 @@ def test_subwords_are_learnt_once_and_only_from_the_training_set(root, monkeypat
     assert found.subwords.encode(["The"], has_end=True)[0][-1] == sequences.END
 
 
-@pytest.mark.slow
 def test_files_and_tokens_do_not_depend_on_the_hash_seed(apt):
     """Two processes with different hash seeds write the same bytes."""
     code = (

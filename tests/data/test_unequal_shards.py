@@ -54,7 +54,6 @@ def pair():
     return packed, padded
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.5, 0.1, 0.01])
 def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha):
     examples, labels = np.ones((5000, 500), np.float32), np.arange(5000) % 10
@@ -67,7 +66,6 @@ def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha
     assert peak <= 1.5 * examples.nbytes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["log_cosh", "logistic", "mlp", "nonconvex_logistic"])
 def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name, monkeypatch):
     monkeypatch.setattr(finite_sum, "LARGEST_SOLVED", 0)
@@ -85,14 +83,12 @@ def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name,
     assert packed.constants == padded.constants
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("own", [loss, masked_loss])
 def test_the_objective_and_its_gradient_are_those_of_padded_shards(own):
     both = build(own), with_padding(partial(build, own))
     assert_close(*(jax.value_and_grad(problem.objective)(X, problem.data) for problem in both), rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_finite_sums_are_those_of_padded_shards(pair):
     def exact(problem):
         value = finite_sum.objective(X, problem.data, loss=loss)
@@ -101,7 +97,6 @@ def test_finite_sums_are_those_of_padded_shards(pair):
     assert_close(*(jax.jit(partial(exact, problem))() for problem in pair), rtol=1e-11)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [range(N), [7, 39, 7], [-1, N]])
 @pytest.mark.parametrize("batch_size", [2, None])
 def test_a_key_draws_the_same_batches(pair, workers, batch_size):
@@ -148,7 +143,6 @@ USES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 def test_programs_see_padded_shards(use):
     make = partial(data.shard, EXAMPLES, **SPLIT)
@@ -156,7 +150,6 @@ def test_programs_see_padded_shards(use):
     assert_same(USES[use](make()), USES[use](with_padding(make)))
 
 
-@pytest.mark.slow
 def test_a_loop_over_workers_that_jax_has_traced_before_reads_the_given_shards():
     def add(total, shard):
         return total + shard.examples["x"][0, 0], None
@@ -174,7 +167,6 @@ def indexing_oracle(keys, views, shards, workers):
     return jax.vmap(jax.value_and_grad(loss))(views, jax.tree.map(lambda leaf: leaf[workers, :2], shards.examples))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("oracle", [mapped_oracle, indexing_oracle, None])
 def test_a_run_pads_shards_once_if_an_oracle_reads_them_so(pair, oracle):
     """Otherwise every step would pad them, or fail."""
@@ -186,7 +178,6 @@ def test_a_run_pads_shards_once_if_an_oracle_reads_them_so(pair, oracle):
     assert found.history["is_packed"][1].all() == (oracle is None)
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_a_run_resumes_with_or_without_padding_and_a_mesh(pair, tmp_path):
     packed, padded = build(), pair[1]

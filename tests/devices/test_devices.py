@@ -16,8 +16,8 @@ import numpy as np
 import optax
 import pytest
 import trajectories
+from in_ci import partly_in_ci
 from jax.sharding import AxisType, Mesh, PartitionSpec
-from quick import some
 
 from elastic_jax import algorithms, base, devices, mixings, oracles, topologies
 from elastic_jax._core.jax_internals import jit_fast_compile
@@ -38,7 +38,6 @@ def mesh() -> Mesh:
     return devices.make_mesh(4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [pytest.param("float64", marks=pytest.mark.ci), "float32"])
 @pytest.mark.parametrize("variant", trajectories.VARIANTS)
 def test_a_mesh_gives_the_trajectory_of_one_device_with_one_compilation(variant, dtype, mesh):
@@ -48,7 +47,6 @@ def test_a_mesh_gives_the_trajectory_of_one_device_with_one_compilation(variant,
     assert sharded.num_compilations == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", WAITING)
 def test_a_mesh_gives_the_same_trajectory_if_some_workers_are_awaited(variant, mesh):
     """Law 8 with more than one but fewer than n gradients per step."""
@@ -61,14 +59,12 @@ def test_a_mesh_gives_the_same_trajectory_if_some_workers_are_awaited(variant, m
 @pytest.mark.parametrize(
     "variant", [*(pytest.param(each, marks=pytest.mark.ci) for each in FIRST_OF_FAMILIES), *OTHERS]
 )
-@pytest.mark.slow
 def test_pmap_of_the_oracle_gives_the_trajectory_of_one_device(variant, mesh):
     """Law 8 with the oracle under `jax.pmap`, in a step that is sharded over the same devices."""
     mapped = trajectories.run(variant, "float64", mesh=mesh, strategy="pmap")
     trajectories.assert_agree(mapped, trajectories.reference(variant, "float64"), "float64")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", FIRST_OF_FAMILIES)
 def test_threefry_keys_give_the_same_draws_on_a_mesh(variant, mesh):
     """Draws with Threefry keys depend only on (key, worker), not on the device."""
@@ -78,7 +74,7 @@ def test_threefry_keys_give_the_same_draws_on_a_mesh(variant, mesh):
     trajectories.assert_agree(sharded, alone, "float64")
 
 
-@pytest.mark.parametrize("variant", some(trajectories.VARIANTS))
+@pytest.mark.parametrize("variant", partly_in_ci(trajectories.VARIANTS))
 def test_workers_are_in_order_if_all_are_active(variant, key):
     """In this case, the oracle relies on the numbers 0, 1, ..., n - 1."""
     oracle = oracles.from_loss(lambda x, row: jnp.sum((x - row) ** 2))
@@ -112,7 +108,6 @@ def _state(num_rows: int = 8) -> State:
     )
 
 
-@pytest.mark.slow
 def test_only_the_stacked_fields_are_split(mesh):
     """`place` keeps values and types, and splits annotated fields in named tuples at any depth."""
     state = _state()
@@ -160,7 +155,6 @@ def collectives(compiled):
 
 
 @pytest.mark.parametrize("name", EXCHANGES)
-@pytest.mark.slow
 def test_neighbours_exchange_rows_without_gathering_all_of_them(name, mesh, key):
     """On four devices, rows of neighbours are sent by collective permutes.
 
@@ -179,7 +173,6 @@ def test_neighbours_exchange_rows_without_gathering_all_of_them(name, mesh, key)
     assert "all-gather" in found["star"]
 
 
-@pytest.mark.slow
 def test_donating_a_placed_tree_keeps_the_original(mesh):
     """`place` and `replicate` copy, even on the device that holds the original."""
     state = _state()
@@ -205,7 +198,6 @@ def test_a_leaf_that_was_not_placed_costs_a_compilation(mesh):
     assert carry[0].sharding.spec == PartitionSpec()
 
 
-@pytest.mark.slow
 def test_data_and_keys_of_all_kinds_are_placed(mesh, key):
     """Shards are split by worker, and typed keys of any implementation are replicated unchanged."""
     data = devices.place_data(trajectories.make_data("float64"), mesh)
@@ -258,7 +250,6 @@ def test_errors_name_the_argument_its_value_and_what_it_may_be(call, error, mess
         call(mesh)
 
 
-@pytest.mark.slow
 def test_cpu_devices_are_requested_before_jax_starts():
     """Requesting the same number again after JAX has started is allowed."""
     code = """
@@ -277,7 +268,6 @@ devices.request_cpu_devices(3)
     assert done.stdout.strip() == "3", done.stderr
 
 
-@pytest.mark.slow
 def test_programs_that_need_float64_start_on_the_cpu():
     """They ignore other devices unless the user chooses one."""
     code = "import jax; from elastic_jax import devices; devices.use_float64_on_cpu(); "

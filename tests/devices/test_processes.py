@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 from commands import with_test_modules
 
-pytestmark = pytest.mark.slow
 NUM_PROCESSES = 2
 DTYPE = "float64"
 

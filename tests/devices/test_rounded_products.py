@@ -6,9 +6,9 @@ import jax
 import jax.numpy as jnp
 import pytest
 import trajectories
+from in_ci import partly_in_ci
 from jax import lax
 from jax.extend.core import primitives
-from quick import some
 
 from elastic_jax import algorithms, metrics, oracles, problems, run
 from elastic_jax._core.jax_internals import equations
@@ -65,7 +65,6 @@ def difference(function, kind):
     return [float(jnp.max(jnp.abs(a - b)) / jnp.max(jnp.abs(b))) for a, b in zip(found, expected, strict=True)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", DIGITS)
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "nonconvex_logistic", "log_cosh"])
 def test_analytic_problems_are_exact(name, kind):
@@ -84,7 +83,6 @@ def test_analytic_problems_are_exact(name, kind):
     assert max(difference(everything, kind)) < 1e-6
 
 
-@pytest.mark.slow
 def test_rounding_shows_in_a_network():
     """Negative control."""
     problem = problems.problem("mlp").build(num_workers=2)
@@ -92,7 +90,6 @@ def test_rounding_shows_in_a_network():
     assert max(difference(lambda: problem.objective(params, problem.data), "bfloat16")) > 1e-5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", DIGITS)
 def test_a_correct_run_violates_no_check(kind, as_users_run):
     """This covers the descent lemma and all other checks of every step."""
@@ -115,7 +112,7 @@ def test_a_correct_run_violates_no_check(kind, as_users_run):
     assert [each.id for each in verdicts if each.verdict == "violated"] == []
 
 
-@pytest.mark.parametrize("variant", some(trajectories.VARIANTS))
+@pytest.mark.parametrize("variant", partly_in_ci(trajectories.VARIANTS))
 def test_no_variant_rounds_outside_the_network(variant, key):
     """For a loss without products, every remaining product names a precision."""
 

@@ -23,7 +23,6 @@ import numpy as np
 import pytest
 from commands import with_test_modules
 
-pytestmark = pytest.mark.slow
 NUM_PROCESSES = 2
 NUM_WORKERS = 4
 VARIANTS = {

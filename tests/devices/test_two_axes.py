@@ -11,7 +11,7 @@ import pytest
 from flax import nnx
 from jax.sharding import AxisType, Mesh, PartitionSpec
 from laws import majority_vote_sgd
-from laws.cases import COMBINED, DEFAULTS
+from laws.cases import DEFAULTS, OF_VARIANTS, combined, variant_of
 from trajectories import FIRST_OF_FAMILIES
 
 from elastic_jax import algorithms, base, devices, metrics, oracles, run
@@ -62,20 +62,15 @@ def on(mesh, case):
     return trained(case.build(oracle), PARAMS, DATA, mesh, num_steps=20)
 
 
-def named(cases, in_ci=()):
-    return [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * (case.name in in_ci)) for case in cases]
+@functools.lru_cache(maxsize=4)
+def on_one_device(case):
+    return on(None, case)
 
 
-OWN = Case("a user's variant", majority_vote_sgd)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", named([*DEFAULTS, *COMBINED, OWN], FIRST_OF_FAMILIES))
-def test_two_axes_give_the_trajectory_of_one_device(case):
-    """Law 8 on a 2 x 2 mesh, for every variant with its defaults and with its parts; no large array is whole."""
-    if case.refusal():
-        pytest.skip(case.refusal())
-    split, alone = on(mesh_of(2, 2), case), on(None, case)
+def check_on_two_axes(case):
+    """Law 8 on a 2 x 2 mesh; no large array is whole."""
+    print(case.name)
+    split, alone = on(mesh_of(2, 2), case), on_one_device(case)
     assert_same_destination(split, alone, PARAMS, 1e-9)
     np.testing.assert_allclose(split.history["apart"][1], alone.history["apart"][1], rtol=1e-7, atol=1e-25)
     large = [leaf for leaf in jax.tree.leaves(split.state) if leaf.shape[-2:] == (2, 2048)]
@@ -83,12 +78,46 @@ def test_two_axes_give_the_trajectory_of_one_device(case):
     assert max(leaf.addressable_shards[0].data.shape[-1] for leaf in large) <= 1024
 
 
-@pytest.mark.slow
+@functools.cache
+def chosen():
+    """Return few cases that have every variant and every value of an argument."""
+    values = {case: labels for name in OF_VARIANTS for case, labels in combined(name).items()}
+    missing, found = set().union(*values.values()), []
+    while missing:
+        variants = set(map(variant_of, found))
+        found.append(max(values, key=lambda case: (len(values[case] & missing), variant_of(case) not in variants)))
+        missing -= values[found[-1]]
+    variants = set(map(variant_of, found)) - {*FIRST_OF_FAMILIES}
+    return {*found, *(case for case in DEFAULTS if case.name not in variants)}
+
+
+@pytest.mark.parametrize(
+    ("variant", "is_chosen"),
+    [
+        *(
+            pytest.param(name, True, id=name, marks=[pytest.mark.ci] * (name in FIRST_OF_FAMILIES))
+            for name in OF_VARIANTS
+        ),
+        *(pytest.param(name, False, id=f"{name}, other cases", marks=pytest.mark.full) for name in OF_VARIANTS),
+    ],
+)
+def test_two_axes_give_the_trajectory_of_one_device(variant, is_chosen):
+    cases = [case for case in (OF_VARIANTS[variant][0], *combined(variant)) if (case in chosen()) == is_chosen]
+    assert cases or not is_chosen
+    for case in cases:
+        check_on_two_axes(case)
+
+
+def test_two_axes_give_it_for_a_users_variant():
+    check_on_two_axes(Case("a user's variant", majority_vote_sgd))
+
+
+@pytest.mark.parametrize("variant", FIRST_OF_FAMILIES)
 @pytest.mark.parametrize("shape", [(1, 4), (4, 1), (1, 3)], ids=str)
-@pytest.mark.parametrize("case", named(case for case in DEFAULTS if case.name in FIRST_OF_FAMILIES))
-def test_other_meshes_give_it_too(case, shape):
+def test_other_meshes_give_it_too(variant, shape):
     """One group; one axis, on which few active workers share all devices; devices that divide nothing."""
-    assert_same_destination(on(mesh_of(*shape), case), on(None, case), PARAMS, 1e-9)
+    case = OF_VARIANTS[variant][0]
+    assert_same_destination(on(mesh_of(*shape), case), on_one_device(case), PARAMS, 1e-9)
 
 
 def operations(mesh, variant):
@@ -101,7 +130,6 @@ def operations(mesh, variant):
     return jax.jit(lambda *given: algorithm.step(*given)[0]).lower(key, state, data).compile().cost_analysis()["flops"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 1), (2, 2), (1, 4)], ids=str)
 @pytest.mark.parametrize("variant", [parameter_server_sgd, algorithms.variant("swarm_sgd"), local_sgd])
 def test_no_device_repeats_the_work_of_another(variant, shape):
@@ -189,7 +217,6 @@ MODELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(2, 2), (1, 4), (4, 1)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_that_declares_its_partitioning_trains_with_it(name, shape):
@@ -208,7 +235,6 @@ def test_a_model_that_declares_its_partitioning_trains_with_it(name, shape):
     assert held == [(rows, part, 128), (rows, 128, part)] * 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", [local_sgd, parameter_server_sgd])
 def test_a_model_that_was_created_under_the_mesh_trains_under_it(variant):
     """Nnx wants `jax.set_mesh` for a model that declares its partitioning, and a loss may constrain its activations."""
@@ -231,7 +257,6 @@ def test_a_model_that_was_created_under_the_mesh_trains_under_it(variant):
         assert_same_destination(split, on(None, on_host), on_host, 1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"strategy": "vmap"}, {"strategy": "map"}, {"strategy": "unrolled", "chunk": 1}])
 def test_every_strategy_works_on_two_axes(options):
     def on(mesh):
@@ -241,7 +266,6 @@ def test_every_strategy_works_on_two_axes(options):
     assert_same_destination(on(mesh_of(2, 2)), on(None), PARAMS, 1e-9)
 
 
-@pytest.mark.slow
 def test_parameters_in_bfloat16_differ_by_less_than_their_rounding_does():
     """Sums over examples are rounded in another order, so the measure is the distance from float32."""
 
@@ -287,7 +311,6 @@ MODEL_PROBLEMS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", [outer_optimizer_sgd, parameter_server_sgd])
 @pytest.mark.parametrize("name", MODEL_PROBLEMS)
 def test_networks_take_the_same_steps_on_two_axes(name, variant):
@@ -301,7 +324,6 @@ def test_networks_take_the_same_steps_on_two_axes(name, variant):
     assert_same_destination(on(mesh_of(2, 2))[0], alone, params, 1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [None, (2, 2)], ids=str)
 def test_donated_parameters_are_gone_in_the_first_step_and_change_nothing(shape, tmp_path):
     """Also when the run resumes, and if one array is in the tree twice."""

@@ -52,7 +52,6 @@ def course(losses, awaited=1.0):
     return Course(losses, losses, losses, np.full_like(losses, awaited)).as_result(np.arange(losses.shape[1]))
 
 
-@pytest.mark.slow
 def test_a_course_is_what_steps_one_by_one_are():
     """Measurements follow the first step that ends at or after a given time, for all seeds, with gradients and K."""
     clock = clocks.per_worker(clocks.constant(), (1.0, 1.7, 0.6))
@@ -169,7 +168,6 @@ class TestMethods:
         assert best((0.1, 0.2), (np.inf, 3.0)) == 0.2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "config", "lines"),
     [(adasync_against_fixed, ADASYNC, 3 * 2 * 5), (asynchronous_methods_in_time, METHODS, 2 * 2 * 6)],

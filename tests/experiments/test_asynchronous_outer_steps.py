@@ -39,7 +39,6 @@ def test_claims_follow_the_losses(losses, failing):
     assert {number for number, each in enumerate(claims) if not each.holds} == failing
 
 
-@pytest.mark.slow
 def test_inner_optimisers_are_new_in_every_round():
     """With one worker, both methods take the same steps, whose rate depends on the step of the server."""
     problem = quadratic.build(num_workers=1, noise=0.0)
@@ -79,7 +78,6 @@ def test_all_settings_use_equally_many_gradients():
         assert algorithm.num_workers == (1 if setting.method == experiment.NEVER_STALE else 4)
 
 
-@pytest.mark.slow
 def test_clusters_are_around_unit_vectors():
     """The classes have equally many, and an example is closest to one of its own."""
     dataset = clusters.build(num_examples=2000, num_test=100, dim=64, num_classes=2, clusters_per_class=3, seed=0)

@@ -44,7 +44,6 @@ def test_a_graph_has_the_zeta_of_its_curve(zeta):
     assert topologies.norm_of_deviations(Way("gossip", 1, zeta=zeta).matrix(8)) == pytest.approx(zeta)
 
 
-@pytest.mark.slow
 def test_the_step_size_drops_after_epochs_100_and_150_and_weights_decay():
     sgd = cooperative_figures.optimizer(error_floors.SIZES["paper"], 0.4, 49)
 
@@ -57,7 +56,6 @@ def test_the_step_size_drops_after_epochs_100_and_150_and_weights_decay():
     np.testing.assert_allclose(sizes, np.repeat([0.4, 0.4, 0.04, 0.004], 50 * 49), rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_tiny_version_trains_and_is_written(tmp_path):
     """A weak pull leaves the anchor at the start, while the workers learn; in the first step both have one loss."""
     runs = {"network_periods": (), "network_zetas": (0.33,), "network_pulls": (0.001,), "problems": ()}
@@ -104,7 +102,6 @@ def failing(script, config, results):
     return [each.claim for each in script.claims(results, config) if not each.holds]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("script", "num_claims"), [(error_floors, 11), (error_runtime_trade_off, 16)])
 def test_the_published_curves_pass_and_are_all_drawn(script, num_claims, tmp_path, monkeypatch):
     config, results = made_up(script, tmp_path, monkeypatch)
@@ -118,7 +115,6 @@ def test_the_published_curves_pass_and_are_all_drawn(script, num_claims, tmp_pat
         figures.save(figure, tmp_path / "figure.png")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("curve", "key", "factor", "expected"),
     [
@@ -139,7 +135,6 @@ def test_a_curve_that_misses_is_named(curve, key, factor, expected, tmp_path, mo
     ] == expected
 
 
-@pytest.mark.slow
 def test_an_anchor_that_keeps_up_at_the_edge_of_stability_fails_in_size_and_in_order(tmp_path, monkeypatch):
     def change(name, found):
         return found | {"anchor": found["workers"] + 1e-6} if name == "a = 0.2222" else found
@@ -169,7 +164,6 @@ def test_minutes_in_the_figure_are_the_published_ones():
         assert ours == pytest.approx(run_time_by_period.their_minutes(0.04, period), abs=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_simulated_seconds_predict_the_published_run_times(tmp_path):
     config = run_time_by_period.Config(periods=(4,))
@@ -181,7 +175,6 @@ def test_simulated_seconds_predict_the_published_run_times(tmp_path):
     assert [each.holds for each in run_time_by_period.claims(slower, config)] == [False, False]
 
 
-@pytest.mark.slow
 def test_the_bits_are_those_of_vgg_16():
     images, labels = np.zeros((2, 32, 32, 3), np.uint8), np.zeros(2, np.int32)
     cifar = data.load("digits")._replace(

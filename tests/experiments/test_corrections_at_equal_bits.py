@@ -62,7 +62,6 @@ def test_a_correction_pays_or_does_not(gap, holds):
     assert claims[0].measured == pytest.approx(0.1 / gap, rel=1e-6)
 
 
-@pytest.mark.slow
 def test_all_ways_spend_what_their_messages_cost(tmp_path):
     """Check the copies of the parameters that a worker sends per step, and the seconds on both networks."""
     config = dataclasses.replace(CONFIG, exponents=(3,), num_splits=1)

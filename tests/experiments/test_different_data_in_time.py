@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import numpy as np
-import pytest
 
 from experiments import different_data_in_time
 from experiments.different_data_in_time import IA2, PLAIN, RINGLEADER, SIZES
@@ -38,7 +37,6 @@ def answered(monkeypatch, run_dir, *, best_of_ia2=SHRINKING, **changed):
     return different_data_in_time.main(CONFIG, size="smoke", run_dir=run_dir)
 
 
-@pytest.mark.slow
 def test_claims_follow_the_numbers(monkeypatch, tmp_path):
     answer = answered(monkeypatch, tmp_path / "right")
     assert all(claim.holds for claim in answer.claims)

@@ -73,7 +73,6 @@ class TestElasticConstants:
         assert not self.judge(height=1.2)["largest B_t / declared"]
         assert self.judge(height=1.003)["largest B_t / declared"]
 
-    @pytest.mark.slow
     def test_training_is_measured_in_every_step(self, tmp_path):
         """With lost gradients, B is 0 in the first step; M² and losses are measured in every step."""
         config = elastic_constants_in_training.Config(
@@ -124,7 +123,6 @@ class TestHowBScales:
         assert self.judge(scale=0.5, problem="noise") == [True, False, True]
         assert self.judge(alpha=1.0) == [True, True, False]
 
-    @pytest.mark.slow
     def test_what_is_measured_is_what_messages_lack(self):
         """Equal gradients and messages one step late: ‖x - v‖ = α (n - 1) / n exactly, which is declared."""
         config = how_b_scales.Config(num_workers=4, dim=3, num_seeds=2, num_steps=4)
@@ -186,7 +184,6 @@ def fake_floors(config, problem, method, step_size, *, fails_at=(), calls):
     return {"floor": floor * noisy([1.0])[:, 0], "average": floor * noisy([1.0])[:, 0], "start": np.asarray(5.0)}
 
 
-@pytest.mark.slow
 def test_an_interrupted_experiment_goes_on_where_it_was(tmp_path, monkeypatch):
     """After Ctrl-C in the third of four runs, the same command runs the third and fourth and completes the answer."""
     config, calls = speed_up_in_n.SIZES["smoke"], []
@@ -210,7 +207,6 @@ def test_an_interrupted_experiment_goes_on_where_it_was(tmp_path, monkeypatch):
     assert (tmp_path / "table.md").read_text().count("|\n") == 2 + 2
 
 
-@pytest.mark.slow
 def test_b_is_set_against_its_law_from_end_to_end(tmp_path, monkeypatch):
     """Tables, points and figure of all sweeps of the small size, with runs that keep the law."""
 
@@ -237,7 +233,6 @@ def test_b_is_set_against_its_law_from_end_to_end(tmp_path, monkeypatch):
     assert len((tmp_path / "table.md").read_text().splitlines()) == 2 + len(scaling_laws.sweeps()) + 2
 
 
-@pytest.mark.slow
 def test_constants_in_training_are_judged_from_end_to_end(tmp_path, monkeypatch):
     """Tables, points and figure of all relaxations, with runs in which B follows M."""
 

@@ -42,7 +42,6 @@ def coverage(found, truth):
     return np.mean([(band.low <= truth) & (truth <= band.high) for band in found])
 
 
-@pytest.mark.slow
 def test_bands_hold_the_truth_as_often_as_they_say(samples):
     """The coverage is 95 %, slightly less for skewed samples; simultaneous bands cover all values at once."""
     assert 0.91 <= coverage([bands.of_mean(values) for values in samples], 1.0) <= 0.98
@@ -173,7 +172,6 @@ def simulated(curvature, num_workers, step_size, delay, seed=0, num_steps=200_00
 
 
 @pytest.mark.parametrize(("num_workers", "delay"), [(1, 3), (3, 0), (3, 4)])
-@pytest.mark.slow
 def test_late_messages_have_the_predicted_floor(num_workers, delay):
     """Against a simulation worker by worker; 200,000 steps leave 2 %. The floor of another delay is 10 % away."""
     coordinates = (np.array([0.5]), np.array([1.0]))
@@ -198,7 +196,6 @@ def test_floors_that_are_known_in_closed_form():
         noise_floors.late((curvatures, variances), num_workers=4, step_size=0.5, delay=8)
 
 
-@pytest.mark.slow
 def test_a_server_has_the_predicted_floor():
     """Against a simulation of n workers of which any is the next; synchronous SGD's floor is 9 % lower."""
     rng, num_workers, step = np.random.default_rng(1), 4, 0.25
@@ -215,7 +212,6 @@ def test_a_server_has_the_predicted_floor():
     assert predicted > 1.05 * synchronous
 
 
-@pytest.mark.slow
 def test_curvatures_and_noise_at_a_minimum():
     """The trace of the noise is the variance that the problem enumerates; a quadratic's are its own."""
     problem = nonconvex_logistic.build(num_workers=1, dim=4, num_examples=32)
@@ -228,7 +224,6 @@ def test_curvatures_and_noise_at_a_minimum():
     assert own[1].sum() == pytest.approx(4.0)
 
 
-@pytest.mark.slow
 def test_a_linear_problem_has_the_second_moment_it_declares(key):
     """‖a‖² + s² = 1 for any share of noise; without noise in every sample."""
     for noise in (0.0, 0.6, 1.0):
@@ -242,7 +237,6 @@ def test_a_linear_problem_has_the_second_moment_it_declares(key):
         np.testing.assert_allclose(losses[0], problem.objective(views[0], problem.data), rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_problems_side_by_side_do_what_each_does_alone(key):
     alone = {
         name: identical_workers.linear(num_workers=3, dim=4, noise=noise) for name, noise in (("a", 0.0), ("b", 0.5))
@@ -259,7 +253,6 @@ def test_problems_side_by_side_do_what_each_does_alone(key):
     np.testing.assert_allclose(losses, 0.0, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_what_compression_without_memory_loses_shows_against_full_gradients(key):
     """Global parameters follow full gradients exactly, and views stray from them; without compression not."""
     problem = identical_workers.linear(num_workers=2, dim=8, noise=0.0)
@@ -276,7 +269,6 @@ def test_what_compression_without_memory_loses_shows_against_full_gradients(key)
         assert (np.abs(info.views - before[None]).max() > 0.01) == strays
 
 
-@pytest.mark.slow
 def test_ticks_have_room_and_are_plain_numbers():
     """No two labels of a small panel collide; an axis within one decade is labelled, too."""
     with figures.paper():
@@ -402,7 +394,6 @@ def test_ratios_are_paired_by_seed():
     assert (alone.low > 0).all()
 
 
-@pytest.mark.slow
 def test_an_experiment_writes_all_from_its_results(tmp_path):
     """Without its own table, the experiment writes the table of all results."""
 
@@ -451,7 +442,6 @@ def train(problem, data, step_size):
     return run.run(algorithm, problem.init(jax.random.key(1)), data, num_steps=3, key=jax.random.key(2)).params
 
 
-@pytest.mark.slow
 def test_a_step_size_in_the_data_acts_as_a_step_size(problem):
     """With α in the data and a step size of 1, a run equals that with step size α.
 
@@ -514,7 +504,6 @@ def test_an_unused_leaf_is_noticed():
         layers.measure(lambda params, inputs: params[0] * inputs, (jnp.zeros(1), jnp.zeros(1)), jnp.zeros(1))
 
 
-@pytest.mark.slow
 def test_a_network_with_ordered_layers_is_the_same_network():
     """The parameters begin with the first layer and end with the last. Loss and gradients equal those of the tree."""
     tree = resnet.build(num_workers=2, batch_size=1, depth=8, width=2, strategy="map")

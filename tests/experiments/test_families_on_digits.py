@@ -54,7 +54,6 @@ def test_an_accuracy_below_the_goal_is_noticed():
     assert verdicts(row(accuracies=np.array([0.95, 0.8]))) == [False, True]
 
 
-@pytest.mark.slow
 def test_the_figure_and_the_tables_are_written(tmp_path):
     config = families_on_digits.Config(num_evaluations=2)
     families_on_digits.plot([row(), row(bounds=None)], config, tmp_path / "figure.png")
@@ -83,7 +82,6 @@ def test_every_experiment_has_its_sizes_and_a_question():
         experiments.experiment("families_on_digit")
 
 
-@pytest.mark.slow
 def test_scripts_do_not_import_scripts():
     """Code that two scripts need belongs in `experiments.parts`."""
     home, scripts = Path(experiments.__file__).parent, set(experiments.names())

@@ -97,7 +97,6 @@ class TestChangingFloors:
         np.testing.assert_allclose(found.workers, workers, rtol=1e-10)
 
     @pytest.mark.parametrize("name", CHANGING)
-    @pytest.mark.slow
     def test_draws_are_those_of_the_mixing(self, name):
         """The mean and the mean square agree; p is computed from the latter."""
         mixing = CHANGING[name]
@@ -141,7 +140,6 @@ class TestWaysAtEqualBits:
             "MATCHA": 8,
         }
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("kind", ["upload", "all-reduce", "ring", "star", "exponential", "one-peer", "matchings"])
     def test_runs_report_the_bits_of_the_budget(self, kind):
         """The mean over workers matches the budget; the centre of a star sends n - 1 times as much as the others."""
@@ -162,7 +160,6 @@ class TestWaysAtEqualBits:
         assert share.mean() == pytest.approx(1)
         assert share.max() / share.min() == pytest.approx(3 if kind == "star" else 1)
 
-    @pytest.mark.slow
     def test_sizes_have_whole_periods(self):
         for config in local_against_gossip.SIZES.values():
             for kinds, n, budgets, num_steps in (
@@ -191,7 +188,6 @@ def splits(network):
 class TestOneNetwork:
     """One compiled program trains on many splits."""
 
-    @pytest.mark.slow
     def test_every_split_has_every_example_once_and_one_shape(self, network, splits):
         shapes = set()
         for shards in [shards for some in splits.values() for shards in some]:
@@ -213,7 +209,6 @@ class TestOneNetwork:
             for size, labels in zip(shards.sizes, np.asarray(shards.examples[1]), strict=True):
                 np.testing.assert_array_equal(labels, np.resize(labels[: int(size)], len(labels)))
 
-    @pytest.mark.slow
     def test_dissimilarity_is_that_of_the_shards(self, network, splits):
         """Against gradients of the loss on the examples of each worker, without padding; 0 if all have the same."""
         params = network.problem.init(jax.random.key(3))
@@ -231,7 +226,6 @@ class TestOneNetwork:
         same = jax.tree.map(lambda leaf: jnp.stack([leaf[0]] * 2), shards)
         assert one_network.dissimilarity(network, vector, same)[0] == pytest.approx(0, abs=1e-12)
 
-    @pytest.mark.slow
     def test_one_program_trains_on_all_splits_and_judges_x_and_workers(self, network, splits):
         """The program is compiled once, split and seed affect the result, and x is evaluated on all data."""
         algorithm = local_sgd.build(network.problem.oracle, num_workers=2, step_size=0.2, period=4)
@@ -253,7 +247,6 @@ class TestOneNetwork:
         expected = network.problem.objective(params, network.problem.data)
         assert judged["train_loss"] == pytest.approx(float(expected))
 
-    @pytest.mark.slow
     def test_bits_go_to_who_sent_them(self):
         """Five rounds of federated averaging with one of two workers send five copies, only from active workers."""
         problem = quadratic.build(num_workers=2, dim=2)
@@ -356,7 +349,6 @@ class TestLocalAgainstGossip:
         assert judge(distance=1.5, accuracy=0.4, loss=0.8) == [True, True, True, False]
         assert judge(distance=1.5, accuracy=0.4, copies=1.1) == [False, True, True, True]
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("kind", ["all-reduce", "matchings"])
     def test_moments_are_measured_where_they_are_expected(self, kind, tmp_path):
         """A real run with different workers matches the expected moments from the start on."""
@@ -368,7 +360,6 @@ class TestLocalAgainstGossip:
             tolerance = 0.12 if name == "apart" else 0.35
             np.testing.assert_allclose(found[name].mean(), found[f"expected_{name}"], rtol=tolerance)
 
-    @pytest.mark.slow
     def test_all_is_written_from_end_to_end(self, tmp_path, monkeypatch):
         """Tables, points and figure of the small size, with runs that are as expected."""
         config = dataclasses.replace(
@@ -461,7 +452,6 @@ class TestHeterogeneousShards:
     def test_who_does_not_suffer_is_noticed(self):
         assert len([name for name in self.fails(slope=0.0) if "minus at α" in name]) == 8
 
-    @pytest.mark.slow
     def test_methods_move_x_alike(self):
         """With equal gradients x moves by the effective step size, whichever workers are active."""
 
@@ -477,7 +467,6 @@ class TestHeterogeneousShards:
                 state, _ = step(jax.random.key(number), state, ())
             np.testing.assert_allclose(algorithm.global_params(state), -3 * self.CONFIG.step_size, rtol=1e-6)
 
-    @pytest.mark.slow
     def test_all_is_written_from_end_to_end(self, tmp_path, monkeypatch):
         """Table, points and figure of the small size, with losses as above."""
         results = self.results()

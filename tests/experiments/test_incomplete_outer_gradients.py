@@ -13,7 +13,6 @@ from experiments.incomplete_outer_gradients import LOST, PRETRAINED, PRUNED, Set
 from experiments.parts.experiment import Results
 
 
-@pytest.mark.slow
 def test_a_message_is_lost_whole_or_not_at_all():
     """Messages are lost with the given probability, and arrive unchanged otherwise."""
     message = {"a": jnp.arange(1.0, 4.0), "b": jnp.ones(2)}
@@ -50,7 +49,6 @@ def test_little_is_lost_if_the_whole_band_says_so(factor, holds):
     assert "(published: 1.021)" in claim.claim
 
 
-@pytest.mark.slow
 def test_all_is_written_and_what_was_trained_is_kept(tmp_path, as_users_run, monkeypatch):
     """Settings with equal pretraining share their starting point."""
     config = dataclasses.replace(

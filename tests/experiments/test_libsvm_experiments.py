@@ -70,7 +70,6 @@ def test_proxskip_must_be_within_11_percent_with_their_coins_and_within_the_spre
     assert verdicts(proxskip_rounds, [row]) == np.repeat(holds, 5).tolist()
 
 
-@pytest.mark.slow
 def test_the_rounds_of_proxskip_are_those_of_its_algorithm_1():
     config = proxskip_rounds.Config(num_workers=2, condition_number=10, mean_period=3, num_steps=53, num_seeds=2)
     found = proxskip_rounds.train(config, (FEATURES, LABELS))["gap"]
@@ -94,7 +93,6 @@ def test_the_rounds_of_proxskip_are_those_of_its_algorithm_1():
         np.testing.assert_allclose(gap - gap[0], np.array(losses[: len(gap)]) - losses[0], atol=1e-14)
 
 
-@pytest.mark.slow
 def test_a_job_of_fedbuff_takes_one_half_normal_time_for_every_length():
     workers = jnp.zeros(20_000, jnp.int32)
     draw = jit_fast_compile(clocks.in_a_row(regressions.job_clock(4), 4).draw)
@@ -102,7 +100,6 @@ def test_a_job_of_fedbuff_takes_one_half_normal_time_for_every_length():
     np.testing.assert_allclose([times.mean(), np.mean(times**2)], [(2 / np.pi) ** 0.5, 1], rtol=0.04)
 
 
-@pytest.mark.slow
 def test_sparse_gradients_are_those_of_the_problem():
     dense = logistic.build(num_workers=4, dataset=(FEATURES, LABELS), reg=0.1, split="in_order", batch_size=None)
     keys, workers = jax.random.split(jax.random.key(0), 4), jnp.arange(4, dtype=jnp.int32)
@@ -115,7 +112,6 @@ def test_sparse_gradients_are_those_of_the_problem():
         np.testing.assert_allclose(own, other, atol=1e-14)
 
 
-@pytest.mark.slow
 def test_periods_in_one_program_are_local_gradient_descent():
     config, smoothness = local_gd_floors.Config(num_workers=2, periods=(1, 4)), np.sum(FEATURES**2) / 6 / 4
     found = local_gd_floors.descend(config, (FEATURES, LABELS), np.array([4, 8]))["gaps"]
@@ -130,7 +126,6 @@ def test_periods_in_one_program_are_local_gradient_descent():
     np.testing.assert_allclose(found.ravel() - found[0, 0], np.array(losses) - losses[0], atol=1e-14)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_size_smoke_runs_in_64_bits_without_a_download(name, tmp_path, monkeypatch):
     monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "nothing"))

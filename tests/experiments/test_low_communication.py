@@ -32,7 +32,6 @@ def test_pairs_wait_for_each_other_alone():
     assert three == pytest.approx((3 + 3 + 1) / 3)
 
 
-@pytest.mark.slow
 def test_gradients_take_what_the_clock_says():
     unequal = clocks.per_worker(clocks.constant(), (2.0, 0.5))
     assert round_times.gradients(unequal, num_steps=3, num_workers=2, seed=0).tolist() == [[0.5, 2.0]] * 3
@@ -54,10 +53,7 @@ def trainer():
     return Trainer(config, partial(low.server, config), seed=0)
 
 
-@pytest.mark.parametrize(
-    ("way", "copies"), [(DATA_PARALLEL, 20), (DILOCO, 2), pytest.param(DELAYED, 3.75, marks=pytest.mark.slow)]
-)
-@pytest.mark.slow
+@pytest.mark.parametrize(("way", "copies"), [(DATA_PARALLEL, 20), (DILOCO, 2), (DELAYED, 3.75)])
 def test_ways_are_measured_alike(trainer, way, copies):
     """Methods take equally many gradients, report what they send, and have distance 0 if workers stay equal."""
     own = low.setting(CONFIG, way)

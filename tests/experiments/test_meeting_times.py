@@ -179,7 +179,6 @@ class TestRandomTimes:
         found = in_pairs(meeting_times.asking, EXPONENTIAL, num_workers=n, num_steps=2, span=span, is_exclusive=False)
         assert is_in_band(found, C + M / 2)
 
-    @pytest.mark.slow
     def test_nobody_is_faster_than_computing_or_than_the_link(self):
         """Each worker takes part in two exchanges for each one that it asks for."""
         for exchange in (0.05, 0.5, 5.0):
@@ -383,11 +382,9 @@ class TestExperiment:
         assert len(claims) == 2 + 3 + 10 + 3 * len(self.CONFIG.bandwidths) + 3
         return [claim.claim.split(": ")[0] for claim in claims if not claim.holds]
 
-    @pytest.mark.slow
     def test_claims_hold_where_the_numbers_say_so(self):
         assert self.failing() == []
 
-    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("changed", "expected"),
         [
@@ -414,7 +411,6 @@ class TestExperiment:
         assert bits[0] == 32 * self.CONFIG.num_params
         assert bits[1:] == pytest.approx([bits[0] / 4, bits[0] / 8], rel=1e-4)
 
-    @pytest.mark.slow
     def test_the_library_has_as_many_meetings_and_as_many_seconds(self):
         found = swarm_time_per_batch.library(dataclasses.replace(self.CONFIG, gradients=2400))
         n, steps = self.CONFIG.reference, self.CONFIG.local_steps
@@ -424,7 +420,6 @@ class TestExperiment:
         for name in ("seconds", "seconds_library"):
             assert found[name].mean() == pytest.approx(self.CONFIG.compute_seconds, rel=0.05)
 
-    @pytest.mark.slow
     def test_all_is_written_from_end_to_end(self, tmp_path):
         config = dataclasses.replace(
             self.CONFIG, num_workers=(2, 4), reference=2, batches=12, gradients=48, num_seeds=3

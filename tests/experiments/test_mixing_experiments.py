@@ -173,19 +173,16 @@ def measured():
 class TestWorkersAndMean:
     """Losses at the workers and at their mean use the same samples."""
 
-    @pytest.mark.slow
     def test_the_mean_is_where_the_algorithm_says(self, measured):
         np.testing.assert_allclose(measured["norms"][:, 1], measured["at_mean"], rtol=1e-10)
         np.testing.assert_allclose(measured["losses"][:, 1], measured["objective"], rtol=1e-10)
         np.testing.assert_allclose(measured["losses"][:, 0], measured["loss"], rtol=1e-10)
 
-    @pytest.mark.slow
     def test_they_are_one_right_after_an_averaging_and_nowhere_else(self, measured):
         for name in ("norms", "losses"):
             apart = np.abs(np.diff(measured[name], axis=1)[:, 0]) > 1e-9
             assert apart.tolist() == [False, True, True, False, True, True, False]
 
-    @pytest.mark.slow
     def test_samples_are_those_of_the_step(self):
         """The losses of this problem depend on the samples, and x equals the workers."""
         problem = Images("digits", 1, (2,)).problem(num_workers=2, batch_size=2)
@@ -207,7 +204,6 @@ class TestWorkersAndMean:
 class TestWays:
     """Methods of mixing."""
 
-    @pytest.mark.slow
     def test_effective_step_sizes_are_equal(self):
         """With equal gradients x moves equally far, with and without an anchor."""
 
@@ -347,7 +343,6 @@ class TestErrorFloors:
     def test_no_phase_of_a_period_is_left_out(self, period, expected):
         assert error_floors.due(4, period) == expected
 
-    @pytest.mark.slow
     def test_a_floor_is_measured_where_it_is_predicted(self, tmp_path):
         """A short real run matches the prediction within a third."""
         config = dataclasses.replace(error_floors.SIZES["smoke"], num_steps=3000)
@@ -358,7 +353,6 @@ class TestErrorFloors:
         assert found["mean"].mean() == pytest.approx(found["predicted_mean"], rel=0.33)
         assert found["theorem"] == pytest.approx(0.05**2 * 4)
 
-    @pytest.mark.slow
     def test_all_is_written_from_end_to_end(self, tmp_path, monkeypatch):
         """Tables, points and figure of the small size, with runs that are as predicted."""
 
@@ -440,7 +434,6 @@ class TestTradeOff:
             assert all(config.block % period == 0 for period in config.periods)
             assert np.gcd(config.every, config.block) == 1
 
-    @pytest.mark.slow
     def test_losses_are_measured_where_they_are_expected(self, tmp_path):
         """A real run falls to the floor as expected, within the noise."""
         config = dataclasses.replace(error_runtime_trade_off.SIZES["smoke"], num_steps=400)
@@ -459,7 +452,6 @@ class TestTradeOff:
         assert np.isnan(found.low)
         assert bands.of_positive(lambda means: means[0], noisy(np.ones(2))).low < 1
 
-    @pytest.mark.slow
     def test_all_is_written_from_end_to_end(self, tmp_path, monkeypatch):
         """Tables, points and figure of the small size, with losses as on the quadratic."""
 

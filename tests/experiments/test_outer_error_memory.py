@@ -18,7 +18,6 @@ def test_saved_bits_are_those_that_uncompressed_training_needs_for_the_same_loss
     assert experiment.saved(row, full).middle == pytest.approx(40 / 2)
 
 
-@pytest.mark.slow
 def test_all_is_written_and_finished_pieces_are_kept(tmp_path, as_users_run):
     config = dataclasses.replace(experiment.SIZES["smoke"], num_steps=4, num_points=2, num_train=200, num_seeds=2)
     answer = experiment.main(config, size="tiny", run_dir=tmp_path)

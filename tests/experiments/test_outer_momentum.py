@@ -52,7 +52,6 @@ def last_params(trainer, setting, rates):
 class TestTraining:
     """Short real runs."""
 
-    @pytest.mark.slow
     def test_data_parallel_training_is_one_adamw_on_the_mean_gradient(self, trainer):
         """It matches a plain loop, and differs from averaging the steps of one AdamW per worker."""
         problem, optimizer = trainer.problem, optax.adamw(RATES.inner, weight_decay=TINY.weight_decay)
@@ -73,7 +72,6 @@ class TestTraining:
         assert averaged.losses[0] == pytest.approx(losses[0], rel=1e-4)
         assert np.abs(averaged.losses - losses).max() > 1e-3
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("setting", [Setting(NESTEROV, 2), Setting(AVERAGING, 2, "states reset")])
     def test_rates_given_to_the_program_are_those_of_the_optimisers(self, trainer, setting):
         """A run whose algorithm is built with the same rates ends at the same parameters, also if states are reset."""
@@ -91,19 +89,16 @@ class TestTraining:
             wrong = RATES._replace(**{name: 2 * getattr(RATES, name)})
             assert np.abs(last_params(trainer, setting, wrong) - expected).max() > 1e-3
 
-    @pytest.mark.slow
     def test_seeds_and_images_are_apart(self, trainer):
         first, second = (trainer.train(IID, Setting(AVERAGING, 2), RATES, number) for number in (0, 1))
         assert np.abs(first.losses - second.losses).max() > 1e-3
         assert first.loss != first.search_loss
 
-    @pytest.mark.slow
     def test_bits_are_counted_in_copies(self, trainer):
         """Workers average after steps 2 and 4."""
         trained = trainer.train(IID, Setting(AVERAGING, 2), RATES, 0)
         assert trained.copies.tolist() == [0, 1, 0, 1, 0]
 
-    @pytest.mark.slow
     def test_what_is_built_is_what_the_setting_says(self, trainer):
         found = {
             variant: outer_training.build(trainer.problem.oracle, SMALL, Setting(NESTEROV, 50, variant), RATES)
@@ -286,7 +281,6 @@ def test_sizes_fit_together():
         assert len({setting.name for setting in own}) == len(own) == len(set(own))
 
 
-@pytest.mark.slow
 def test_all_is_written_from_end_to_end(tmp_path, monkeypatch):
     """Table, points and figure of the small size, with losses as they should be."""
     expected = points(SMALL)
@@ -348,7 +342,6 @@ def trajectory(algorithm, problem):
     return np.array(found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("baseline", [of_language_models, of_outer_momentum, of_translation])
 def test_the_baseline_has_one_optimiser_for_the_mean_gradient(baseline):
     problem, adam, algorithm = baseline()

@@ -18,7 +18,6 @@ def params():
     return jax.eval_shape(problem.init, jax.random.key(0))
 
 
-@pytest.mark.slow
 def test_each_half_of_a_layer_is_a_stage(params):
     """The embedding, which is also the last layer, is in the first stage."""
     members = {}
@@ -59,7 +58,6 @@ def test_what_prediction_brings_back_is_a_part_of_what_delay_costs():
     assert "(published: 1.36)" in difference.claim
 
 
-@pytest.mark.slow
 def test_all_is_written_and_what_was_trained_is_kept(tmp_path, as_users_run, monkeypatch):
     """The best learning rate without delay is neither the smallest nor the largest that was tried."""
     config = dataclasses.replace(

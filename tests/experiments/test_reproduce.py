@@ -195,7 +195,6 @@ def test_size_smoke_judges_nothing(capsys):
     assert not re.search("FAILS|holds", text)
 
 
-@pytest.mark.slow
 def test_a_change_that_a_claim_cannot_follow_loses_nothing_else(tmp_path):
     def compare(results, _):
         return [results.only(n=64)]
@@ -209,7 +208,6 @@ def test_a_change_that_a_claim_cannot_follow_loses_nothing_else(tmp_path):
         main(swarm_spread.SIZES["small"], size="small", run_dir=tmp_path / "b")
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_the_main_experiment_of_a_paper_runs_with_own_data(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -256,7 +254,6 @@ def test_a_dry_run_allows_for_the_memory_that_jax_takes_and_shows_its_progress(
     assert words in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted({*data.names()} - {"digits"}))
 def test_only_a_dry_run_does_without_a_data_set(name, tmp_path, capsys):
     dry_run.report(lambda: data.dataset.check(data.load(name, tmp_path)), name="it", accelerator="h100")
@@ -274,7 +271,6 @@ def test_random_data_have_the_shapes_of_the_real_ones(name, tmp_path):
     assert [(each.shape, each.dtype) for each in random[1:5]] == [(each.shape, each.dtype) for each in real[1:5]]
 
 
-@pytest.mark.slow
 def test_a_curve_that_lies_under_another_is_named():
     with figures.paper():
         figure, [[axis]] = figures.panels(1, 1, height=2)

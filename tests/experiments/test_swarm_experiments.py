@@ -73,7 +73,6 @@ def test_a_folder_from_before_a_field_was_added_goes_on(tmp_path):
         record.open_folder(tmp_path, augmented, size="tiny")
 
 
-@pytest.mark.slow
 class TestRuns:
     """Both experiments with a few steps of a tiny network."""
 
@@ -125,7 +124,6 @@ class TestRuns:
 class TestTraining:
     """Steps, step sizes and places."""
 
-    @pytest.mark.slow
     def test_step_sizes_that_are_alike_have_worse_ones_on_either_side(self, tmp_path):
         """They are found with α among the data, where a constant gives the same run."""
         config = dataclasses.replace(OTHERS, is_searched=True, num_search_seeds=1)
@@ -142,7 +140,6 @@ class TestTraining:
         alone = swarm_against_others.train(config, problem, program, config.num_seeds)
         assert alone["losses"][-1] == pytest.approx(losses[alike[0]], rel=1e-4)
 
-    @pytest.mark.slow
     def test_a_way_has_the_step_size_that_reaches_most(self, tmp_path, monkeypatch):
         """Among equally good step sizes the most accurate one is used, unless a measured seed fails with it."""
         config = dataclasses.replace(OTHERS, is_searched=True, ways=(LARGE_BATCH, "AD-PSGD", SWARM))
@@ -163,7 +160,6 @@ class TestTraining:
         assert len(measured) == 3 * 3 + 1
         assert {line["n"] for line in lines_of(tmp_path / "points.csv")} == {"4"}
 
-    @pytest.mark.slow
     def test_every_way_takes_as_many_gradients(self):
         problem = swarm_training.build_problem(NETWORK, num_workers=4, seed=0)
         for way in WAYS:
@@ -173,7 +169,6 @@ class TestTraining:
             assert program.num_rounds == 6
             assert program.half_way * active == 4 * 4  # one step after the first meeting
 
-    @pytest.mark.slow
     def test_more_epochs_stretch_the_schedule(self):
         kept = {"highest": 0.4, "warm_up": 0.1}
         short, long = (
@@ -256,7 +251,6 @@ class TestSwarmAgainstOthers:
         assert swarm_against_others.reaching(np.array([0.5, -1.0]), multipliers=(1.0, 2.0)) == 1.0
         assert swarm_against_others.reaching(np.array([-0.5, -1.0]), multipliers=(1.0, 2.0)) == np.inf
 
-    @pytest.mark.slow
     def test_figure_and_points_show_what_was_measured(self, tmp_path):
         results = self.results({SWARM: 59.0})
         with figures.paper():
@@ -324,7 +318,6 @@ class TestQuantisedSwarm:
             "QSGD, 8 bits: accuracy of x minus that of x with exact messages"
         ]
 
-    @pytest.mark.slow
     def test_what_diverges_is_shown_and_loses(self, tmp_path):
         """Its losses are NaN, and its accuracy is that of guessing."""
         diverged = {
@@ -347,7 +340,6 @@ class TestQuantisedSwarm:
         assert quantised_swarm.meetings(bits).tolist() == [0, 1, 1, 2]
         assert quantised_swarm.clocked(config, bits).tolist() == [1.0, 4.5, 5.5, 9.0]
 
-    @pytest.mark.slow
     def test_wrongly_decoded_messages_are_counted_and_no_warning(self, tmp_path, monkeypatch):
         """The running distance is set far too small."""
         narrow = quantised_swarm.compressors.lattice(16, distance=1e-6)

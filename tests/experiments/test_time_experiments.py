@@ -73,7 +73,6 @@ def swept_and_plain():
     return variable_step_size.build_problem(STEPS), STEPS.problem(variable_step_size.grey(data.load("digits")))
 
 
-@pytest.mark.slow
 class TestRuns:
     """All three experiments in tiny sizes."""
 
@@ -106,7 +105,6 @@ class TestRuns:
 class TestTrainingInTime:
     """Paths match a plain loop, and curves are interpolated correctly."""
 
-    @pytest.mark.slow
     def test_a_path_is_a_run(self, problem):
         algorithm = algorithms.variant("k_async_sgd").build(problem.oracle, num_workers=3, step_size=0.1)
         params, keys = problem.init(jax.random.key(0)), jax.random.split(jax.random.key(1), 2)
@@ -149,7 +147,6 @@ class TestSlowAndStaleTime:
 
     CONFIG = slow_and_stale_time.Config(num_updates=1000, num_workers=(2, 10, 50), awaited=(1, 10, 20))
 
-    @pytest.mark.slow
     def test_seconds_are_those_of_the_recorded_schedule(self):
         schedule = schedules.k_async(4, 2, clock=clocks.pareto(2.0))
         keys = jax.random.split(jax.random.key(3), 2)
@@ -283,7 +280,6 @@ class TestErrorAgainstTime:
         found = [error_against_time.expected_seconds(self.CONFIG, way) for way in (SYNC, K_ASYNC, K_BATCH, ASYNC)]
         np.testing.assert_allclose(found, [2.7179, 0.6345, 0.5, 0.125], atol=1e-4)
 
-    @pytest.mark.slow
     def test_the_minimum_is_one(self):
         config = dataclasses.replace(ERRORS, reg=0.1)
         problem = config.problem(data.load("digits"))
@@ -307,7 +303,6 @@ class TestVariableStepSize:
         digits = data.load("digits")
         np.testing.assert_allclose(variable_step_size.grey(digits).test_inputs, digits.test_inputs[..., 0])
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("way", [FIXED, VARIABLE])
     def test_a_step_size_among_the_data_is_one_of_the_algorithm(self, way, swept_and_plain):
         problem, plain = swept_and_plain
@@ -362,7 +357,6 @@ class TestVariableStepSize:
         found = failing(variable_step_size.claims(self.runs(LEVELS, rises=(0.0, 0.05)), self.CONFIG))
         assert [claim for claim in found if "rises" in claim]
 
-    @pytest.mark.slow
     def test_the_table_and_the_record(self, runs):
         _, config, folder, _ = runs[2]
         table = (folder / "table.md").read_text(encoding="utf-8").splitlines()

@@ -136,7 +136,6 @@ def test_times_of_iterations_are_means_over_steps_and_workers():
     assert half == pytest.approx((plain + none) / 2)
 
 
-@pytest.mark.slow
 def test_figures_tables_and_points_are_written(tmp_path):
     for name, module, results, config in (
         ("first", error_feedback, compressed({SYNC: 0.5, 4: 0.1}), SHARED),

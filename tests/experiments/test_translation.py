@@ -42,7 +42,6 @@ def model(*, is_tied=True):
 SOURCES = sequences.reversal(num_test=50).test_inputs
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_tied", [True, False])
 def test_decoding_is_the_argmax_of_the_whole_model_step_by_step(is_tied):
     """The reference has no caches or loops on the device; groups of 16 leave a remainder of 2."""
@@ -59,7 +58,6 @@ def test_decoding_is_the_argmax_of_the_whole_model_step_by_step(is_tied):
     assert len(np.unique(found, axis=0)) > 10
 
 
-@pytest.mark.slow
 def test_a_translation_does_not_depend_on_its_group():
     """Others end earlier or later; some never do. Without ends the test above would not have seen what they do."""
     params, module = model(is_tied=False)
@@ -71,7 +69,6 @@ def test_a_translation_does_not_depend_on_its_group():
     assert decoding.greedy(params, SOURCES[:0], module=module, max_length=9).shape == (0, 9)
 
 
-@pytest.mark.slow
 def test_wrong_arguments_of_decoding_are_named():
     params, module = model()
     for wrong, error, message in (
@@ -181,7 +178,6 @@ def test_what_a_way_costs_is_read_off_its_scores(other, failing):
     assert not claims(both[0], source=SOURCE | {"bleu": 21.0})[0].holds
 
 
-@pytest.mark.slow
 def test_all_is_written(tmp_path):
     config = translation.Config(corpus=translation.REVERSAL)
     results = Results([trained(LARGE_BATCH), trained("other"), SOURCE])
@@ -222,7 +218,6 @@ def users_rules():
         yield
 
 
-@pytest.mark.slow
 def test_every_way_takes_as_many_gradients(users_rules):
     """The number of steps depends on how many workers are active in each."""
     problem = translation.build_problem(TINY, translation.load(TINY))
@@ -267,7 +262,6 @@ def test_only_the_swarm_without_quantiser_has_more_gradients():
     assert len(translation.settings(dataclasses.replace(config, ways=TINY.ways))) == 2
 
 
-@pytest.mark.slow
 def test_large_batch_adam_is_adam_on_the_mean_gradient(key, users_rules):
     """Three steps by hand, with the schedule of the configuration."""
 
@@ -292,7 +286,6 @@ def test_large_batch_adam_is_adam_on_the_mean_gradient(key, users_rules):
     assert np.all(x != 0)
 
 
-@pytest.mark.slow
 def test_a_run_is_kept_and_shows_what_it_translates(tmp_path, monkeypatch, users_rules):
     """The second run trains nothing; the answer contains sentences, references and translations."""
     answer = translation.main(TINY, size="tiny", run_dir=tmp_path / "run")

@@ -24,7 +24,6 @@ def chunks():
     return assigned_runs.chunks("digits", num_workers=10, batch_size=ALL, reg=0.1, num_seeds=2, seed=0)
 
 
-@pytest.mark.slow
 def test_workers_hold_equal_chunks_of_one_label_each(chunks):
     """Each worker holds about 142 of 1,440 digits, even ones first, then odd ones; seeds have different orders."""
     features, labels = chunks.data.examples
@@ -34,7 +33,6 @@ def test_workers_hold_equal_chunks_of_one_label_each(chunks):
     assert not np.array_equal(features[0, 0], features[1, 0])
 
 
-@pytest.mark.slow
 def test_runs_are_those_of_the_schedule(chunks):
     """Delays sum to T (n - b), and the result for a step size does not depend on the others in the same program."""
     own = assigned_runs.schedule("random", "exponential", num_workers=10, num_awaited=3)
@@ -49,7 +47,6 @@ def test_runs_are_those_of_the_schedule(chunks):
     np.testing.assert_allclose(alone.norms_sq[:, 0], both.norms_sq[:, 1], rtol=1e-4)
 
 
-@pytest.mark.slow
 def test_equal_weights_have_no_floor_and_unequal_ones_do(chunks):
     speeds = np.array(assigned_runs.speeds(10))
     assert np.all(assigned_runs.biased(chunks, np.full(10, 0.1)) < 1e-8)
@@ -128,7 +125,6 @@ def test_lower_ends_hold_together_on_one_side():
     assert who_computes_next.one_sided(2) == pytest.approx(bands.LEVEL)
 
 
-@pytest.mark.slow
 def test_the_table_the_figure_and_the_points_are_written(tmp_path, monkeypatch):
     """Runs and floors are planted."""
 

@@ -1,39 +1,38 @@
-"""Every registered variant with its defaults, with each of its parts, and at its limit. None is listed by name."""
+"""Every registered variant with its defaults, with each of its parts, and at its limit. None is listed by name.
 
+No algorithm is built before a test runs.
+"""
+
+import functools
+from collections import Counter
 from types import SimpleNamespace
 
-from elastic_jax import algorithms, presets
+import jax
+import pytest
+
+from elastic_jax import algorithms, laws, presets
 from elastic_jax._core import usual_names
 from elastic_jax.laws import settings
 from elastic_jax.laws.cases import Case, at_its_limit, of_module
 
-
-def of_presets():
-    """Yield each preset with its defaults."""
-    for name, preset in usual_names.presets().items():
-        module = SimpleNamespace(build=getattr(presets, name), State=algorithms.variant(preset.variant).State)
-        yield Case(f"presets.{name}", module)
-
-
-def thinned(cases, every):
-    """Yield each value of an argument with one in `every` of the variants that take it; variants take turns."""
-    alike = {}
-    for case in cases:
-        if not case.is_default and "step_size" not in case.arguments:
-            alike.setdefault(case.name.partition("(")[2], []).append(case)
-    for place, same in enumerate(alike.values()):
-        step = 16 if "optimizer" in same[0].arguments else every  # all variants take one
-        yield from same[place % min(step, len(same)) :: step]
+OF_VARIANTS = {name: list(of_module(name, module)) for name, module in algorithms.variants().items()}
+SINGLE = [case for cases in OF_VARIANTS.values() for case in cases]
+"""Cases in which at most one argument differs from its default."""
+DEFAULTS = [case for case in SINGLE if case.is_default]
+LIMITS = [case for name, module in algorithms.variants().items() for case in at_its_limit(name, module)]
+PRESETS = [
+    Case(f"presets.{name}", SimpleNamespace(build=getattr(presets, name), State=algorithms.variant(each.variant).State))
+    for name, each in usual_names.presets().items()
+]
 
 
-def _in_turn(cases):
-    """Return one in eighteen of the variants that take an argument, for every fourth argument."""
-    alike = {}
-    for case in cases:
-        alike.setdefault(case.name.partition("(")[2], []).append(case)
-    return {
-        case for place, same in enumerate(alike.values()) if place % 4 == 0 for case in same[place % len(same) :: 18]
-    }
+def variant_of(case):
+    return case.name.partition("(")[0]
+
+
+def value_of(case):
+    """Return a label such as "period=3)", which is the same for all variants; "" for defaults and presets."""
+    return case.name.partition("(")[2]
 
 
 def _promises(case):
@@ -43,38 +42,95 @@ def _promises(case):
     return has_bound, case.loses_mass, case.is_adaptive, case.build().update_rule
 
 
-def _together(cases, place):
-    """Return fewer cases of one variant, in which each value of its own arguments still meets the same laws.
+@functools.cache
+def combined(variant):
+    """Return {case: its labels}: few cases of a variant, in which each value of its arguments meets the same laws.
 
-    Optimisers and step sizes rule out most laws. Variants take turns with them, by their `place`.
+    Optimisers and step sizes rule out most laws. Variants take turns with them.
     """
-    combined = []
-    for case in (case for case in cases if case.is_plain and not case.is_default):
+    found = []
+    for case in (case for case in OF_VARIANTS[variant] if case.is_plain and not case.is_default):
         promises = _promises(case)
-        for number, (other, its_promises) in enumerate(combined):
+        for number, (other, its_promises, values) in enumerate(found):
             if its_promises != promises or case.arguments.keys() & other.arguments.keys():
                 continue
-            name = f"{other.name[:-1]}, {case.name.partition('(')[2]}"
-            both = Case(name, case.module, {**other.arguments, **case.arguments})
+            both = Case(f"{other.name[:-1]}, {value_of(case)}", case.module, {**other.arguments, **case.arguments})
             if both.refusal() is None and _promises(both) == promises:
-                combined[number] = both, promises
+                found[number] = both, promises, {*values, value_of(case)}
                 break
         else:
-            combined.append((case, promises))
-    others = [case for case in cases if not case.is_plain]
-    return [*(case for case, _ in combined), *others[place % max(len(others), 1) :][:1]]
+            found.append((case, promises, {value_of(case)}))
+    others = [case for case in OF_VARIANTS[variant] if not case.is_plain]
+    in_turn = others[list(OF_VARIANTS).index(variant) % max(len(others), 1) :][:1]
+    return {case: values for case, _, values in found} | {case: {value_of(case)} for case in in_turn}
 
 
-_OF_VARIANTS = [list(of_module(name, module)) for name, module in algorithms.variants().items()]
-SINGLE = [case for cases in _OF_VARIANTS for case in cases]
-"""Cases in which at most one argument differs from its default."""
-DEFAULTS = [case for case in SINGLE if case.is_default]
-COMBINED = [case for place, cases in enumerate(_OF_VARIANTS) for case in _together(cases, place)]
-CASES = list(dict.fromkeys([*SINGLE, *COMBINED]))
-LIMITS = [case for name, module in algorithms.variants().items() for case in at_its_limit(name, module)]
-IN_CI = {*DEFAULTS, *COMBINED, *LIMITS}
-"""Cases that `.ci/run` checks; `make check-all` has all."""
-SLOW = ({case for case in CASES if not case.is_default} - _in_turn(SINGLE)) | (set(LIMITS) - {*LIMITS[::16], *DEFAULTS})
-"""Cases that `make test` leaves out."""
-SLOW_RUNS = set(CASES) - set(DEFAULTS[::8])
-"""Cases that `make test` leaves out for laws that compile a program per case."""
+def shared_out(cases):
+    """Return {label: the cases that have this value, in the order in which they are to be tried}.
+
+    A value goes to the variant that has got the fewest so far; values that few variants take are given out first.
+    """
+    alike, load = {}, Counter()
+    for case in cases:
+        if not case.is_default and "step_size" not in case.arguments:
+            alike.setdefault(value_of(case), []).append(case)
+    for same in sorted(alike.values(), key=len):
+        same.sort(key=lambda case: load[variant_of(case)])
+        load[variant_of(same[0])] += 1
+    return alike
+
+
+def once_each(cases, *, always=(), in_ci=()):
+    """Return test parameters, each a list of cases for `check_first`, that have every variant and every value once.
+
+    Args:
+        cases: the whole product. Those that are not chosen are marked `full`.
+        always: cases that are chosen in any case.
+        in_ci: names of further ones, which `.ci/run` checks.
+    """
+    chosen = {case: [case] for case in cases if case in always or case.name in in_ci}
+    for same in shared_out(cases).values():
+        chosen[same[0]] = same
+    for default in DEFAULTS:
+        own = [case for case in chosen if variant_of(case) == default.name]
+        if not own:
+            chosen[default] = [default]
+    return [
+        pytest.param(
+            chosen.get(case, [case]),
+            id=case.name,
+            marks=[pytest.mark.ci] * (case.name in in_ci) + [pytest.mark.full] * (case not in chosen),
+        )
+        for case in cases
+    ]
+
+
+def check_first(law, cases, *, most=3):
+    """Check a law for the first case, or skip with the reasons why it does not apply.
+
+    Then neither its value nor its variant would be covered, so up to `most` cases are tried until one is, and so are
+    the variant's defaults.
+    """
+    reasons = []
+
+    def applies(case):
+        try:
+            if refusal := case.refusal():
+                raise laws.DoesNotApply(refusal)
+            law(case)
+        except laws.DoesNotApply as reason:
+            reasons.append(f"{case.name}: {reason}")
+            return False
+        except Exception as error:
+            error.add_note(f"in the case {case.name}")
+            raise
+        finally:
+            jax.clear_caches()  # programs for many workers are large
+        return True
+
+    if not applies(cases[0]):
+        is_covered = any(map(applies, cases[1:most]))
+        if value_of(cases[0]):
+            applies(OF_VARIANTS[variant_of(cases[0])][0])
+        if not is_covered:
+            pytest.skip("; ".join(reasons))

@@ -1,18 +1,17 @@
-"""The law of cost for every variant and preset, and for each argument with some of the variants that take it."""
+"""The law of cost for every variant, and for each value of an argument with a variant that takes it."""
 
 import inspect
 import math
 from functools import partial
 from types import SimpleNamespace
 
-import jax
 import networkx
 import numpy as np
 import pytest
 
 from elastic_jax import algorithms, clocks, compressors, laws, mixings, schedules, shares, topologies
 from elastic_jax.laws.cases import PARTS, Case
-from laws.cases import DEFAULTS, SINGLE, of_presets, thinned
+from laws.cases import DEFAULTS, PRESETS, SINGLE, check_first, once_each
 
 
 def _sparse(n):
@@ -59,22 +58,9 @@ def _usual():
 
 IN_CI = ("asynchronous_elastic_averaging_sgd", "scaffold_sgd(num_sampled=2)", "fedbuff_sgd(members=random)")
 """A table that is read twice, one that is written once in a round, and one in which any row may be written."""
-NAMED = {case.name: case for case in SINGLE}
-ALL = list(
-    dict.fromkeys([*DEFAULTS, *of_presets(), *thinned([*SINGLE, *_usual()], 6), *(NAMED[name] for name in IN_CI)])
-)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "case", [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * (case.name in IN_CI)) for case in ALL]
-)
-def test_a_step_costs_what_its_active_workers_need(case):
-    if refusal := case.refusal():
-        pytest.skip(refusal)
-    try:
-        laws.law_cost(case)
-    except laws.DoesNotApply as reason:
-        pytest.skip(str(reason))
-    finally:
-        jax.clear_caches()  # programs for many workers are large
+# Only with its defaults is every variant also checked with metrics.
+@pytest.mark.parametrize("cases", once_each([*SINGLE, *_usual(), *PRESETS], always=DEFAULTS, in_ci=IN_CI))
+def test_a_step_costs_what_its_active_workers_need(cases):
+    check_first(laws.law_cost, cases)

@@ -67,7 +67,6 @@ def case(way, period, drift_period, *, counted):
     return laws.Case(way, SimpleNamespace(build=build, State=State), given)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [pytest.param(("mean", 3, 5), marks=pytest.mark.ci), ("mean", 3, 6), ("server", 3, 4)], ids=str
 )
@@ -78,7 +77,6 @@ def test_fields_may_be_shared_with_different_periods(settings):
         law(correct)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "counted", "message"),
     [

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from trees import assert_same
 
 from elastic_jax import (
@@ -66,11 +66,6 @@ def takes(name, *arguments):
     return not inspect.signature(BUILDS[name]).parameters.keys().isdisjoint(arguments)
 
 
-def partly_in_ci(cases, every):
-    """Return the cases as test parameters, of which `.ci/run` takes one in `every`."""
-    return [pytest.param(*case, marks=[pytest.mark.ci] * (place % every == 0)) for place, case in enumerate(cases)]
-
-
 def course(algorithm):
     """Return the last state, and x_{t+1} with the record of each step."""
 
@@ -104,7 +99,6 @@ FURTHER = (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "has_further"),
     partly_in_ci(
@@ -124,7 +118,6 @@ def test_frozen_weights_stay(name, has_further):
     assert np.any(params["trained"][-1] != PARAMS["trained"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [name for name in BUILDS if takes(name, "outer_optimizer", "server_optimizer", "server_step_size")]
 )
@@ -138,7 +131,6 @@ def test_an_outer_adam_does_not_move_entries_without_updates(name):
     np.testing.assert_allclose(params["frozen"][-1][:, ~is_moved], PARAMS["frozen"][:, ~is_moved], rtol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in algorithms.variants() if takes(name, "compressor", "quantizer")])
 def test_live_checks_accept_frozen_weights(name):
     """The compressed message of a frozen leaf is dropped, and no identity is broken by that."""
@@ -180,13 +172,12 @@ WAYS_TO_MOVE = {
 }
 
 
-@pytest.mark.parametrize("way", some(WAYS_TO_FREEZE | WAYS_TO_MOVE))
+@pytest.mark.parametrize("way", partly_in_ci(WAYS_TO_FREEZE | WAYS_TO_MOVE))
 def test_a_leaf_is_frozen_if_it_can_never_move(way):
     optimizer = (WAYS_TO_FREEZE | WAYS_TO_MOVE)[way]
     assert opt_states.fixed(optimizer, PARAMS).updates == (way in WAYS_TO_FREEZE, False)
 
 
-@pytest.mark.slow
 def test_a_rounded_mean_at_the_server_is_noticed(monkeypatch):
     """Negative control."""
     monkeypatch.setattr(servers, "average", lambda weights, rows, _: stacked.weighted_sum(weights, rows))
@@ -194,7 +185,6 @@ def test_a_rounded_mean_at_the_server_is_noticed(monkeypatch):
         test_an_outer_adam_does_not_move_entries_without_updates("presets.fedadam")
 
 
-@pytest.mark.slow
 def test_a_frozen_leaf_that_is_overlooked_is_noticed(monkeypatch):
     """Negative control."""
     right = opt_states.fixed
@@ -252,7 +242,6 @@ def spoiling(build, **given):
     return right._replace(step=type(right.step)(step, **right.step.keywords))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "has_further"), partly_in_ci([(name, more) for more in (True, False) for name in LEAVING], 7)
 )
@@ -273,7 +262,6 @@ def test_nothing_of_an_absent_worker_is_read(name, has_further):
         assert live.exit_status(live.verdicts(checks, clean.history[live.NAME][1])) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in BUILDS if takes(name, "members")])
 def test_a_worker_that_is_never_present_needs_no_data(name):
     """Nor does its schedule-free optimiser count in the parameters to evaluate: all others have the target 3."""
@@ -286,7 +274,6 @@ def test_a_worker_that_is_never_present_needs_no_data(name):
     np.testing.assert_allclose(result.stored_params, result.params, atol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [None, 2])
 def test_the_parameters_to_export_are_not_those_of_a_crashed_worker(seeds):
     """Worker 0 crashes in the first step before it has sent anything, so that its gradient may be NaN."""
@@ -300,7 +287,6 @@ def test_the_parameters_to_export_are_not_those_of_a_crashed_worker(seeds):
     np.testing.assert_allclose(result.stored_params["trained"], result.params["trained"], atol=1e-6)
 
 
-@pytest.mark.slow
 def test_steps_beyond_the_end_of_a_job_are_not_read():
     """Worker 0 takes one local step. The second one, which is computed since another worker takes two, is NaN."""
 
@@ -316,7 +302,6 @@ def test_steps_beyond_the_end_of_a_job_are_not_read():
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves((state.params, info)))
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_only_the_losses_of_active_workers_end_a_run():
     """Also for a variant of one's own, which leaves anything in empty slots."""
@@ -332,7 +317,6 @@ def test_only_the_losses_of_active_workers_end_a_run():
         run.run(right._replace(step=step), PARAMS, jnp.int32(1), **given)
 
 
-@pytest.mark.slow
 def test_an_absent_worker_with_the_weight_0_is_noticed(monkeypatch):
     """Negative control."""
     monkeypatch.setattr(stacked, "only_rows", lambda is_kept, rows: stacked.scale_rows(1.0 * is_kept, rows))
@@ -375,7 +359,6 @@ RENEWING = (
 """Arguments with which optimisers' states are averaged, reset, copied or paused."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "renewing"),
     partly_in_ci([(name, (each,)) for name in BUILDS for each in RENEWING if takes(name, each[0])], 100)
@@ -393,7 +376,6 @@ def test_an_optimiser_gives_the_same_run_with_integers(name, renewing):
     jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, 1e-5, 1e-6), found(int), found(float))
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_only_counts_are_set_to_the_step():
     optimizer = with_numbers(int)
@@ -405,7 +387,6 @@ def test_only_counts_are_set_to_the_step():
     assert all(path.endswith(".count") for path in changed)
 
 
-@pytest.mark.slow
 def test_a_hyper_parameter_that_is_taken_for_a_count_is_noticed(monkeypatch):
     """Negative control."""
     monkeypatch.setattr(opt_states, "split_hyperparams", lambda states, *_: (states, lambda same: same))
@@ -413,7 +394,7 @@ def test_a_hyper_parameter_that_is_taken_for_a_count_is_noticed(monkeypatch):
         test_an_optimiser_gives_the_same_run_with_integers("federated_averaging_sgd", ())
 
 
-@pytest.mark.parametrize("name", some(BUILDS, 8))
+@pytest.mark.parametrize("name", partly_in_ci(BUILDS, 8))
 def test_a_real_argument_can_be_an_integer(name):
     """Both are refused, or the algorithm has the same hyper-parameters, of the same types."""
 

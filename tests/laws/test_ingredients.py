@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, problems, run, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
@@ -65,8 +65,7 @@ def has_keys(optimizer):
     return any(jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) for leaf in jax.tree.leaves(optimizer.init(PARAMS)))
 
 
-@pytest.mark.parametrize("name", some(OPTIMIZERS, every=32))
-@pytest.mark.slow
+@pytest.mark.parametrize("name", partly_in_ci(OPTIMIZERS, every=32))
 def test_every_optax_optimiser_behaves_the_same_in_every_family(name):
     """Workers with equal gradients agree with optax's own loop, unless `init` refuses the optimiser."""
     optimizer = OPTIMIZERS[name]
@@ -113,15 +112,13 @@ def with_wrapper(place, name):
 
 
 @pytest.mark.parametrize(
-    ("place", "name"), some([(each, name) for name in WRAPPERS for each in range(len(FORGETFUL))], 20)
+    ("place", "name"), partly_in_ci([(each, name) for name in WRAPPERS for each in range(len(FORGETFUL))], 20)
 )
-@pytest.mark.slow
 def test_a_schedule_continues_in_every_wrapper(place, name):
     """A rate decreases at its step of the run, even if the optimiser was reset or paused."""
     np.testing.assert_allclose(with_wrapper(place, name)["w"], with_wrapper(place, "bare")["w"], rtol=1e-5)
 
 
-@pytest.mark.slow
 def test_within_multi_steps_a_schedule_counts_updates():
     """With two gradients per update, the rate first changes for the fourth update, in step 7."""
     optimizer = optax.MultiSteps(optax.sgd(ingredients.schedule), every_k_schedule=2).gradient_transformation()
@@ -135,7 +132,6 @@ def test_within_multi_steps_a_schedule_counts_updates():
 NOISY = optax.chain(optax.add_noise(0.1, 0.5, 0), optax.sgd(0.1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("share_schedule", [True, False])
 def test_seeds_and_workers_draw_independent_noise(share_schedule):
     """It also changes after every reset, so that averages over workers and seeds reduce it."""
@@ -174,8 +170,7 @@ MANY = "200 leaves"
 PLANTED = [(family, name) for name in TREES for family in FIRST if name != MANY or family == "local"]
 
 
-@pytest.mark.parametrize(("family", "name"), some(PLANTED, every=25))
-@pytest.mark.slow
+@pytest.mark.parametrize(("family", "name"), partly_in_ci(PLANTED, every=25))
 def test_all_trees_and_formats_can_be_trained_saved_and_resumed(family, name, tmp_path):
     """All workers are equal, so the distance shrinks by 1 - α/2 per step. The tree and its dtypes are kept."""
     module, params = FIRST[family], TREES[name]
@@ -206,7 +201,6 @@ COMPRESSORS = (
 )
 
 
-@pytest.mark.slow
 def test_a_model_can_compute_in_half_precision():
     """Parameters and their averages stay float32."""
 
@@ -220,8 +214,7 @@ def test_a_model_can_compute_in_half_precision():
     np.testing.assert_allclose(found["w"], 3.0, rtol=0.01)
 
 
-@pytest.mark.parametrize("name", some(TREES, every=6))
-@pytest.mark.slow
+@pytest.mark.parametrize("name", partly_in_ci(TREES, every=6))
 def test_all_trees_and_formats_can_be_compressed(name):
     """Every compressor is tested with error feedback."""
     for each in COMPRESSORS:
@@ -238,9 +231,8 @@ KEYS = ("threefry2x32", "rbg", "unsafe_rbg")
 
 @pytest.mark.parametrize(
     ("family", "kind", "is_partitionable"),
-    some([(family, kind, flag) for flag in (False, True) for kind in KEYS[::-1] for family in FIRST], every=24),
+    partly_in_ci([(family, kind, flag) for flag in (False, True) for kind in KEYS[::-1] for family in FIRST], every=24),
 )
-@pytest.mark.slow
 def test_each_seed_is_an_independent_run_for_every_kind_of_key(family, kind, is_partitionable):
     """Seed 1 of three equals the run with its `seed_key`, also if JAX checks for NaNs and mixed types."""
     module, key = FIRST[family], jax.random.key(0, impl=kind)
@@ -255,7 +247,6 @@ def test_each_seed_is_an_independent_run_for_every_kind_of_key(family, kind, is_
     np.testing.assert_allclose(whole.params["w"][1], alone.params["w"], rtol=1e-5)
 
 
-@pytest.mark.slow
 def test_schedule_free_optimisers_are_evaluated_at_their_own_parameters():
     """The measured objective is at optax's `schedule_free_eval_params`, also with several workers."""
     optimizer = optax.chain(optax.clip(10.0), optax.contrib.schedule_free_sgd(0.3))

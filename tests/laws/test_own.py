@@ -27,7 +27,6 @@ FILE = Path(__file__).with_name("majority_vote_sgd.py")
 EXAMPLES = Path(laws.__file__).with_name("examples")
 
 
-@pytest.mark.slow
 def test_a_method_of_signs_obeys_all_laws_that_apply():
     found = laws.check(algorithms.variant(str(FILE)))
     assert [each for each in found if each.verdict == laws.BROKEN] == []
@@ -37,7 +36,6 @@ def test_a_method_of_signs_obeys_all_laws_that_apply():
     assert by_law["bits"].verdict == laws.HOLDS
 
 
-@pytest.mark.slow
 def test_the_remedy_is_named_if_updates_are_not_described(tmp_path):
     text, count = re.subn(r"update_rule=[^\n]*?,? ?(?=\n|\))", "", FILE.read_text(encoding="utf-8"))
     assert count == 1
@@ -47,7 +45,6 @@ def test_the_remedy_is_named_if_updates_are_not_described(tmp_path):
         assert "base.bind(..., update_rule=...)" in broken[law].reason
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("right", "wrong", "law"),
     [
@@ -71,7 +68,6 @@ def test_a_bug_in_a_file_is_reported_with_the_broken_law(right, wrong, law, tmp_
     assert law in last
 
 
-@pytest.mark.slow
 def test_a_file_trains_like_a_registered_variant(tmp_path):
     """Its run can be resumed, and its steps are checked."""
     for steps in (10, 20):
@@ -84,7 +80,6 @@ def test_a_file_trains_like_a_registered_variant(tmp_path):
     assert verdicts["updates"] == "skipped"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scale", "verdict"), [("state.memories", "holds"), ("stacked.scale(0.9, state.memories)", "violated")]
 )
@@ -151,9 +146,8 @@ def build(oracle, *, num_workers, step_size=0.1):
 
 @pytest.mark.parametrize(
     ("age", "status"),
-    [pytest.param("jnp.minimum(state.num_steps, 1)", 0, marks=pytest.mark.slow), ("0 * state.num_steps", 1)],
+    [("jnp.minimum(state.num_steps, 1)", 0), ("0 * state.num_steps", 1)],
 )
-@pytest.mark.slow
 def test_statements_are_checked_for_a_single_file(age, status, tmp_path):
     """The file's staleness determines what a view is missing, so a wrong staleness is a violation."""
     name = f"late_{status}_sgd"
@@ -175,7 +169,6 @@ def test_bounds_are_searched_for_a_single_variant(capsys):
     assert "has no bound above 0" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_its_run_folder_is_next_to_the_others(tmp_path, monkeypatch):
     """The location of the file does not matter."""
     monkeypatch.chdir(tmp_path)
@@ -185,7 +178,6 @@ def test_its_run_folder_is_next_to_the_others(tmp_path, monkeypatch):
     assert (tmp_path / "runs" / "majority_vote_sgd-quadratic-0" / "config.json").exists()
 
 
-@pytest.mark.slow
 def test_modules_are_found_by_pythons_import_rules(tmp_path, monkeypatch):
     """They can be given by dotted name in the current folder, or by the name that a package registers."""
     package = tmp_path / "their_package"
@@ -337,7 +329,6 @@ def test_new_starts_from_the_method_that_is_asked_for(tmp_path, monkeypatch, cap
     assert exit_status("new", "my first") == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_method_to_start_from_obeys_every_law(kind, tmp_path):
     """Only laws about other kinds of methods do not apply, and its views are checked during training."""
@@ -379,7 +370,6 @@ def of_whole_gradients(grads):
     return 192.0 * (jnp.abs(grads[:, 0]) > 0.1).astype(jnp.float32)
 
 
-@pytest.mark.slow
 def test_a_module_declares_what_depends_on_its_gradients():
     """If it does not, the error says what to write. Published message sizes must still be correct."""
     undeclared = of_loud_workers(of_large_numbers)
@@ -397,7 +387,6 @@ def test_a_module_declares_what_depends_on_its_gradients():
         laws.law_oblivious_schedule(of_loud_workers(of_whole_gradients, ADAPTIVE="bits"))
 
 
-@pytest.mark.slow
 def test_the_small_variant_in_the_docstring_of_the_contract_obeys_all_laws(tmp_path):
     """It needs no more than the imports that are named here."""
     imports = """

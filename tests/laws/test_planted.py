@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import laws
 from elastic_jax._core.jax_internals import jit_fast_compile
@@ -17,7 +17,7 @@ from laws.cases import DEFAULTS
 from laws.planted import BUGS
 
 
-@pytest.mark.parametrize("bug", some(BUGS, every=12), ids=lambda bug: bug.case.name)
+@pytest.mark.parametrize("bug", partly_in_ci(BUGS, every=12), ids=lambda bug: bug.case.name)
 def test_a_planted_bug_is_caught(bug):
     """The law must raise `AssertionError`, which shows that it reached its comparison."""
     with pytest.raises(AssertionError):
@@ -31,7 +31,6 @@ def test_every_law_catches_a_bug():
     assert known - caught == {"law_traces_once", "law_strategies_at_views", "law_traffic", "law_cost"}
 
 
-@pytest.mark.slow
 def test_a_step_that_is_traced_again_is_caught():
     """If the dtype of the state changes in the first step, the second one is traced again."""
     (bug,) = [bug for bug in BUGS if bug.case.name == "float64 in a float32 run"]
@@ -39,7 +38,6 @@ def test_a_step_that_is_traced_again_is_caught():
         laws.law_traces_once(bug.case, jnp.float32)
 
 
-@pytest.mark.slow
 def test_a_bug_inside_a_strategy_is_caught(monkeypatch):
     """The law runs the strategies themselves. If one permutes the rows of its groups, a variant shows it."""
 

@@ -48,13 +48,11 @@ def worst():
     return max(found.items(), key=lambda item: item[1])
 
 
-@pytest.mark.slow
 def test_neighbouring_draws_are_independent():
     where, value = worst()
     assert value < MOST, where
 
 
-@pytest.mark.slow
 def test_a_hash_that_mixes_too_little_is_noticed(monkeypatch):
     monkeypatch.setattr(quick_keys, "_mix", lambda bits: bits * jnp.uint32(0x21F0AAAD))
     jax.clear_caches()

@@ -1,4 +1,4 @@
-"""The law of traffic for every variant and preset, and for each argument with some of the variants that take it."""
+"""The law of traffic for every variant and preset, and for each value of an argument with a variant that takes it."""
 
 import inspect
 import math
@@ -15,7 +15,7 @@ from elastic_jax.cli.check import Check
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case
 from elastic_jax.run import _program
-from laws.cases import DEFAULTS, SINGLE, of_presets, thinned
+from laws.cases import PRESETS, SINGLE, check_first, once_each
 from laws.planted import OF_TRAFFIC
 
 VARIANTS = algorithms.variants()
@@ -32,44 +32,30 @@ USUAL = {
 """Arguments that people use, besides those of the other laws; they fit any number of workers."""
 
 
-def _with_options():
-    usual = [
+def _usual():
+    return [
         Case(f"{name}({label})", module, given)
         for label, given in USUAL.items()
         for name, module in VARIANTS.items()
         if given.keys() <= inspect.signature(module.build).parameters.keys()
     ]
-    return thinned([*SINGLE, *usual], 4)
 
 
-ALL = [*DEFAULTS, *of_presets(), *_with_options()]
 IN_CI = ("presets.diloco", "presets.demo", "presets.ef_sgd")
 """An average that is seldom due, a transform, and a compressor."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "case", [pytest.param(case, id=case.name, marks=[pytest.mark.ci] * (case.name in IN_CI)) for case in ALL]
-)
-def test_devices_exchange_what_the_method_sends_or_one_dense_average(case):
-    if refusal := case.refusal():
-        pytest.skip(refusal)
-    try:
-        laws.law_traffic(case)
-    except laws.DoesNotApply as reason:
-        pytest.skip(str(reason))
-    finally:
-        jax.clear_caches()  # programs for many devices are large
+@pytest.mark.parametrize("cases", once_each([*SINGLE, *_usual(), *PRESETS], always=PRESETS, in_ci=IN_CI))
+def test_devices_exchange_what_the_method_sends_or_one_dense_average(cases):
+    check_first(laws.law_traffic, cases)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("bug", "message"), OF_TRAFFIC, ids=[bug.case.name for bug, _ in OF_TRAFFIC])
 def test_a_planted_bug_is_described(bug, message):
     with pytest.raises(AssertionError, match=message):
         laws.law_traffic(bug.case)
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_the_command_checks_the_law_only_if_asked(monkeypatch):
     """A variant that computes both branches of every condition wastes traffic, but is correct."""
@@ -88,7 +74,6 @@ def test_the_command_checks_the_law_only_if_asked(monkeypatch):
     jax.clear_caches()
 
 
-@pytest.mark.slow
 def test_a_buffer_of_measurements_that_is_gathered_is_caught(monkeypatch):
     """Unless a value for each worker is replicated before it is written, XLA splits the whole buffer."""
     monkeypatch.setattr(_program, "_written", lambda _, *given: stacked.put_row(*given))
@@ -96,7 +81,6 @@ def test_a_buffer_of_measurements_that_is_gathered_is_caught(monkeypatch):
         laws.law_traffic(Case("", VARIANTS["local_sgd"]))
 
 
-@pytest.mark.slow
 def test_a_declaration_that_is_needed_is_the_reason_why_the_law_does_not_apply():
     case = OF_TRAFFIC[0][0].case
     module = SimpleNamespace(build=lambda oracle, **given: case.build(oracle, **given)._replace(extra_traffic="why"))
@@ -116,14 +100,12 @@ def test_a_part_declares_extra_traffic_for_every_variant_that_takes_it():
     assert bound(SimpleNamespace(extra_traffic="its"), extra_traffic="own") == "own"
 
 
-@pytest.mark.slow
 def test_a_distance_of_each_worker_costs_nothing_between_measurements(monkeypatch):
     monkeypatch.setattr(traffic, "METRICS", {"distances": metrics.consistency_distance_sq(10)})
     for case in (Case("", VARIANTS["local_sgd"]), Case("", VARIANTS["outer_optimizer_sgd"])):
         assert traffic.measure(case, 8, 4, 2).always < traffic.SMALL
 
 
-@pytest.mark.slow
 def test_each_declaration_of_the_library_is_needed():
     found = [each for name, module in VARIANTS.items() for each in traffic.declared(name, module)]
     assert found
@@ -132,7 +114,6 @@ def test_each_declaration_of_the_library_is_needed():
             laws.law_traffic(case)
 
 
-@pytest.mark.slow
 def test_the_page_lists_the_declared_variants():
     page = (Path(__file__).parents[2] / "docs/cost.md").read_text(encoding="utf-8")
     assert list_command.with_traffic(page) == page, "run `make docs`"

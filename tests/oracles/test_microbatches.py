@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from trees import assert_close
 
 from elastic_jax import oracles, problems
@@ -37,7 +37,7 @@ def evaluated(oracle, views=VIEWS, data=DATA, call=lambda oracle, *given: jax.ji
 
 @pytest.mark.parametrize(
     ("build", "function", "num_microbatches", "strategy"),
-    some(
+    partly_in_ci(
         [
             (oracles.from_loss, mean, 3, "vmap"),
             (oracles.from_loss, mean, 12, "map"),
@@ -51,7 +51,6 @@ def test_parts_give_the_mean_of_the_whole_batch(build, function, num_microbatche
     assert_close(evaluated(in_parts), evaluated(build(function)), atol=1e-12)
 
 
-@pytest.mark.slow
 def test_parts_count_by_their_weights():
     """The first worker has a part of weight 0, whose loss is 0/0; all weights of the second are 0."""
     data = DATA | {"weights": DATA["weights"] * [np.arange(12) % 3 > 0, np.zeros(12, bool)]}
@@ -81,7 +80,6 @@ def test_a_gradient_that_is_not_finite_in_one_part_shows_in_the_loss():
     np.testing.assert_array_equal(evaluated(oracle, np.ones(2), np.array([[1.0, 0.0], [1.0, 1.0]]))[0], [np.nan, 0])
 
 
-@pytest.mark.slow
 def test_memory_falls_with_the_number_of_parts():
     def temporary_bytes(num_microbatches):
         def compiled(oracle, *given):
@@ -121,7 +119,6 @@ def views_of(problem, key, init=lambda init, key: init(key)):
     return init(lambda key: jax.tree.map(lambda leaf: leaf[None], problem.init(key)), key)
 
 
-@pytest.mark.slow
 def test_batch_normalisation_is_refused(key):
     problem = cnn.build(num_workers=1, norm="batch", num_microbatches=2)
     views = views_of(problem, key, jax.eval_shape)
@@ -129,7 +126,6 @@ def test_batch_normalisation_is_refused(key):
         jax.eval_shape(problem.oracle, key[None], views, problem.data, np.arange(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [name for name, each in problems.problems().items() if "batch_size" in inspect.signature(each.build).parameters],
@@ -139,7 +135,6 @@ def test_every_problem_with_batches_passes_it_on(name):
     assert problem.oracle.keywords["value_and_grad"].keywords["num_microbatches"] == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "language_model"])
 def test_our_models_give_the_gradient_of_the_whole_batch(name, key):
     whole, in_parts = (problems.problem(name).build(num_workers=1, batch_size=4, num_microbatches=m) for m in (1, 2))
@@ -147,7 +142,6 @@ def test_our_models_give_the_gradient_of_the_whole_batch(name, key):
     assert_close(evaluated(in_parts.oracle, views, whole.data), evaluated(whole.oracle, views, whole.data), atol=1e-5)
 
 
-@pytest.mark.slow
 def test_exact_moments_do_not_depend_on_the_parts(key):
     whole, in_parts = (logistic.build(num_workers=2, batch_size=4, num_microbatches=m) for m in (1, 2))
     params = whole.init(key)

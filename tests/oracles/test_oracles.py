@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 import trajectories
-from quick import some
+from in_ci import partly_in_ci
 from trees import assert_close
 
 from elastic_jax import base, devices, oracles
@@ -99,7 +99,9 @@ def rows(dtype: str) -> Any:
 
 @pytest.mark.parametrize(
     ("options", "dtype"),
-    some([*((each, "float64") for each in OPTIONS), *((each, "float32") for each in ("unrolled", "map", "mesh"))]),
+    partly_in_ci(
+        [*((each, "float64") for each in OPTIONS), *((each, "float32") for each in ("unrolled", "map", "mesh"))]
+    ),
 )
 def test_every_strategy_agrees_with_a_loop_over_workers(options, dtype):
     """Each worker's loss and gradient are at its own view, on its own row, with its own unchanged key."""
@@ -133,7 +135,7 @@ def drawn() -> Any:
     return call(oracle, telling_views(2), telling_data())
 
 
-@pytest.mark.parametrize("options", some(OPTIONS))
+@pytest.mark.parametrize("options", partly_in_ci(OPTIONS))
 def test_a_batch_comes_from_the_workers_own_shard(options, drawn):
     """Worker i draws real examples from shard i, and every strategy draws the same ones."""
     oracle = build(oracles.from_value_and_grad, tell, options, batch_size=2, takes_key=True)
@@ -154,7 +156,6 @@ def test_a_workers_draws_do_not_depend_on_other_workers(drawn):
         )
 
 
-@pytest.mark.slow
 def test_draws_are_uniform_and_with_replacement():
     """Every example of the shard is equally likely: χ² with 4 degrees of freedom is below its 1 - 1e-6 quantile."""
     key = jax.random.key(1)
@@ -171,7 +172,6 @@ def test_draws_are_uniform_and_with_replacement():
     assert abs(distinct - 5 * (1 - 0.8**5)) < 0.1  # with replacement; without, it would be 5
 
 
-@pytest.mark.slow
 def test_the_loss_gets_another_key_than_the_one_that_drew_the_batch():
     """Without a batch, the function gets the worker's key. With a batch, it gets a different one for each worker."""
     keys, workers = jax.random.split(jax.random.key(2), NUM_WORKERS), jnp.arange(NUM_WORKERS)
@@ -218,8 +218,7 @@ def convolved() -> Any:
     return views, data, one_by_one(function, views, data)
 
 
-@pytest.mark.parametrize("options", some(["auto", "vmap", "unrolled", "map", "pmap", "groups of 3", "mesh"]))
-@pytest.mark.slow
+@pytest.mark.parametrize("options", partly_in_ci(["auto", "vmap", "unrolled", "map", "pmap", "groups of 3", "mesh"]))
 def test_every_strategy_gives_the_same_convolutions_without_groups(options, convolved):
     """Grouped convolutions are slow on the CPU. There are none, even with an outer vmap over seeds."""
     views, data, expected = convolved
@@ -245,7 +244,6 @@ def test_vmap_alone_groups_convolutions(convolved):
 
 
 @pytest.mark.parametrize("options", ["auto", "mesh"])
-@pytest.mark.slow
 def test_oracles_can_be_vmapped_over_seeds(options, convolved):
     """Each of two seeds gets its individual results, also with convolutions."""
     views, data, expected = convolved
@@ -276,7 +274,6 @@ def test_an_oracle_only_reads_the_rows_of_the_batch(options):
 
 
 @pytest.mark.parametrize("options", ["vmap", "mesh", "mesh of 2, map"])
-@pytest.mark.slow
 def test_sharded_data_are_not_moved(options):
     """If data and views are sharded by worker, drawing and evaluating need no communication."""
     oracle = build(oracles.from_loss, trajectories.loss, options, batch_size=2)
@@ -290,7 +287,6 @@ def test_sharded_data_are_not_moved(options):
     assert not re.findall(r"(all-gather|all-reduce|collective-permute|all-to-all)\(", text)
 
 
-@pytest.mark.slow
 def test_a_subset_of_workers_is_evaluated_on_all_devices():
     """Batches are sent to the devices that evaluate them.
 
@@ -307,7 +303,6 @@ def test_a_subset_of_workers_is_evaluated_on_all_devices():
     assert "shard_map" in str(jax.make_jaxpr(spread)(*placed))
 
 
-@pytest.mark.slow
 def test_a_gradient_without_a_loss_reports_zero_or_nan():
     """The NaN shows divergence although there is no loss."""
     oracle = oracles.from_grad(lambda params, row: {"a": params["a"] * row, "b": params["b"]})
@@ -321,7 +316,6 @@ def test_a_gradient_without_a_loss_reports_zero_or_nan():
     assert [leaf.dtype for leaf in only] == [jnp.float32, jnp.float32]
 
 
-@pytest.mark.slow
 def test_data_without_leaves_are_accepted():
     """An analytic problem may need no data. Then n is unknown, and the mesh is used if its size divides k."""
     for options in ("auto", "map", "pmap", "groups of 3", "mesh"):
@@ -533,7 +527,6 @@ def test_a_function_is_required():
             make(3)
 
 
-@pytest.mark.slow
 def test_strategies_are_timed_on_this_machine():
     """All strategies are timed and sorted by speed. A function that is slow for one worker is slow in each."""
     problem = cnn.build(num_workers=4, strategy="map", channels=(4,))

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import barriers, stacked
 
@@ -46,7 +46,7 @@ def holds(rule, fraction, own, whole, received, over, worker):
     return sizes[received].sum() >= fraction * target - 1e-12
 
 
-@pytest.mark.parametrize("over", some(barriers.PIECES))
+@pytest.mark.parametrize("over", partly_in_ci(barriers.PIECES))
 @pytest.mark.parametrize("order", barriers.ORDERS)
 @pytest.mark.parametrize("rule", ["number", "own_norm_sum", "own_norm_squared", "missing_norm"])
 def test_a_barrier_opens_at_the_first_piece_at_which_its_rule_holds(rule, order, over, updates, key):
@@ -73,7 +73,6 @@ def test_a_barrier_opens_at_the_first_piece_at_which_its_rule_holds(rule, order,
     assert len(patterns) > 1
 
 
-@pytest.mark.slow
 def test_layers_arrive_from_the_last_to_the_first(updates, key):
     """This is the order of back-propagation. Every worker continues with the last layers."""
     barrier = barriers.number(0.5, over="layers", order="reverse")
@@ -92,7 +91,6 @@ def test_the_largest_update_arrives_last(updates, key):
         assert norms[received[i] & others].max() < norms[~received[i]].min()
 
 
-@pytest.mark.slow
 def test_random_orders_differ_between_workers_and_keys(updates, key):
     """Each receiver has its own order, which changes in every step."""
     barrier = barriers.number(0.5)
@@ -105,7 +103,6 @@ def test_random_orders_differ_between_workers_and_keys(updates, key):
 
 
 @pytest.mark.parametrize("over", barriers.PIECES)
-@pytest.mark.slow
 def test_a_rule_that_requires_everything_waits_for_everything(over, updates, key):
     """With β = 1, or nothing allowed to be missing, no piece is late, even if it is zero."""
     still = jax.tree.map(jnp.zeros_like, updates)
@@ -120,7 +117,6 @@ def test_a_rule_that_requires_everything_waits_for_everything(over, updates, key
         assert barrier.missing_of_all == 0 or barrier.missing_of_own is None
 
 
-@pytest.mark.slow
 def test_own_norm_rules_bound_what_is_late(updates, key):
     """Late layers hold at most √m (1 - β), or √(1 - β), of the norm of a worker's own update."""
     own = pieces(updates, "layers")

@@ -6,7 +6,7 @@ import heapq
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from scipy import stats
 
 from elastic_jax import clocks
@@ -63,7 +63,6 @@ def test_survival_equals_scipy_bit_for_bit(name):
             assert CLOCKS[name].survival(t, P)[0] == SCIPY[name].sf(t), t
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CLOCKS)
 def test_times_have_the_declared_distribution(name, draws):
     """A Kolmogorov-Smirnov test for each worker. A constant clock is tested for equality."""
@@ -82,7 +81,6 @@ def test_times_have_the_declared_distribution(name, draws):
 
 
 @pytest.mark.parametrize("name", CLOCKS)
-@pytest.mark.slow
 def test_means_agree_with_the_draws(name, draws):
     """They agree within 5 standard errors, or are infinite."""
     means, times = CLOCKS[name].means(P), draws[name]
@@ -94,8 +92,7 @@ def test_means_agree_with_the_draws(name, draws):
     np.testing.assert_array_equal(clocks.finite_means(CLOCKS[name], num_workers=P), means)
 
 
-@pytest.mark.parametrize("name", some(CLOCKS))
-@pytest.mark.slow
+@pytest.mark.parametrize("name", partly_in_ci(CLOCKS))
 def test_means_of_order_statistics(name, draws):
     """The closed form equals the integral and, within 5 standard errors, the mean of sorted draws.
 
@@ -114,7 +111,6 @@ def test_means_of_order_statistics(name, draws):
             assert abs(ordered[:, k - 1].mean() - found) <= 5 * error + 1e-6
 
 
-@pytest.mark.slow
 def test_heavy_tails_have_finite_means_of_the_earliest_only():
     """The mean of the K-th of P is finite iff shape > 1/(P - K + 1)."""
     found = [clocks.mean_of_kth(clocks.pareto(0.4), k, 5) for k in range(1, 6)]
@@ -214,7 +210,6 @@ def test_speeds_divide_times():
     assert clocks.per_worker(clocks.exponential(), (2.0, 2.0)).order == "uniform"
 
 
-@pytest.mark.slow
 def test_recorded_times_are_replayed_worker_by_worker():
     """Each worker repeats its times after the last one."""
     clock = clocks.recorded([[1.0, 2.0, 3.0], [5.0]])

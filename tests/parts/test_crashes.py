@@ -67,7 +67,6 @@ def test_the_worst_case_attains_the_bound(key):
         before = state.params
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("substitute", [False, True])
 def test_a_crash_schedule_replays_bit_for_bit_from_a_file(substitute, key, tmp_path):
     """A schedule is recorded, saved with `np.savez`, loaded and replayed.
@@ -89,7 +88,6 @@ def test_a_crash_schedule_replays_bit_for_bit_from_a_file(substitute, key, tmp_p
     assert np.any(crashes.record(model, jax.random.key(1), num_steps=12, num_workers=N) != recorded)
 
 
-@pytest.mark.slow
 def test_a_record_uses_the_schedule_key_of_two_stacked_keys(key):
     """The first of the two keys is for the schedule."""
     model, keys = crashes.random(3, rate=0.2), jax.random.split(key)
@@ -99,7 +97,6 @@ def test_a_record_uses_the_schedule_key_of_two_stacked_keys(key):
     assert dead == [sorted(worker for step, worker in deaths(recorded) if step < t) for t in range(12)]
 
 
-@pytest.mark.slow
 def test_no_worker_crashes_after_the_end_of_a_trace(key):
     """The last row is not repeated."""
     hears = np.ones((2, 3, 3), bool)
@@ -116,7 +113,6 @@ def run_of_three(model, key, **more):
     return states[1:], infos
 
 
-@pytest.mark.slow
 def test_each_worker_counts_the_updates_that_it_received(key):
     """Coordinate j of y^i counts the updates that i received from j.
 
@@ -180,7 +176,6 @@ def test_bounds_use_the_noise_if_it_suffices():
     assert bound(True, grad_second_moment=None) == pytest.approx((0.5 * 0.5 * 1.5) ** 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("substitute", [False, True])
 def test_one_sum_serves_all_survivors_in_a_step_without_a_crash(substitute, key, monkeypatch):
     def views():

@@ -52,7 +52,6 @@ def test_delays_of_workers_are_independent(name, key):
     assert np.abs(np.corrcoef(drawn[:-1, 0], drawn[1:, 0])[0, 1]) < 5 / np.sqrt(NUM_STEPS)
 
 
-@pytest.mark.slow
 def test_a_trace_is_replayed_from_its_start():
     """Step t uses row t modulo the number of rows, with one column per worker.
 
@@ -106,7 +105,6 @@ def test_messages_with_alternating_delays_overtake_each_other():
     assert (model.max_delay, model.mean, model.is_adaptive) == (3, 1.5, False)
 
 
-@pytest.mark.slow
 def test_an_adversary_delays_the_larger_half(key):
     """Updates with the larger norms are late for all receivers but the sender.
 
@@ -122,7 +120,6 @@ def test_an_adversary_delays_the_larger_half(key):
         model.draw(key, jnp.int32(0), jnp.arange(2))
 
 
-@pytest.mark.slow
 def test_a_recorded_schedule_is_replayed(key):
     """In step t, `trace(record(...))` repeats what the model drew with the schedule key of step t.
 

@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import networkx
 import numpy as np
 import pytest
+from in_ci import partly_in_ci
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
-from quick import some
 
 from elastic_jax import algorithms, clocks, links, metrics, mixings, oracles, shares, topologies
 from elastic_jax._core import collectives, nonzeros
@@ -41,7 +41,7 @@ ALL = {
     "one worker": mixings.average(1),
 }
 over_all = pytest.mark.parametrize("mixing", ALL.values(), ids=ALL)
-over_some = pytest.mark.parametrize("mixing", some(ALL.values()), ids=ALL)
+over_some = pytest.mark.parametrize("mixing", partly_in_ci(ALL.values()), ids=ALL)
 NUM_DRAWS = 64
 
 
@@ -66,7 +66,7 @@ def test_every_matrix_is_doubly_stochastic(mixing):
 
 
 @over_some
-@pytest.mark.parametrize("dtype", some([jnp.float32, jnp.float64]))
+@pytest.mark.parametrize("dtype", partly_in_ci([jnp.float32, jnp.float64]))
 def test_mixing_is_the_product_with_its_matrix(mixing, dtype):
     """`mix` returns W_k X for each leaf, with the matrix of the same key and k, and keeps dtypes."""
     generator = np.random.default_rng(6)
@@ -100,7 +100,6 @@ def test_rows_converge_at_the_declared_rate(mixing):
 
 
 @over_some
-@pytest.mark.slow
 def test_the_measured_rate_agrees_with_the_declared_one(mixing):
     """It is exact without randomness, else within five standard errors for 4,096 draws, plus bias."""
     measured = mixings.measured_contraction(mixing, key=jax.random.key(7))
@@ -108,7 +107,6 @@ def test_the_measured_rate_agrees_with_the_declared_one(mixing):
     assert measured == pytest.approx(mixing.contraction, abs=5 / np.sqrt(4096) if is_drawn else 1e-12)
 
 
-@pytest.mark.slow
 def test_a_mixing_that_is_lazier_than_declared_is_noticed():
     """A user's matrix mixes half as much as the p taken from another mixing says, and the measured p shows it."""
     mixing = mixings.sampled(6, 3)
@@ -119,7 +117,6 @@ def test_a_mixing_that_is_lazier_than_declared_is_noticed():
     assert measured < mixing.contraction - 5 / np.sqrt(4096)
 
 
-@pytest.mark.slow
 def test_a_sample_of_workers_has_the_theoretical_factor():
     """Over all subsets, E‖W X - X̄‖² = ((n - c)/(n - 1)) ‖X - X̄‖² for every X, and subsets are drawn uniformly."""
     n, c = 5, 3
@@ -211,7 +208,6 @@ def test_matcha_spends_its_budget_on_the_important_edges():
     assert rates[with_bridge] == pytest.approx(rates.max())
 
 
-@pytest.mark.slow
 def test_messages_are_counted():
     """`num_messages` gives the number of receivers of each worker's message."""
     key, k = jax.random.key(0), jnp.int32(0)
@@ -371,7 +367,6 @@ def work_of_a_step(algorithm):
 
 
 @pytest.mark.parametrize(("variant", "argument", "name"), CASES)
-@pytest.mark.slow
 def test_a_step_grows_with_the_edges(variant, argument, name):
     """There are twice as many edges, and four times as many pairs."""
     few, many = (work_of_a_step(build(variant, argument, name, n)) for n in (N, 2 * N))
@@ -386,7 +381,6 @@ def mixed(argument, name, number, rows):
 
 
 @pytest.mark.parametrize(("argument", "name"), MIXERS)
-@pytest.mark.slow
 def test_the_result_is_that_of_the_matrix(argument, name):
     """In all dtypes; and a NaN reaches the workers that have a share of its row."""
     x = np.random.default_rng(0).normal(size=(N, 2, 3))
@@ -402,7 +396,6 @@ def test_the_result_is_that_of_the_matrix(argument, name):
 
 
 @pytest.mark.parametrize("name", PARTS["topology"])
-@pytest.mark.slow
 def test_differences_are_those_of_the_matrix(name):
     topology, x = part("topology", name, N), np.random.default_rng(0).normal(size=(N, 3))
     differences = jax.jit(functools.partial(topologies.differences, topology))
@@ -411,7 +404,6 @@ def test_differences_are_those_of_the_matrix(name):
 
 
 @pytest.mark.parametrize(("variant", "argument", "name"), [case for case in CASES if "group" in case[1]])
-@pytest.mark.slow
 def test_many_groups_are_averaged_like_few(variant, argument, name, monkeypatch):
     def run():
         algorithm = build(variant, argument, name, N, period=1)
@@ -431,7 +423,6 @@ def test_other_graphs_keep_the_product(topology):
 
 
 @pytest.mark.parametrize(("argument", "name"), MIXERS)
-@pytest.mark.slow
 def test_a_device_receives_less_than_twice_its_own_rows(argument, name):
     """However many neighbours they have, and even if rows are short."""
     mesh, x = Mesh(jax.devices()[:4], ("workers",)), np.random.default_rng(0).normal(size=(N, 64))
@@ -441,7 +432,6 @@ def test_a_device_receives_less_than_twice_its_own_rows(argument, name):
     assert max(collectives.traffic(program.as_text(), 4, 1).between_workers) < 2 * x.nbytes / 4
 
 
-@pytest.mark.slow
 def test_a_large_cycle_contracts_as_its_dense_product_does():
     n = 2 * nonzeros.WHOLE
     first, second, third = shares.directed_ring(n).matrices[0], irregular(n).mixing_matrix, with_hubs(n).mixing_matrix
@@ -466,7 +456,6 @@ TIMED = [
 
 
 @pytest.mark.parametrize(("variant", "argument", "name", "more"), TIMED)
-@pytest.mark.slow
 def test_times_need_no_matrix_and_are_those_of_the_matrix(variant, argument, name, more):
     listing = build(variant, argument, name, N, **more)
     how = listing.communication

@@ -22,7 +22,6 @@ def averaged_after(infos):
     return (1 + np.flatnonzero(np.asarray(infos.bits_sent)[:, 0])).tolist()
 
 
-@pytest.mark.slow
 def test_the_period_is_asked_right_after_each_averaging():
     """A new period does not end the current round."""
     _, _, infos, _ = run(lambda t: jnp.where(t < 4, 3.0, 2.9))
@@ -30,7 +29,6 @@ def test_the_period_is_asked_right_after_each_averaging():
     assert periods.averagings(periods.post_local(4, start=2), 14) == [1, 2, 6, 10, 14]
 
 
-@pytest.mark.slow
 def test_post_local_sgd_is_synchronous_at_first_and_then_has_a_fixed_period():
     """Until `start` all rows are those of synchronous SGD, and then those of local SGD from there."""
     _, found, infos, _ = run(periods.post_local(3, start=3))
@@ -40,7 +38,6 @@ def test_post_local_sgd_is_synchronous_at_first_and_then_has_a_fixed_period():
     assert np.ptp(found.local_params[4]) > 0
 
 
-@pytest.mark.slow
 def test_the_bound_is_that_of_the_longest_period():
     """Two workers that push in opposite directions attain it; without a known longest period, there is none."""
     push = oracles.from_loss(lambda x, slope: jnp.sum(slope * x))

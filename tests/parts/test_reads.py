@@ -92,7 +92,6 @@ def test_the_adversary_hides_the_largest_coordinates_of_each_write(dtypes):
     assert unseen["b"].tolist() == [[[True, False]], [[True, True]]]
 
 
-@pytest.mark.slow
 def test_only_the_adversary_depends_on_the_writes(key):
     """All other models draw the same for any writes, and declare that they are not adaptive."""
     random = np.random.default_rng(0)
@@ -108,7 +107,6 @@ def test_only_the_adversary_depends_on_the_writes(key):
     assert np.any(one != other)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", [reads.ages(3), reads.masks(3, 0.5), reads.alternating(3), reads.whole(0)])
 def test_a_run_with_a_replayed_record_is_the_same_run(model, key):
     """`trace` replays what `record` returns: a tree of parameters has the same views and ages in every step."""
@@ -134,7 +132,6 @@ def test_a_trace_wraps_around_after_its_last_row(key):
         np.testing.assert_array_equal(model.draw(key, jnp.int32(t), jnp.zeros((2, 5))), table[t % 3])
 
 
-@pytest.mark.slow
 def test_views_and_ages_agree_with_a_slow_reference(key):
     """The reference keeps a list of all writes and loops over ages and coordinates."""
     table = np.random.default_rng(2).random((20, 3, 4)) < 0.4

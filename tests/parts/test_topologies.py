@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import mixings, oracles, topologies
 from elastic_jax._core import descriptions, nonzeros
@@ -170,8 +170,7 @@ def test_neighbours_degrees_and_edges_agree():
 
 
 @over_all
-@pytest.mark.parametrize("dtype", some([jnp.float32, jnp.float64]))
-@pytest.mark.slow
+@pytest.mark.parametrize("dtype", partly_in_ci([jnp.float32, jnp.float64]))
 def test_mixing_is_a_matrix_product(name, dtype, key):
     """Each leaf is multiplied by W, with rolls or a product. Dtypes and the mean over workers stay the same."""
     topology = ALL[name][0]
@@ -197,7 +196,6 @@ def test_differences_are_what_mixing_removes(name, key):
     np.testing.assert_allclose(np.mean(np.asarray(found, np.float64), 0), 0.0, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_rings_and_tori_are_mixed_by_rolls_and_other_graphs_by_a_product():
     """Rolls only move rows between neighbours. An asymmetric circulant checks their direction."""
 
@@ -221,7 +219,6 @@ def test_rings_and_tori_are_mixed_by_rolls_and_other_graphs_by_a_product():
 
 
 @over_all
-@pytest.mark.slow
 def test_mixing_contracts_the_distance_to_the_mean_by_zeta(name, key):
     """‖W X - X̄‖ <= ζ ‖X - X̄‖, with equality for an eigenvector."""
     topology = ALL[name][0]
@@ -320,7 +317,6 @@ LARGE = {
 
 
 @pytest.mark.parametrize("name", LARGE)
-@pytest.mark.slow
 def test_constants_of_large_graphs_agree_with_a_dense_decomposition(name, monkeypatch):
     """They are computed by Lanczos' method, or with the inverse if it does not converge."""
     topology = LARGE[name]()

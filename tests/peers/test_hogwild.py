@@ -12,7 +12,6 @@ import pytest
 from elastic_jax import cli
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs/recorded_runs.md"
 CODE = re.search(r"hogwild: begin -->\n```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1]

@@ -11,7 +11,6 @@ from proofs_check import recorded
 from proofs_check.recorded import shown
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.slow
 
 JOB = """
 import os

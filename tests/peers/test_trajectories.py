@@ -21,13 +21,11 @@ def needs(*packages):
 PEERS = dict.fromkeys(calls.PYTORCH, needs("torch")) | dict.fromkeys(calls.FLOWER, needs("torch", "flwr"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param(name, marks=mark) for name, mark in PEERS.items()])
 def test_all_workers_have_the_peers_parameters_in_every_step(name):
     assert side_by_side.difference(name) <= side_by_side.CASES[name].tolerance
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "control"),
     [
@@ -42,7 +40,6 @@ def test_a_similar_call_has_other_parameters(name, control):
     assert side_by_side.difference(name, side_by_side.build(control)) > case.controls_differ_by
 
 
-@pytest.mark.slow
 @needs("torch")
 def test_clipping_differs_only_by_the_term_that_pytorch_adds_to_the_norm():
     def clip(grads, _):
@@ -53,7 +50,6 @@ def test_clipping_differs_only_by_the_term_that_pytorch_adds_to_the_norm():
     assert side_by_side.difference("ddp_clipping", algorithm) <= calls.ROUNDING
 
 
-@pytest.mark.slow
 @needs("torch")
 def test_the_stored_parameters_of_a_run_are_those_of_rank_0():
     """The run ends between two averagings, where `result.params` is a mean that no worker has."""

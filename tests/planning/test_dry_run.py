@@ -26,7 +26,6 @@ def cheap(x):
     return x + 1
 
 
-@pytest.mark.slow
 def test_an_expensive_program_is_recorded_and_returns_ones():
     x = jnp.zeros((1024, 1024))
     before = cheap(jnp.zeros(3))
@@ -40,7 +39,6 @@ def test_an_expensive_program_is_recorded_and_returns_ones():
     np.testing.assert_array_equal(dear(x), x)
 
 
-@pytest.mark.slow
 def test_programs_that_later_code_depends_on_can_be_computed():
     x = jnp.zeros((1024, 1024))
     with dry_run.recording(GPU) as programs:
@@ -52,7 +50,6 @@ def test_programs_that_later_code_depends_on_can_be_computed():
         np.testing.assert_array_equal(dear(x), x)
 
 
-@pytest.mark.slow
 def test_the_optimum_of_a_problem_is_computed_even_if_that_is_not_cheap(monkeypatch):
     expected = logistic.build(num_workers=2).constants.optimal_value
     monkeypatch.setattr(dry_run, "CHEAP", 1e4)
@@ -72,7 +69,6 @@ def test_a_cheap_program_is_estimated_again_if_its_loop_may_be_longer():
     assert programs[0].cost.flops == pytest.approx(1000 * 2 * 64**3, rel=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [None, 3])
 def test_a_run_takes_no_step_and_returns_results_of_the_right_shapes(seeds):
     problem = mlp.build(num_workers=4, dataset=data.load("digits"))
@@ -110,7 +106,6 @@ def test_a_run_takes_no_step_and_returns_results_of_the_right_shapes(seeds):
     assert expected <= program.cost.flops <= 2 * expected
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 @pytest.mark.parametrize("has_shapes", [False, True], ids=["init", "shapes"])
 def test_on_a_mesh_the_memory_is_that_of_a_device_and_nothing_large_is_allocated(has_shapes):
@@ -146,7 +141,6 @@ def dry_run_of(tmp_path, name, size, *flags):
     return json.loads(file.read_text()), status
 
 
-@pytest.mark.slow
 def test_a_dry_run_of_an_experiment(tmp_path, capsys):
     record, status = dry_run_of(tmp_path, "families_on_digits", "smoke", "--accelerator", "tpu-v5e")
     assert not status
@@ -156,7 +150,6 @@ def test_a_dry_run_of_an_experiment(tmp_path, capsys):
     assert "on one TPU v5e" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_dry_run_of_an_experiment_on_a_mesh(tmp_path, monkeypatch):
     """Its networks are so small that they would stay on one device."""
     monkeypatch.setattr("elastic_jax.run._launch.SMALL_STATE_BYTES", 0)
@@ -171,7 +164,6 @@ def test_the_help_names_every_accelerator(capsys):
     assert {*costs.ACCELERATORS} <= {*capsys.readouterr().out.replace(",", " ").split()}
 
 
-@pytest.mark.slow
 def test_a_program_that_does_not_fit_is_reported(tmp_path, capsys, monkeypatch):
     small = costs.ACCELERATORS["h100"]._replace(memory=1e5)
     monkeypatch.setitem(costs.ACCELERATORS, "h100", small)
@@ -182,7 +174,7 @@ def test_a_program_that_does_not_fit_is_reported(tmp_path, capsys, monkeypatch):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param("families_on_digits", marks=pytest.mark.slow),
+        "families_on_digits",
         pytest.param("elastic_constants_in_training", marks=pytest.mark.realdata),
     ],
 )

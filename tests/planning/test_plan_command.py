@@ -177,7 +177,6 @@ def ignored(start, effect):
             yield flag, other
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.usefixtures("runs")
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
@@ -186,7 +185,6 @@ def test_each_flag_has_an_effect_with_each_other_or_is_refused(start, effect):
     assert list(ignored(start, effect)) == []
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("runs")
 def test_an_ignored_flag_is_noticed(effect, monkeypatch):
     """Negative control."""
@@ -220,7 +218,6 @@ def test_the_reason_for_a_refusal_is_named(capsys, flags, message):
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("runs")
 def test_runs_are_selected_by_period_and_keep_their_arguments(plan, capsys):
     flags = f"--runs {' '.join(RUNS)} --num-parameters 10M --step-seconds 1s --link link(0,1Gbit)"
@@ -251,7 +248,6 @@ def test_flags_with_units_equal_those_with_numbers():
     assert written._replace(clock=written.clock.means(1).item()) == plain._replace(clock=0.25)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "warned", "limit"),
     [
@@ -283,7 +279,6 @@ def test_warnings_name_what_is_implausible_or_decides_and_nothing_else(plan, fla
     assert offered.lacking("plan", record) == []
 
 
-@pytest.mark.slow
 def test_the_printed_constants_give_the_printed_time(plan):
     flags = "--algorithm local_sgd --num-parameters 1M --step-seconds 0.1 --num-workers 8 --bandwidth 100Mbit"
     record = plan(flags)[1]
@@ -296,7 +291,6 @@ def test_the_printed_constants_give_the_printed_time(plan):
     assert not {"latency", "period", "bits_per_number", "num_steps"} & {each["name"] for each in given}
 
 
-@pytest.mark.slow
 def test_a_calibration_says_how_well_it_fits(plan):
     lines, record = plan("--algorithm synchronous_sgd --num-parameters 25M --step-seconds 0.1 --calibrate nccl.txt")
     assert record["rows"][0]["seconds_per_step"] == pytest.approx(0.1 + 0.100020, rel=1e-4)
@@ -306,7 +300,6 @@ def test_a_calibration_says_how_well_it_fits(plan):
 # The decision.
 
 
-@pytest.mark.slow
 def test_a_slow_rank_is_named_and_none_has_its_reason(plan):
     flags = "--step-times slow.csv --num-parameters 1M --bandwidth 100Gbit --latency 0 --compute-share 0.9"
     lines, record = plan(f"--algorithm local_sgd {flags} --num-steps 1M")
@@ -315,7 +308,6 @@ def test_a_slow_rank_is_named_and_none_has_its_reason(plan):
     assert f"none for local_sgd, since {record['rows'][0]['why_no_period']}" in lines
 
 
-@pytest.mark.slow
 def test_an_asynchronous_method_does_not_win_by_its_small_steps():
     cluster = {"num_workers": 8, "num_parameters": 10**6, "clock": clocks.constant(0.1), "link": links.link(0, 1e9)}
     server, local = rows = planning.plan(["parameter_server_sgd", "local_sgd"], periods=(8,), **cluster)
@@ -354,7 +346,6 @@ def test_a_decision_by_a_loss_is_marked_if_it_is_rough_and_none_has_its_reason()
 # The figure.
 
 
-@pytest.mark.slow
 def test_no_curve_hides_another_and_all_names_are_on_the_figure():
     def shares(number):
         return 1 / (1 + 10 ** (8 + number // 2 / 5) / planning.BANDWIDTHS)

@@ -100,7 +100,6 @@ def two_inputs(name, seed):
     raise AssertionError(name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", with_some_in_ci(METHODS, 13))
 def test_a_plan_of_a_run_gives_the_seconds_that_the_run_measures(name, tmp_path):
     given = two_inputs(name, 0)
@@ -110,7 +109,6 @@ def test_a_plan_of_a_run_gives_the_seconds_that_the_run_measures(name, tmp_path)
     assert 0 < row.compute_share <= 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["streaming_diloco", "hierarchical_averaging", "scheduled_sgd"])
 def test_a_plan_of_a_name_does_so_too(name):
     given = two_inputs(name, 1)
@@ -184,7 +182,6 @@ FORMS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", with_some_in_ci(FORMS, 4))
 def test_a_plan_gives_the_closed_form(form):
     name, link, bound, waiting = FORMS[form]
@@ -193,7 +190,6 @@ def test_a_plan_gives_the_closed_form(form):
 
 
 @pytest.mark.ci
-@pytest.mark.slow
 def test_all_of_a_log_counts_and_its_slow_worker_is_named():
     row = planned("synchronous_sgd", clocks.recorded(LOG))
     assert row.seconds_per_step == pytest.approx(LOG.max(axis=0).mean(), rel=1e-6)
@@ -204,7 +200,6 @@ def test_all_of_a_log_counts_and_its_slow_worker_is_named():
     assert alone.compute_share == pytest.approx(np.mean(LOG.mean(axis=1) / (LOG.mean(axis=1) + 0.5)), rel=0.005)
 
 
-@pytest.mark.slow
 def test_a_log_that_is_too_long_is_sampled_all_over(monkeypatch):
     monkeypatch.setattr(_simulation, "_WORK_OF_LOG", 0)
     row = planned("synchronous_sgd", clocks.recorded(LOG))
@@ -212,7 +207,6 @@ def test_a_log_that_is_too_long_is_sampled_all_over(monkeypatch):
     assert "Stretches" in row.remarks[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "clock", "link", "bound", "seconds"),
     [
@@ -227,20 +221,17 @@ def test_the_standard_error_covers_the_distance_from_the_mean(name, clock, link,
     assert abs(row.seconds_per_step - seconds) <= 4 * row.standard_error <= 0.25 * seconds
 
 
-@pytest.mark.slow
 def test_many_asynchronous_workers_are_past_their_start():
     row = planned("parameter_server_sgd", clocks.constant(1.0), links.link(0.5), num_workers=3000)
     assert (row.seconds_per_round, row.compute_share) == pytest.approx((2, 0.5), rel=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("clock", [clocks.per_worker(clocks.constant(), (1, 1, 1, 0.1)), clocks.pareto(1.5)])
 @pytest.mark.parametrize("name", ["k_sync_sgd", "k_async_sgd", "rennala_sgd"])
 def test_fast_workers_and_cancelled_gradients_keep_a_share_below_one(name, clock):
     assert planned(name, clock, links.link(0.1)).compute_share < 0.99
 
 
-@pytest.mark.slow
 def test_the_causes_of_waiting_are_told_apart():
     row = planned("synchronous_sgd", clocks.constant(1.0), OUTER)
     assert row.latency_share == pytest.approx(0.6 / row.seconds_per_step)
@@ -248,7 +239,6 @@ def test_the_causes_of_waiting_are_told_apart():
     assert (row.straggler_share, row.slowest_worker) == (0, None)
 
 
-@pytest.mark.slow
 def test_a_deadline_gets_the_clock_of_the_plan():
     late = {"deadline": deadlines.after(1.5), "is_corrected": False}
     row = planned("layerwise_straggler_sgd", clocks.constant(2.0), links.link(0.5), **late)
@@ -262,7 +252,6 @@ def test_a_deadline_gets_the_clock_of_the_plan():
 sized = partial(planning.plan, num_workers=N, clock=clocks.constant(1.0))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_model_may_have_more_parameters_than_int32_counts(name):
     (row,) = sized(name, num_parameters=7e9, link=links.link(0.0, 1e9))
@@ -270,7 +259,6 @@ def test_a_model_may_have_more_parameters_than_int32_counts(name):
     assert row.bits_per_step > 1e6
 
 
-@pytest.mark.slow
 def test_what_one_vector_assumes_is_said():
     power, streamed, plain = sized(["power_sgd", "streaming_diloco", "diloco"], num_parameters=10**8)
     assert "buffers" in sized("local_sgd", params=PARAMS, buffer_bytes=8)[0].remarks[0]
@@ -284,7 +272,6 @@ def test_what_one_vector_assumes_is_said():
 SETTINGS = {"num_workers": N, "params": PARAMS, "clock": clocks.constant(1.0), "link": links.link(10.0)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "bound", "period"),
     [
@@ -299,7 +286,6 @@ def test_the_smallest_period_fits_the_other_arguments(name, bound, period):
     assert planning.smallest_period(0.501, name, bound=bound, **SETTINGS) == period
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

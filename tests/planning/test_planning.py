@@ -37,7 +37,6 @@ def one(variant, *, period=None, **changes):
     return row
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("variant", "period", "bandwidth", "num_steps", "seconds"), MEASURED)
 def test_predictions_agree_with_measured_runs(variant, period, bandwidth, num_steps, seconds):
     row = one(variant, period=period, link=links.over_tcp(bandwidth), buffer_bytes=50_300_000)
@@ -46,7 +45,6 @@ def test_predictions_agree_with_measured_runs(variant, period, bandwidth, num_st
     assert in_window == pytest.approx(seconds, rel=0.035)
 
 
-@pytest.mark.slow
 def test_a_prediction_is_what_a_run_measures():
     oracle = oracles.from_loss(lambda params, batch: ((params - batch) ** 2).sum())
     algorithm, clock, link = (
@@ -67,7 +65,6 @@ def test_a_prediction_is_what_a_run_measures():
     assert row.bits_per_step == result.history["bits"][1][-1] / 40 / 3
 
 
-@pytest.mark.slow
 def test_the_smallest_period_for_a_share():
     """⌈u A/((1 - u) c)⌉ for constant times."""
     settings = {"num_workers": 4, "num_parameters": NUM_PARAMETERS, "clock": CLOCK, "link": links.link(0.0, 1e9)}
@@ -77,28 +74,24 @@ def test_the_smallest_period_for_a_share():
     assert planning.smallest_period(0.5, "local_sgd", most=16, **settings) is None
 
 
-@pytest.mark.slow
 def test_a_share_grows_with_the_bandwidth():
     row = one("local_sgd", link=links.link(0.0, 1e9), has_shares=True)
     assert np.all(np.diff(row.shares) > 0)
     assert np.interp(9, np.log10(planning.BANDWIDTHS), row.shares) == pytest.approx(row.compute_share, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_stragglers_cost_what_the_slowest_takes_longer():
     row = one("synchronous_sgd", num_workers=8, clock=clocks.exponential(1.0))
     assert row.seconds_per_step == pytest.approx(sum(1 / k for k in range(1, 9)), rel=0.03)
     assert row.straggler_share == pytest.approx(1 - 1 / row.seconds_per_step, abs=1e-3)
 
 
-@pytest.mark.slow
 def test_a_variant_with_its_own_times_gets_clock_and_link():
     row = one("k_async_sgd", bound={"num_awaited": 2}, clock=clocks.constant(1.0), link=links.link(0.5))
     assert row.seconds_per_step == pytest.approx(1.0)  # two of four workers, which take 1 + 2 · 0.5 s each
     assert row.seconds_per_round == pytest.approx(2.0)
 
 
-@pytest.mark.slow
 def test_compression_sends_fewer_bits():
     row = one("synchronous_sgd", bound={"compressor": compressors.scaled_sign()}, link=links.link(0.0, 1e9))
     assert row.bits_per_step == compressors.scaled_sign().bits(np.zeros(NUM_PARAMETERS, np.float32))
@@ -129,7 +122,6 @@ def test_a_time_that_depends_on_gradients_is_refused():
         one("elastic_scheduling_sgd", bound={"barrier": barriers.own_norm_sum(0.5, over="workers")})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_no_method_is_faster_than_its_workers_compute(name):
     """In any round of n gradients; messages and waiting only add to it."""
@@ -150,7 +142,6 @@ def in_folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.slow
 def test_the_command_writes_rows_and_a_figure(in_folder, capsys):
     flags = "--step-times steps.csv --num-parameters 30846720 --bandwidth 1e9 --latency 1e-3 --json plan.json"
     chosen = "--algorithm local_sgd,synchronous_sgd --period 1,8 --compute-share 0.5"
@@ -164,7 +155,6 @@ def test_the_command_writes_rows_and_a_figure(in_folder, capsys):
     assert "not seconds to a loss" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.slow
 def test_messages_depend_on_the_layers_of_a_model(in_folder):
     source = "import jax.numpy as jnp\ndef init(key):\n    return {'w': jnp.zeros((3, 4)), 'b': jnp.zeros(4)}\n"
     (in_folder / "my_model.py").write_text(source)
@@ -183,7 +173,6 @@ def test_messages_depend_on_the_layers_of_a_model(in_folder):
     assert json.loads((in_folder / "plan.json").read_text())["rows"][0]["bits_per_step"] == 32 * 16
 
 
-@pytest.mark.slow
 def test_measured_averagings_calibrate_the_link(in_folder):
     def seconds(num_bytes):
         return 6 * 1e-3 + 1.5 * 8 * num_bytes / 2e8
@@ -197,7 +186,6 @@ def test_measured_averagings_calibrate_the_link(in_folder):
     assert exit_status("plan", *flags.split()) == 0
 
 
-@pytest.mark.slow
 def test_runs_tell_the_steps_to_a_loss(in_folder):
     """Local SGD needs as many steps here, and less time for each."""
     common = "--problem quadratic --num-workers 4 --num-steps 200 --measure-every 1 --step-size 0.1"
@@ -216,7 +204,6 @@ def test_runs_tell_the_steps_to_a_loss(in_folder):
     assert exit_status(*f"plan --runs local_sgd --num-workers 3 {flags}".split()) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("late", [{"first_exchange": 5000}, {"warmup_steps": 5000}])
 def test_a_plan_is_about_the_rounds_after_a_long_start(late):
     settings = {"num_workers": 3, "clock": CLOCK, "link": links.link(0.0, 1e6), "num_parameters": 1000}
@@ -224,7 +211,6 @@ def test_a_plan_is_about_the_rounds_after_a_long_start(late):
     assert after.bits_per_step == usual.bits_per_step
 
 
-@pytest.mark.slow
 def test_a_run_from_python_is_planned_as_its_variant(tmp_path):
     """Its arguments are read from the run folder; a function of the user must be given again."""
     oracle = oracles.from_loss(lambda params, batch: ((params - batch) ** 2).sum())
@@ -248,7 +234,6 @@ def test_a_run_from_python_is_planned_as_its_variant(tmp_path):
         planning.plan_run(stored, **settings)
 
 
-@pytest.mark.slow
 def test_all_methods_in_a_table_of_curves_are_compared(in_folder, capsys):
     """Each has its own period."""
     methods = {"synchronous_sgd": 1, "local_sgd": 8, "outer_optimizer_sgd": 50}
@@ -265,7 +250,6 @@ def test_all_methods_in_a_table_of_curves_are_compared(in_folder, capsys):
     assert "4 workers, mean step times 25, 25, 25, 25 ms" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_table_of_curves_tells_the_seconds_to_a_loss(in_folder, capsys):
     """The longer period needs more steps, but not more time."""
     curves = "algorithm;period;steps;loss\n" + "".join(
@@ -304,7 +288,6 @@ def test_a_missing_or_doubled_flag_is_named(in_folder, capsys, flags, message):
     assert re.search(re.escape(message), capsys.readouterr().err)
 
 
-@pytest.mark.slow
 def test_all_published_bandwidths_are_at_most_one_tried_value_away(tmp_path):
     """120 values of two papers; with 16 bits for each parameter, some are not."""
     results = enough_bandwidth.measure(enough_bandwidth.Config(), tmp_path)

@@ -25,7 +25,6 @@ from elastic_jax.algorithms import (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "expected"),
     [
@@ -43,8 +42,6 @@ def test_the_limit_is_that_of_the_theory(build: Any, expected: float) -> None:
     assert stability.largest_step_size(build) == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.slow
-@pytest.mark.slow
 @pytest.mark.parametrize(("momentum", "prediction"), [(0.0, 1.0), (0.95, 0.0), (0.95, 1.0)])
 def test_weight_prediction_needs_momentum(momentum: float, prediction: float) -> None:
     """The limit is where a root of the recurrence reaches the unit circle. At τ = 2 it is 0.37, 0.51 and 1.78."""
@@ -65,7 +62,6 @@ def test_weight_prediction_needs_momentum(momentum: float, prediction: float) ->
     assert largest_root(0.999 * limit) < 1 < largest_root(1.001 * limit)
 
 
-@pytest.mark.slow
 def test_workers_can_have_different_curvatures() -> None:
     """Synchronous SGD only sees their mean. IA²SGD uses the last gradient of a slow worker again and again."""
     curvatures, clock = (0.1, 0.1, 1.0), clocks.recorded([[1.0], [1.3], [100.0]])
@@ -81,7 +77,6 @@ def test_workers_can_have_different_curvatures() -> None:
         stability.largest_step_size(synchronous_sgd.build, num_workers=2, curvatures=(1.0,))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "reason"),
     [

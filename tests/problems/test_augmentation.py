@@ -28,7 +28,6 @@ def windows():
     return found
 
 
-@pytest.mark.slow
 def test_every_crop_and_its_mirror_image_are_equally_likely(key):
     """No other image occurs. Each is expected 100 times, give or take five standard errors."""
     possible = windows()
@@ -66,7 +65,6 @@ def gradient(problem, params, number=0):
     return losses[0], jax.tree.map(lambda leaf: leaf[0], grads)
 
 
-@pytest.mark.slow
 def test_weight_decay_is_a_term_of_the_objective_and_not_of_the_test_loss(digits):
     """The gradient gains λ x, and the loss of a worker and the objective gain λ/2 ‖x‖²."""
     plain, decaying = (cnn.build(num_workers=2, dataset=digits, channels=(4,), weight_decay=each) for each in (0, 0.3))
@@ -82,7 +80,6 @@ def test_weight_decay_is_a_term_of_the_objective_and_not_of_the_test_loss(digits
     assert decaying.constants.optimal_value is None
 
 
-@pytest.mark.slow
 def test_each_key_gives_other_crops_and_the_objective_uses_none(digits):
     """Every batch holds all examples, so crops are the only randomness."""
     one = digits._replace(train_inputs=digits.train_inputs[:1], train_targets=digits.train_targets[:1])
@@ -99,7 +96,6 @@ def test_each_key_gives_other_crops_and_the_objective_uses_none(digits):
     ("given", "message"),
     [({"weight_decay": -0.1}, "weight_decay = -0.1"), ({"is_augmented": 1}, "is_augmented = 1")],
 )
-@pytest.mark.slow
 def test_invalid_augmentation_and_weight_decay_are_refused(given, message):
     with pytest.raises((TypeError, ValueError), match=message):
         wide_resnet.build(num_workers=2, **given)

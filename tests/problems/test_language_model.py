@@ -129,7 +129,6 @@ def model(**sizes):
     return jax.jit(lambda tokens: flax_modules.apply(module, {"params": params}, tokens))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("positions", language_model.POSITIONS)
 def test_attention_is_causal(positions):
     """Changing the last token only changes the last logits. Reordering earlier tokens changes them, too."""
@@ -141,7 +140,6 @@ def test_attention_is_causal(positions):
     assert np.abs(logits[:, -1] - swapped[:, -1]).max() > 1e-6
 
 
-@pytest.mark.slow
 def test_rotary_products_depend_on_the_distance_of_tokens():
     """Rotations keep the norm of each vector."""
     first, second = jax.random.normal(jax.random.key(0), (2, 8))
@@ -157,11 +155,10 @@ def test_rotary_products_depend_on_the_distance_of_tokens():
     "given",
     [
         {},
-        pytest.param({"positions": "learnt"}, marks=pytest.mark.slow),
-        pytest.param({"is_bfloat16": True}, marks=pytest.mark.slow),
+        {"positions": "learnt"},
+        {"is_bfloat16": True},
     ],
 )
-@pytest.mark.slow
 def test_it_learns_a_synthetic_language_optimally(given):
     """The loss falls from that of a random guess to the entropy of the next token, 0.802 nats."""
     problem = language_model.build(num_workers=2, dataset=sequences.chain(length=8), **given)
@@ -174,7 +171,6 @@ def test_it_learns_a_synthetic_language_optimally(given):
     assert abs(float(problem.evaluate(result.params)["test_loss"]) - entropy) < 0.04
 
 
-@pytest.mark.slow
 def test_muon_is_an_inner_optimiser_of_diloco():
     """Each worker has a state of its own, with orthogonalised matrices."""
     problem = language_model.build(num_workers=2, dataset=sequences.chain(length=8))
@@ -195,7 +191,6 @@ def test_shards_can_be_sections_of_the_text():
     assert all(len(first) < len(np.unique(numbered.train_inputs[:, 0])) for first in firsts)
 
 
-@pytest.mark.slow
 def test_a_users_text_can_be_given_on_the_command_line(text, tmp_path, capsys):
     """`--data` accepts any text file."""
     arguments = "--algorithm synchronous_sgd --problem language_model --num-steps 3 --num-workers 2"
@@ -232,7 +227,6 @@ def loss_and_grad(problem):
     return jax.jit(lambda params: problem.oracle.keywords["value_and_grad"](params, batch))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("is_rematerialized", "is_scanned"), [(True, False), (False, True), (True, True)])
 def test_rematerialised_and_scanned_layers_compute_the_same_function(is_rematerialized, is_scanned, key):
     """Separate layers also start from the same values; scanned ones each draw their own."""
@@ -251,7 +245,6 @@ def test_rematerialised_and_scanned_layers_compute_the_same_function(is_remateri
     chex.assert_trees_all_close(loss_and_grad(other)(arrange(params)), (loss, arrange(grad)), rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_rematerialised_layers_need_less_memory(key):
     def temporary_bytes(**given):
         problem = language_model.build(num_workers=1, num_layers=8, is_scanned=True, **given)

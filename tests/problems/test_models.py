@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import resnet_in_pytorch
 from flax import linen as nn
+from in_ci import partly_in_ci
 from numpy.testing import assert_allclose, assert_array_equal
-from quick import some
 from trajectories import num_compilations
 
 from elastic_jax import base, data, devices, problems, run, stacked
@@ -63,7 +63,6 @@ def squared_error(params, batch):
     return jnp.mean((batch["input"] @ params - batch["target"]) ** 2)
 
 
-@pytest.mark.slow
 def test_an_evaluation_that_was_compiled_ahead_is_not_compiled_again():
     """The compilation leaves problems alone that bring an evaluation of their own."""
     problem = problems.problem("mlp").build(num_workers=2)
@@ -121,7 +120,6 @@ def test_every_example_belongs_to_one_worker(regression):
     assert_array_equal(np.sort(np.concatenate(targets)), np.sort(examples["target"]))
 
 
-@pytest.mark.slow
 def test_batches_from_the_host_train_a_problem(regression):
     """With batch_size=None, a step gets the rows that are fed. With a number, the error says what to do."""
     problem, examples = regression
@@ -145,7 +143,6 @@ def test_without_held_out_examples_evaluate_is_empty(regression):
     assert regression[0].evaluate(jnp.zeros(2)) == {}
 
 
-@pytest.mark.slow
 def test_a_random_loss_trains_with_keys_and_is_measured_without(key):
     """With `takes_key`, gradients on equal examples depend on the key, and the objective uses `measure`."""
 
@@ -188,7 +185,6 @@ def test_wrong_arguments_are_named(wrong, message):
     "name",
     ["mlp", "cnn", "resnet", "wide_resnet", "vgg", "transformer"],
 )
-@pytest.mark.slow
 def test_every_model_builds_on_defaults(name):
     """Given only the number of workers, the problem's parts have matching shapes. Nothing is executed."""
     problem = problems.problem(name).build(num_workers=2)
@@ -208,7 +204,6 @@ def test_every_model_builds_on_defaults(name):
 # architectures
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("depth", "published", "exact"), [(20, "0.27", 269722), (32, "0.46", 464154), (56, "0.85", 853018)]
 )
@@ -226,7 +221,6 @@ def test_resnets_have_the_published_number_of_parameters(depth, published, exact
     assert f"{count / 1e6:.2f}" == published
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("depth", "widen_factor", "published"), [(28, 10, "36.5"), (16, 8, "11.0"), (40, 1, "0.6")])
 def test_wide_resnets_have_the_published_number_of_parameters(depth, widen_factor, published):
     """They agree with Zagoruyko and Komodakis, arXiv 1605.07146, Tables 4 and 5, in millions, from shapes alone."""
@@ -236,7 +230,6 @@ def test_wide_resnets_have_the_published_number_of_parameters(depth, widen_facto
     assert f"{num_parameters(problem) / 1e6:.1f}" == published
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("depth", "published"), [(11, 133), (13, 133), (16, 138), (19, 144)])
 def test_vggs_have_the_published_number_of_parameters(depth, published):
     """With the source's three dense layers for ImageNet, they agree with arXiv 1409.1556, Table 2, in millions."""
@@ -245,7 +238,6 @@ def test_vggs_have_the_published_number_of_parameters(depth, published):
     assert round((count - (512 + 1) * 10 + dense) / 1e6) == published
 
 
-@pytest.mark.slow
 def test_a_stage_of_a_vgg_ends_with_the_maximum_over_squares():
     """With layers that pass their input on, the logits are the maxima; the odd last row and column count, too."""
     kernel = np.zeros((3, 3, 1, 1))
@@ -311,7 +303,6 @@ def test_invalid_sizes_are_named(build, wrong, message):
 # classification
 
 
-@pytest.mark.slow
 def test_images_stay_bytes_on_the_device_and_are_normalised_per_channel(digits):
     """Shards are uint8. Each normalised channel has mean 0 and standard deviation 1 over the training set."""
     grey = (16 * digits.train_inputs).astype(np.uint8)
@@ -345,8 +336,7 @@ def test_a_constant_channel_is_not_divided_by_zero():
     assert (mean.tolist(), std.tolist()) == ([7.0], [1.0])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("build", some([partial(mlp.build, widths=(32,)), partial(cnn.build, channels=(4, 8))]))
+@pytest.mark.parametrize("build", partly_in_ci([partial(mlp.build, widths=(32,)), partial(cnn.build, channels=(4, 8))]))
 def test_a_few_steps_of_synchronous_sgd_reduce_the_loss(build, digits, key):
     """Thirty steps with two workers more than halve f, and the accuracy on the test set exceeds one half."""
     problem = build(num_workers=2, dataset=digits, batch_size=32)
@@ -367,7 +357,6 @@ def group_normalised(digits):
     return problem, problem.init(jax.random.key(1))
 
 
-@pytest.mark.slow
 def test_models_compute_in_the_dtype_of_their_parameters(group_normalised):
     """With float64 parameters, objective and gradient are float64 and equal the float32 ones up to rounding."""
     problem, params = group_normalised
@@ -380,7 +369,6 @@ def test_models_compute_in_the_dtype_of_their_parameters(group_normalised):
     assert_allclose(problem.objective(params, problem.data), exact, rtol=1e-5)
 
 
-@pytest.mark.slow
 def test_the_objective_does_not_depend_on_blocks_or_devices(group_normalised):
     """The result is equal up to rounding with blocks of 7 examples per worker, and with shards on four devices."""
     problem, params = group_normalised
@@ -430,7 +418,6 @@ def test_a_module_that_needs_running_statistics_is_refused(module, found):
     assert classification.from_module(Usual(True, 0.0), num_workers=2)
 
 
-@pytest.mark.slow
 def test_a_module_may_have_arrays_among_its_attributes():
     """Such a module is not hashable."""
 
@@ -448,7 +435,6 @@ def test_a_module_may_have_arrays_among_its_attributes():
     assert normalization.has_batch_statistics(module, inputs)
 
 
-@pytest.mark.slow
 def test_batch_statistics_are_those_of_all_examples(key):
     """Mean and variance over equal batches are those of their union, which includes the variance between batches."""
     batches = jax.random.normal(key, (3, 8, 2)) + jnp.arange(3.0)[:, None, None]
@@ -472,7 +458,6 @@ def batch_normalised(digits):
     return problem, jax.tree.map(lambda leaf: leaf.astype(jnp.float64), params)
 
 
-@pytest.mark.slow
 def test_parameters_hold_no_batch_statistics(batch_normalised):
     """Workers only exchange scales and biases, since there is no running average."""
     paths = {jax.tree_util.keystr(path) for path, _ in jax.tree_util.tree_leaves_with_path(batch_normalised[1])}
@@ -485,7 +470,6 @@ def with_statistics_of(params, calibration, *, old, problem):
     return problem.objective.keywords["prepare"](old, calibration) | {"params": params}
 
 
-@pytest.mark.slow
 def test_evaluation_computes_batch_statistics_for_its_parameters(batch_normalised):
     """Scaling a kernel before a batch normalisation changes nothing, unless the statistics are outdated."""
     problem, params = batch_normalised
@@ -499,7 +483,6 @@ def test_evaluation_computes_batch_statistics_for_its_parameters(batch_normalise
     assert abs(stale - before) > 0.1
 
 
-@pytest.mark.slow
 def test_training_uses_the_statistics_of_the_batch_and_evaluation_does_not(batch_normalised):
     """If two of four groups swap examples with a neighbour, the sum of their losses only stays equal in evaluation."""
     problem, params = batch_normalised
@@ -572,7 +555,6 @@ def sees_ahead(module, params, sources, targets):
     return any(bool(jnp.any(after[:, : place + 1] != before[:, : place + 1])) for place, after in enumerate(changed))
 
 
-@pytest.mark.slow
 def test_the_decoder_is_causal(translation):
     """No logit depends on its own token or a later one, bit for bit. The test notices a decoder that reads them."""
     _, params, module, dataset = translation
@@ -598,7 +580,6 @@ class Unmasked(transformer.Transformer):
         return self.encoder_norm(hidden)
 
 
-@pytest.mark.slow
 def test_padding_does_not_change_the_loss(translation):
     """Three more columns of padding do not change any loss, unless attention includes them."""
     problem, params, module, dataset = translation
@@ -614,7 +595,6 @@ def test_padding_does_not_change_the_loss(translation):
     assert jnp.max(jnp.abs(apart)) > 1e-4
 
 
-@pytest.mark.slow
 def test_the_loss_is_the_smoothed_cross_entropy_per_token(translation):
     """The objective is the mean over workers of (sum over tokens)/(m_i c).
 
@@ -642,7 +622,6 @@ def test_the_loss_is_the_smoothed_cross_entropy_per_token(translation):
     assert_allclose(problem.objective(params, problem.data), np.mean(of_workers), rtol=1e-9)
 
 
-@pytest.mark.slow
 def test_decoding_is_greedy_and_stops_at_the_end(translation):
     """Each token is the most likely one, word or END, given those before it. After END there is only padding."""
     _, params, module, dataset = translation
@@ -656,7 +635,6 @@ def test_decoding_is_greedy_and_stops_at_the_end(translation):
         assert_array_equal(row[stop:], PADDING)
 
 
-@pytest.mark.slow
 def test_tied_embeddings_are_one_matrix(translation):
     """With tied embeddings, the last layer adds no parameters, which saves V · width."""
     dataset = translation[3]
@@ -677,7 +655,6 @@ def test_positions_are_the_published_sinusoids():
             assert_allclose(table[t, column], np.cos(angle) if column % 2 else np.sin(angle), atol=1e-15)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mlp", "cnn", "resnet", "wide_resnet", "vgg", "transformer"])
 def test_only_layers_compute_in_bfloat16(name):
     """Factors of products are bfloat16. Losses and gradients are close to those in float32 and have that dtype.
@@ -718,7 +695,6 @@ LOSSES = (
 """Losses of PyTorch 2.13.0 from `python tests/problems/resnet_in_pytorch.py`."""
 
 
-@pytest.mark.slow
 def test_losses_agree_with_pytorch():
     """They cover batch normalisation, shortcuts, momentum and weight decay, step by step."""
     images, labels = resnet_in_pytorch.noise(len(LOSSES))

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 
 from elastic_jax import data, problems
 from elastic_jax._core.jax_internals import jit_fast_compile
@@ -133,13 +133,11 @@ def violations(seen: Measured, constants: Constants) -> set[str]:
     return {name for name, holds in is_true.items() if not holds}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", some(CASES))
+@pytest.mark.parametrize("name", partly_in_ci(CASES))
 def test_no_constant_is_contradicted_by_measurements(name):
     assert violations(measured(name), problem_of(name).constants) == set()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "constant", "factor"),
     [
@@ -163,7 +161,6 @@ def test_a_wrong_constant_is_noticed(name, constant, factor):
     assert constant in violations(measured(name), right._replace(**{constant: factor * getattr(right, constant)}))
 
 
-@pytest.mark.slow
 def test_an_intercept_shifts_all_scores_and_is_not_regularised():
     images = np.random.default_rng(0).normal(size=(12, 4))
     given = {"num_workers": 2, "dataset": (images, np.arange(12) % 3), "reg": 0.2}
@@ -177,7 +174,6 @@ def test_an_intercept_shifts_all_scores_and_is_not_regularised():
     assert float(starts.std()) == pytest.approx(0.5, rel=0.05)
 
 
-@pytest.mark.slow
 def test_constants_are_known_if_they_exist():
     known = {
         name: {field for field, value in problem_of(name).constants._asdict().items() if value is not None}
@@ -193,7 +189,6 @@ def test_constants_are_known_if_they_exist():
 
 
 @pytest.mark.parametrize("name", ["identical", "centres", "curvatures"])
-@pytest.mark.slow
 def test_the_constants_of_a_quadratic_are_attained(name):
     seen, constants = measured(name), problem_of(name).constants
     np.testing.assert_allclose(seen.curvatures.max(), constants.smoothness, rtol=1e-12)
@@ -204,7 +199,6 @@ def test_the_constants_of_a_quadratic_are_attained(name):
         np.testing.assert_allclose(measured_each, constants.heterogeneity, rtol=1e-10, atol=1e-24)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FINITE_SUMS)
 def test_stochastic_gradients_are_unbiased(name):
     """The enumerated mean is the gradient of f_i, with and without padding, and f is the mean over real examples."""
@@ -220,7 +214,6 @@ def test_stochastic_gradients_are_unbiased(name):
     np.testing.assert_allclose(np.mean(values), measured(name).values[3], rtol=1e-13)
 
 
-@pytest.mark.slow
 def test_enumerated_moments_equal_those_of_all_mini_batches():
     """The reference uses the gradients of all 4³ batches of 3 out of 4 examples, with replacement."""
     problem = log_cosh.build(num_workers=2, num_examples=8, dim=3, batch_size=3)
@@ -242,7 +235,6 @@ def test_enumerated_moments_equal_those_of_all_mini_batches():
     np.testing.assert_allclose(moments.variance, np.sum(offsets**2, axis=2).mean(axis=1), rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_the_oracle_draws_exactly_the_enumerated_gradients(key):
     problem = problem_of("binary")
     x = points(problem)[3]
@@ -257,7 +249,6 @@ def test_the_oracle_draws_exactly_the_enumerated_gradients(key):
         assert distances.min(axis=0).max() <= 1e-14, "an example was never drawn"
 
 
-@pytest.mark.slow
 def test_the_noise_of_the_quadratic_oracle_has_mean_zero_and_the_declared_variance(key):
     problem = quadratic.build(num_workers=NUM_WORKERS, dim=5, noise=0.7)
     exact = quadratic.build(num_workers=NUM_WORKERS, dim=5, noise=0.0)
@@ -286,7 +277,6 @@ def test_a_noiseless_quadratic_gives_the_gradients_of_its_objectives():
     np.testing.assert_allclose(losses.mean(), measured("centres").values[3], rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_the_quadratic_oracle_gives_any_subset_of_workers_their_own_gradients():
     problem = quadratic.build(num_workers=NUM_WORKERS, dim=5, noise=1.0, curvature_spread=0.5)
     views = jax.random.normal(quick_key(0), (NUM_WORKERS, 5))
@@ -305,7 +295,6 @@ def test_a_noiseless_quadratic_draws_no_random_numbers():
     assert "random" not in str(traced)
 
 
-@pytest.mark.slow
 def test_a_real_data_set_is_learnt_and_scored():
     digits = data.load("digits")
     train, test = (digits.train_targets < 2), (digits.test_targets < 2)
@@ -322,7 +311,6 @@ def test_a_real_data_set_is_learnt_and_scored():
     assert float(problem.evaluate(problem.init(quick_key(0)))["test_accuracy"]) < 0.6
 
 
-@pytest.mark.slow
 def test_raw_arrays_are_accepted_and_bytes_are_scaled_but_not_floats():
     problem = log_cosh.build(num_workers=1, dataset=([[0.5]], [2.0]))
     assert [leaf.tolist() for leaf in problem.data.examples] == [[[[0.5]]], [[2.0]]]
@@ -334,7 +322,6 @@ def test_raw_arrays_are_accepted_and_bytes_are_scaled_but_not_floats():
     assert problem.evaluate(problem.init(quick_key(0))) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", [quadratic, logistic, nonconvex_logistic, log_cosh])
 def test_with_single_precision_everything_is_in_single_precision(module):
     with jax.enable_x64(False):
@@ -347,7 +334,6 @@ def test_with_single_precision_everything_is_in_single_precision(module):
     assert {array.dtype for array in (x, losses, grads, value)} == {jnp.dtype("float32")}
 
 
-@pytest.mark.slow
 def test_a_missing_minimum_is_an_error():
     shards = problem_of("binary").data
     with pytest.raises(ArithmeticError, match="minimiser was not found: its gradient has norm 2,"):
@@ -386,19 +372,16 @@ def test_a_wrong_argument_is_named_with_its_value(module, given, message):
         module.build(**{"num_workers": 2, **given})
 
 
-@pytest.mark.slow
 def test_an_unknown_problem_gets_the_closest_name():
     with pytest.raises(ValueError, match="did you mean 'log_cosh'"):
         problems.problem("logcosh")
 
 
-@pytest.mark.slow
 def test_every_problem_is_registered_by_name():
     assert {"quadratic", "logistic", "nonconvex_logistic", "log_cosh"} <= set(problems.names())
     assert all(problems.problem(name).build for name in problems.names())
 
 
-@pytest.mark.slow
 def test_many_parameters_have_their_own_losses_for_many_classes():
     """With this size, jaxlib 0.10.2 fuses wrongly on a CPU: all parameters got the cross-entropy of the first."""
     random = np.random.default_rng(0)
@@ -427,7 +410,6 @@ OF_FULL_GRADIENTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OF_FULL_GRADIENTS)
 def test_a_full_gradient_is_the_mean_over_the_workers_examples(name):
     """Shards differ in size, so padding must not count."""

@@ -10,8 +10,6 @@ import pytest
 from proofs_check import cases, claims
 from proofs_check.claims import Bug, Claim, Recording
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def case():

@@ -66,7 +66,6 @@ def test_signs(function, is_nonnegative):
     assert traced.are_nonnegative(function, X) == is_nonnegative
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "exact"),
     [

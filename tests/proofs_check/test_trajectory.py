@@ -22,7 +22,6 @@ def paths():
     return trajectory.every_path(algorithm, OBJECTIVES, max_tosses=4)
 
 
-@pytest.mark.slow
 def test_every_path_is_there_once(paths):
     """The 16 paths of four tosses show each sequence of coins exactly once, in counting order."""
     run = paths["quadratic"]
@@ -32,7 +31,6 @@ def test_every_path_is_there_once(paths):
     np.testing.assert_allclose(coins, expected, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_an_exact_expectation_is_what_a_slow_program_finds(paths):
     """E‖x_4‖² over all paths equals that of a loop in NumPy which replays the recorded schedule."""
     run, objective = paths["quadratic"], OBJECTIVES["quadratic"]
@@ -48,7 +46,6 @@ def test_an_exact_expectation_is_what_a_slow_program_finds(paths):
     np.testing.assert_allclose(trajectory.norms_sq(run.params[:, -1]).mean(), total, rtol=1e-13)
 
 
-@pytest.mark.slow
 def test_values_and_slopes_are_those_of_the_objective(paths):
     """F and ∇f at x_t and at the views are the objective's, for a non-convex one too."""
     for name in ("rational", "log_cosh"):
@@ -81,7 +78,6 @@ def test_the_constants_of_an_objective_are_certified(name):
         assert float(jnp.abs(slope).max()) == 0
 
 
-@pytest.mark.slow
 def test_seeds_share_the_schedule_and_differ_in_their_samples():
     """Sampled runs agree in workers and staleness and differ in gradients, for parameters that are a tree."""
     problem = Problem(
@@ -118,7 +114,6 @@ def _noisy_tree_oracle(keys, views, data, workers):
     return noise, grads
 
 
-@pytest.mark.slow
 def test_a_schedule_that_looks_at_samples_is_not_oblivious():
     """Dropping gradients by their sign makes the weights depend on the samples."""
     runs = {
@@ -135,7 +130,6 @@ def test_a_schedule_that_looks_at_samples_is_not_oblivious():
     assert not hypotheses.is_parallel(runs[False], 2, least=1.0).holds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "arguments"),
     [(k_batch_async_sgd.build, {"num_awaited": 4}), (fedbuff_sgd.build, {"num_awaited": 2, "local_steps": 2})],
@@ -154,7 +148,6 @@ def test_as_many_gradients_as_workers_are_no_parallel_step(build, arguments):
     assert "several of one worker" in found.detail
 
 
-@pytest.mark.slow
 def test_biased_gradients_are_found(paths):
     """Noise with a conditional mean of 1e-6 after a single past is not unbiased."""
     run = paths["quadratic"]
@@ -164,7 +157,6 @@ def test_biased_gradients_are_found(paths):
     assert not hypotheses.is_unbiased(run._replace(grads=biased)).holds
 
 
-@pytest.mark.slow
 def test_momentum_and_lost_mass_are_not_plain_sgd():
     """A compressor without memory loses updates: the hypotheses of the theorems say so."""
     algorithm = synchronous_sgd.build(
@@ -175,7 +167,6 @@ def test_momentum_and_lost_mass_are_not_plain_sgd():
     assert not hypotheses.is_model(run, STEP_SIZE).holds
 
 
-@pytest.mark.slow
 def test_a_second_moment_is_never_estimated_from_what_is_tested(paths):
     """The moment of a sample of paths is refused; that of all paths is max_t E‖G_t‖²."""
     run = paths["linear"]

@@ -29,7 +29,6 @@ def _start(key, params):
     return _State(jnp.zeros((), jnp.int32), params, params, jnp.ones(2, bool))
 
 
-@pytest.mark.slow
 def test_reasons_are_fields_of_the_state_that_hold_parameters():
     """Counters, flags and times are no reason; a memory that is switched off is none; an unknown field is its own."""
     algorithm = planted.dropping_sgd(two_samples.oracle, num_workers=2, step_size=0.1)
@@ -44,7 +43,6 @@ def test_reasons_are_fields_of_the_state_that_hold_parameters():
     } <= found
 
 
-@pytest.mark.slow
 def test_a_variant_with_an_unknown_reason_is_skipped_by_the_identities():
     """Views with a gap that no statement knows are not judged: mass is skipped with the reason."""
     case = next(cases.dropping(("rational",)))
@@ -81,7 +79,6 @@ LISTS = ("METHODS", "RATES", "_ELASTIC")
 """Names of lists of methods, with their arguments."""
 
 
-@pytest.mark.slow
 def test_no_statement_asks_for_a_variant_by_name():
     """No string in `proofs_check`, docstrings apart, is the name of a variant, and no module of one is imported.
 

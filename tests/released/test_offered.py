@@ -51,7 +51,6 @@ print(again is experiments, again.MINE, hasattr(again, "how_b_scales"))
 """
 
 
-@pytest.mark.slow
 def test_a_users_package_does_not_hide_the_projects_own(tmp_path):
     """Many research repositories have a folder named `experiments`."""
     (tmp_path / "experiments").mkdir()
@@ -67,7 +66,6 @@ def test_moved_names_can_be_imported_from_their_old_place():
     assert elastic_scheduler.reduced is images.reduced
 
 
-@pytest.mark.slow
 def test_every_statement_can_be_checked_by_itself():
     """Programs call these two functions of what `proofs_check.statement` returns."""
     modules = proofs_check.statements().values()
@@ -78,7 +76,6 @@ def test_every_statement_can_be_checked_by_itself():
     assert "violated" not in verdicts
 
 
-@pytest.mark.slow
 def test_check_takes_the_keywords_of_released_versions():
     """They are used if the statement still has a choice; otherwise they are ignored, with a warning."""
     with cases.sizes(is_quick=True):
@@ -97,7 +94,6 @@ def test_the_tables_of_the_proof_page_can_be_imported_from_their_former_place():
     assert former is importlib.import_module("proofs_check.page.tables.swarms")
 
 
-@pytest.mark.slow
 def test_a_module_that_moved_works_at_its_former_place_and_names_the_present_one():
     """A function with the name of the former module stays where it is."""
     code = "from elastic_jax.clocks.recorded import from_csv; from elastic_jax import clocks; clocks.recorded([[1.0]])"

@@ -73,7 +73,6 @@ def uninterrupted(name):
         return results(name, *OLD_RULES.get(name, ()))
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(("archive", "name"), FOLDERS, ids=lambda value: str(getattr(value, "name", value)))
 def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):

@@ -15,7 +15,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import quick
 import stored_runs
 from stored_runs import HALF
 from trees import assert_close
@@ -58,7 +57,7 @@ def uninterrupted(name):
 
 
 @pytest.mark.filterwarnings("ignore:.*continues by its old rule")
-@pytest.mark.parametrize(("kind", "name"), quick.some(FOLDERS, every=len(FOLDERS)))
+@pytest.mark.parametrize(("kind", "name"), FOLDERS)
 def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
     folder = copied(name, tmp_path, unpacked[kind])
     algorithm = stored_runs.algorithm_of(name)
@@ -78,7 +77,6 @@ def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
     assert json.loads((folder / "config.json").read_text())["format"] == 2
 
 
-@pytest.mark.slow
 def test_another_configuration_than_that_of_an_old_run_is_noticed(tmp_path):
     """Arguments, parts and keys are compared. Format 1 does not record the numbers of an optimiser."""
     folder = copied("delayed_sgd", tmp_path)
@@ -94,7 +92,6 @@ def test_another_configuration_than_that_of_an_old_run_is_noticed(tmp_path):
         stored_runs.start("delayed_sgd", END, folder, key=jax.random.key(6))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "changed"),
     [
@@ -192,7 +189,6 @@ def go_on(package, *arguments, script=GO_ON):
     return ran.returncode, ran.stdout + ran.stderr
 
 
-@pytest.mark.slow
 def test_a_later_version_resumes_earlier_runs(later_version, tmp_path):
     """It resumes runs of the first and the current format, and reports what is missing."""
     for name in ("local_sgd", "delayed_sgd"):
@@ -216,7 +212,6 @@ def test_a_later_version_resumes_earlier_runs(later_version, tmp_path):
     assert "num_more" in output
 
 
-@pytest.mark.slow
 def test_a_run_of_a_newer_format_is_refused(tmp_path):
     folder = copied("local_sgd", tmp_path)
     record = json.loads((folder / "config.json").read_text())

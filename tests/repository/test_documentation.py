@@ -55,7 +55,6 @@ def test_the_landing_page_has_the_introduction_and_the_example_of_the_readme():
     assert example_of("docs/index.md") == example_of("README.md")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "max_lines"), [pytest.param("README.md", 10, marks=pytest.mark.ci), ("docs/concepts.md", 30)]
 )

@@ -46,7 +46,6 @@ def imported(*statements: str) -> list[set[str]]:
     return [{name for name in names if name in SLOW or name.split(".")[0] in OWN} for names in json.loads(ran.stdout)]
 
 
-@pytest.mark.slow
 def test_each_command_imports_only_what_it_needs(tmp_path):
     """All commands run in one process, so a module that appears late was not needed before."""
     flags = f"--algorithm local_sgd --problem quadratic --num-workers 2 --num-steps 1 --run-dir {tmp_path}"
@@ -141,7 +140,6 @@ def test_every_variant_is_an_attribute_of_its_family_and_of_algorithms():
             assert algorithms.variant(name) is module
 
 
-@pytest.mark.slow
 def test_a_size_far_past_its_limit_is_refused_without_jax():
     plan = "plan --algorithm local_sgd --num-parameters 9 --step-seconds 1"
     lines = [f"{plan} --num-workers 4 --period 8,100000000", f"{plan} --num-workers 10000000"]

@@ -127,7 +127,6 @@ def test_properties_follow_from_the_code(name, needs, copes_with):
     assert properties(name) == Properties(needs, copes_with)
 
 
-@pytest.mark.slow
 def test_notebooks_are_executed_again_if_the_library_changes(tmp_path, monkeypatch):
     """Compiled modules do not count; the versions that were used last are kept."""
     monkeypatch.setattr(executed, "ROOT", tmp_path)

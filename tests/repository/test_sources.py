@@ -53,7 +53,6 @@ def faults(text: str) -> list[str]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_every_citation_has_the_mark_of_its_source():
     folders = {"elastic_jax": "*.py", "proofs_check": "*.py", "experiments": "*.py", "docs": "*.md"}

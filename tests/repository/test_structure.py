@@ -228,7 +228,6 @@ sys.exit(f"wrong examples: {wrong}" if wrong else 0)
 """
 
 
-@pytest.mark.slow
 def test_doctests_pass():
     """They run in a new process, since users run JAX with its defaults, not with the strictness of the tests."""
     names = [name for name, path in MODULES.items() if ">>> " in path.read_text()]

@@ -56,7 +56,6 @@ def test_the_restored_state_equals_the_saved_one(tmp_path: Path) -> None:
     assert_same(found[1], make_state(15))
 
 
-@pytest.mark.slow
 def test_half_precision_is_widened_where_the_state_is(tmp_path: Path) -> None:
     """The numbers stay the same, and their checksum is verified in the format in which they were saved."""
     numbers = jnp.linspace(-2.0, 3.0, 7, dtype=jnp.float32).astype(jnp.bfloat16)
@@ -94,7 +93,6 @@ def test_an_incomplete_checkpoint_is_deleted_and_never_read(tmp_path: Path) -> N
     assert found[0] == 5
 
 
-@pytest.mark.slow
 def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
     """A warning names it, and the one before is used. If none can be read, it is an error, not a fresh start."""
     with _checkpoints.Checkpoints(tmp_path) as opened:
@@ -116,7 +114,6 @@ def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
             opened.restore(make_state())
 
 
-@pytest.mark.slow
 def test_a_run_that_skipped_a_checkpoint_saves_that_step_again(tmp_path: Path) -> None:
     """The unreadable checkpoint is set aside until there is a new one of that step."""
     with _checkpoints.Checkpoints(tmp_path) as opened:
@@ -178,7 +175,6 @@ def test_a_full_disk_is_reported_with_the_folder(tmp_path: Path, monkeypatch: py
         monkeypatch.undo()
 
 
-@pytest.mark.slow
 def test_leaves_are_placed_as_in_the_template(tmp_path: Path) -> None:
     """A sharded template gives a sharded state, even if the saved state was not sharded."""
     mesh = devices.make_mesh(4)
@@ -199,7 +195,6 @@ def _empty(folder: Path) -> None:
             path.write_bytes(b"")
 
 
-@pytest.mark.slow
 def test_runs_in_threads_save_at_the_same_time(tmp_path):
     """Orbax numbers the checkpoints of a process, and waits forever if two of them get the same number."""
 

@@ -29,7 +29,6 @@ def batches(num_workers=4, side=SIDE):
     return jax.ShapeDtypeStruct((num_workers, 2, side), jnp.float32)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_devices", "devices_per_worker", "side"),
     [(None, 1, SIDE), (None, 1, 4), (4, 1, SIDE), pytest.param(4, 2, SIDE, marks=pytest.mark.ci), (4, 2, 4)],
@@ -55,7 +54,6 @@ def test_it_is_the_loop_that_a_run_compiles(num_devices, devices_per_worker, sid
     assert of_run == of_shapes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("devices_per_worker", "rows", "average"), [(1, 1, 2 * 3 / 4), (2, 2 / 2, 2 * 1 / 2 / 2)])
 def test_local_sgd_has_its_known_footprint(devices_per_worker, rows, average):
     """Parameters and momentum are split, and the parameters are averaged now and then."""
@@ -68,7 +66,6 @@ def test_local_sgd_has_its_known_footprint(devices_per_worker, rows, average):
     assert (found.within_worker > 0) == (devices_per_worker > 1)
 
 
-@pytest.mark.slow
 def test_a_measurement_counts_only_in_the_steps_in_which_it_is_due():
     mesh = devices.make_mesh(4)
     rare, always = (
@@ -80,7 +77,6 @@ def test_a_measurement_counts_only_in_the_steps_in_which_it_is_due():
     assert rare.between_workers >= 3 * SIZE
 
 
-@pytest.mark.slow
 def test_nothing_is_allocated():
     """The state would have 1.1 TB, in a leaf whose entries cannot be counted in 32 bits."""
     params = {"weight": jax.ShapeDtypeStruct((2**18, 2**18), jnp.float32)}

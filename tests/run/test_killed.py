@@ -18,7 +18,6 @@ from typing import Any
 
 import numpy as np
 import orbax.checkpoint as ocp
-import pytest
 import test_run
 from commands import with_test_modules
 from trees import assert_same
@@ -78,7 +77,6 @@ VICTIM = """
 """
 
 
-@pytest.mark.slow
 def test_a_run_survives_being_killed(tmp_path: Path) -> None:
     """After several kills at random moments, it has the parameters and metrics of an uninterrupted run."""
     folder, final, local = tmp_path / "run", tmp_path / "final.npy", test_run.build(local_sgd)
@@ -115,7 +113,6 @@ def train(folder: Path) -> list[str]:
     ]
 
 
-@pytest.mark.slow
 def test_a_training_survives_being_killed(tmp_path: Path) -> None:
     """After a kill and a restart, `elastic-jax train` ends with the same record and state, bit for bit.
 

@@ -120,7 +120,6 @@ def test_an_evaluation_keeps_its_names(measured: Any) -> None:
     np.testing.assert_allclose(values["second"], [moment.params[1] for moment in moments], rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_staleness_and_simulated_seconds_are_those_of_the_algorithm() -> None:
     """A constant delay of 2 gives staleness 0, 1, 2, 2, ...
 
@@ -147,7 +146,6 @@ def test_a_moment_can_be_the_argument_of_a_jitted_function() -> None:
     np.testing.assert_array_equal(history["t"][1], NUM_WORKERS + np.arange(3))
 
 
-@pytest.mark.slow
 def test_the_objective_uses_all_data_even_if_batches_are_fed() -> None:
     """A step only gets one batch, so the objective uses the problem's own data."""
     algorithm = local_sgd.build(oracles.from_loss(lambda x, batch: loss(x, batch["row"])), num_workers=NUM_WORKERS)
@@ -202,7 +200,6 @@ def test_an_invalid_cadence_is_refused() -> None:
         metrics.metric(5, 1)  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 def test_empty_slots_are_left_out() -> None:
     """Means are over active workers, since a crashed worker has no gradient."""
     rows = jnp.array([[1.0, 0.0], [3.0, 0.0], [100.0, 100.0]])

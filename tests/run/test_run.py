@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from quick import some
+from in_ci import partly_in_ci
 from trajectories import FIRST_OF_FAMILIES
 from trees import assert_close, assert_same, assert_same_run
 
@@ -63,7 +63,7 @@ def start(algorithm: base.Algorithm, num_steps: int = 23, data: Any = CENTERS, *
 @pytest.mark.parametrize(
     "name",
     [
-        *some(FIRST_OF_FAMILIES),
+        *partly_in_ci(FIRST_OF_FAMILIES),
         *(pytest.param(name, marks=pytest.mark.optimized, id=f"{name}, optimised") for name in algorithms.variants()),
     ],
 )
@@ -80,7 +80,6 @@ def test_chunks_and_interruptions_do_not_change_the_result(name: str, tmp_path: 
     assert_same_run(start(algorithm, run_dir=tmp_path, **settings), whole)  # no steps are left
 
 
-@pytest.mark.slow
 def test_resuming_does_not_recompile(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The compiled program also accepts a state that was restored from a checkpoint."""
     algorithm = build(local_sgd)
@@ -92,7 +91,6 @@ def test_resuming_does_not_recompile(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert "jit(advance)" not in caplog.text
 
 
-@pytest.mark.slow
 def test_chunks_do_not_change_the_result_if_losses_are_checked_between_them(
     tmp_path: Path, local: base.Algorithm
 ) -> None:
@@ -104,7 +102,6 @@ def test_chunks_do_not_change_the_result_if_losses_are_checked_between_them(
     assert_same_run(start(local, run_dir=tmp_path, check="chunks"), whole)
 
 
-@pytest.mark.slow
 def test_step_t_uses_the_key_of_step_t(local: base.Algorithm) -> None:
     """A run equals a loop with `base.step_key(key, t)` for the steps and `INIT` for the state."""
     key = jax.random.key(3)
@@ -140,7 +137,6 @@ def num_steps_of(moment: metrics.Moment) -> Any:
     return moment.num_steps
 
 
-@pytest.mark.slow
 def test_metrics_of_a_large_state_are_measured_separately_with_equal_results(
     local: base.Algorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,7 +158,6 @@ def both_states(moment: metrics.Moment) -> Any:
 
 
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
-@pytest.mark.slow
 def test_a_metric_is_only_computed_at_its_cadence(local: base.Algorithm, check: str) -> None:
     """A callback in the metric runs at these steps and no others."""
     seen: list[int] = []
@@ -176,7 +171,6 @@ def test_a_metric_is_only_computed_at_its_cadence(local: base.Algorithm, check: 
     assert sorted(seen) == [0, 20, 40]
 
 
-@pytest.mark.slow
 def test_full_buffers_shorten_chunks(local: base.Algorithm, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even with room for only two rows, all measurements are the same."""
     whole = start(local)
@@ -184,7 +178,6 @@ def test_full_buffers_shorten_chunks(local: base.Algorithm, monkeypatch: pytest.
     assert_same_run(start(local), whole)
 
 
-@pytest.mark.slow
 def test_totals_include_every_step_at_any_cadence(local: base.Algorithm) -> None:
     """`total_bits(7)` equals the cumulative sum of `bits_sent(1)` exactly."""
     history = start(local, 33, metrics={"total": metrics.total_bits(7), "bits": metrics.bits_sent(1)}, chunk=4).history
@@ -210,7 +203,6 @@ def _farthest(carried: dict[str, Any], moment: metrics.Moment) -> dict[str, Any]
 RUNNING = metrics.Running(_nothing_yet, _farthest)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"seeds": 2, "seed_strategy": "vmap"}, {"seeds": 2, "seed_strategy": "loop"}])
 def test_a_running_metric_includes_every_step_at_any_cadence(settings: Any, tmp_path: Path) -> None:
     """A running maximum that is read every 7 steps covers all steps, also with chunks and after resuming."""
@@ -229,7 +221,6 @@ def test_a_running_metric_includes_every_step_at_any_cadence(settings: Any, tmp_
     np.testing.assert_array_equal(seen[-1][1]["far"]["largest"], values["largest"][..., -1])
 
 
-@pytest.mark.slow
 def test_a_moment_has_the_key_of_its_step(local: base.Algorithm) -> None:
     """A metric can repeat the random draws of the step."""
 
@@ -260,8 +251,7 @@ def test_active_workers_are_counted_if_init_reads_its_parameters() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["vmap", "loop"])
-@pytest.mark.parametrize("is_pair", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.slow
+@pytest.mark.parametrize("is_pair", [False, True])
 def test_each_seed_is_an_independent_run(strategy: str, is_pair: bool) -> None:
     """Seed s of several equals the run with the key `seed_key(key, s)`, for both strategies."""
     algorithm = build(parameter_server_sgd)
@@ -278,7 +268,6 @@ def test_each_seed_is_an_independent_run(strategy: str, is_pair: bool) -> None:
     assert len({float(value) for value in many.params["w"][:, 0]}) == 3
 
 
-@pytest.mark.slow
 def test_seeds_in_threads_use_the_program_that_was_compiled_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """A context such as `jax.enable_x64` only applies to one thread. Other threads would trace the step differently."""
     monkeypatch.setattr("elastic_jax.run._loop._num_cores", lambda: 2)
@@ -305,7 +294,6 @@ def test_seeds_in_threads_use_the_program_that_was_compiled_before(monkeypatch: 
     np.testing.assert_array_equal(every.params["w"][2], last.params["w"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_pair", [False, True])
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_seeds_can_share_only_the_schedule(is_shared: bool, is_pair: bool) -> None:
@@ -317,7 +305,6 @@ def test_seeds_can_share_only_the_schedule(is_shared: bool, is_pair: bool) -> No
     assert np.unique(np.asarray(many.params["w"]), axis=0).shape[0] == 3
 
 
-@pytest.mark.slow
 def test_runs_with_several_seeds_resume(tmp_path: Path, local: base.Algorithm) -> None:
     """An extended run with several seeds equals an uninterrupted one, for both strategies."""
     for strategy in ("vmap", "loop"):
@@ -327,7 +314,6 @@ def test_runs_with_several_seeds_resume(tmp_path: Path, local: base.Algorithm) -
         assert_same_run(start(local, seeds=2, seed_strategy=strategy, run_dir=folder, checkpoint_every=5), whole)
 
 
-@pytest.mark.slow
 def test_batches_from_the_host_equal_data_on_the_device(tmp_path: Path, local: base.Algorithm) -> None:
     """Feeding the same batch in every step gives the same run.
 
@@ -357,7 +343,6 @@ def _aligned(shape: tuple[int, ...]) -> np.ndarray:
     return raw[offset : offset + num_bytes].view(np.float64).reshape(shape)
 
 
-@pytest.mark.slow
 def test_batches_are_given_in_order_and_skipped_on_resumption(tmp_path: Path, local: base.Algorithm) -> None:
     """Step t gets batch t, also in a resumed run."""
     given = {"batch": metrics.metric(lambda moment: moment.data[0, 0], 1)}
@@ -385,7 +370,6 @@ def fed(kind: str, first: int) -> Any:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "first", "then"),
     [("own", 0, 0), ("own", 0, 5), ("own", 2, 2), ("grain", 0, 0), ("grain", 0, 5), ("grain loader", 0, 0)],
@@ -447,7 +431,6 @@ def test_a_run_stops_at_the_first_loss_that_is_not_finite(check: str, chunk: int
     np.testing.assert_array_equal(result.history["t"][1], np.arange(38))
 
 
-@pytest.mark.slow
 def test_divergence_is_handled_as_requested() -> None:
     """A run can stop without an error or continue. If every step is checked, a single bad loss is found."""
     algorithm = local_sgd.build(ONCE, num_workers=NUM_WORKERS, step_size=1.0)
@@ -467,7 +450,6 @@ def test_divergence_is_handled_as_requested() -> None:
         result(38, check="every_step")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("check", "strategy"), [("chunks", "vmap"), ("chunks", "loop"), ("every_step", "vmap")])
 def test_the_seed_that_diverged_is_named(check: str, strategy: str) -> None:
     """All of four random walks stop when the first one leaves its bounds. The error names its seed and step."""
@@ -504,7 +486,6 @@ ONCE = jax.tree_util.Partial(tell_tale, is_sticky=False)
 RANDOM_WALK = random_walk
 
 
-@pytest.mark.slow
 def test_another_configuration_is_refused_with_all_differences(tmp_path: Path, local: base.Algorithm) -> None:
     """The error lists every difference with its path and both values, and the folder stays unchanged.
 
@@ -527,7 +508,6 @@ def test_another_configuration_is_refused_with_all_differences(tmp_path: Path, l
         start(local, 3, run_dir=tmp_path, config={"note": {"kind": "first"}})
 
 
-@pytest.mark.slow
 def test_the_record_describes_the_run(tmp_path: Path, local: base.Algorithm) -> None:
     """config.json has the hyper-parameters, the key and the versions. metrics.csv has one number per row."""
     start(local, 5, run_dir=tmp_path, metrics={"loss": metrics.loss(2)})
@@ -541,7 +521,6 @@ def test_the_record_describes_the_run(tmp_path: Path, local: base.Algorithm) -> 
     assert [row.split(",")[0] for row in rows[1:]] == ["0", "2", "4"]
 
 
-@pytest.mark.slow
 def test_an_interrupted_run_is_saved_and_can_resume(tmp_path: Path, local: base.Algorithm) -> None:
     """Ctrl-C finishes and saves the current chunk.
 
@@ -572,7 +551,6 @@ def _send_when_there(path: Path, number: signal.Signals) -> None:
     os.kill(os.getpid(), number)
 
 
-@pytest.mark.slow
 def test_a_mesh_needs_one_compilation_and_gives_the_same_steps(
     local: base.Algorithm, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -586,7 +564,6 @@ def test_a_mesh_needs_one_compilation_and_gives_the_same_steps(
     assert len(compilations) == 1
 
 
-@pytest.mark.slow
 def test_the_callers_arrays_are_not_donated(local: base.Algorithm) -> None:
     """Parameters, data and key remain usable, although the state is donated."""
     key = jax.random.key(3)
@@ -620,7 +597,6 @@ def test_a_wrong_argument_is_named(settings: dict[str, Any], error: type, messag
         start(local, **{"num_steps": 5, **settings})
 
 
-@pytest.mark.slow
 def test_the_step_is_traced_once_for_its_shapes() -> None:
     """Tracing a large model takes seconds, and seeds, metrics, checks and a second run need the same shapes."""
     traces = []
@@ -637,7 +613,6 @@ def test_the_step_is_traced_once_for_its_shapes() -> None:
     assert once < len(traces) <= 4 * once
 
 
-@pytest.mark.slow
 def test_steps_before_the_end_of_the_data_are_kept(tmp_path: Path, local: base.Algorithm) -> None:
     """A run can be resumed after a loader that ends early, a smaller last batch, or a callback that fails."""
     batches = [np.asarray(CENTERS)] * 12
@@ -657,7 +632,6 @@ def test_steps_before_the_end_of_the_data_are_kept(tmp_path: Path, local: base.A
     assert [path.name for path in (tmp_path / "watch" / "checkpoints").iterdir()] == ["5"]
 
 
-@pytest.mark.slow
 def test_a_damaged_checkpoint_is_skipped_only_once(tmp_path: Path, local: base.Algorithm) -> None:
     """The run resumes from the one before and saves again, so the next start repeats no steps."""
     start(local, 20, run_dir=tmp_path, checkpoint_every=10)
@@ -673,7 +647,6 @@ def test_a_damaged_checkpoint_is_skipped_only_once(tmp_path: Path, local: base.A
     assert_same_run(again, start(local, 23))
 
 
-@pytest.mark.slow
 def test_a_run_without_held_out_examples_works(tmp_path: Path) -> None:
     """`metrics.evaluate` returns an empty tree in this case."""
     digits = data.load("digits")
@@ -689,7 +662,6 @@ def test_a_run_without_held_out_examples_works(tmp_path: Path) -> None:
         assert found.history["held_out"][1] == {}
 
 
-@pytest.mark.slow
 def test_an_error_between_two_seeds_saves_consistent_results(
     tmp_path: Path, local: base.Algorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -709,7 +681,6 @@ def test_an_error_between_two_seeds_saves_consistent_results(
     assert_same_run(start(local, 12, run_dir=tmp_path, **settings), start(local, 12, **settings))
 
 
-@pytest.mark.slow
 def test_a_full_disk_leaves_no_truncated_table(
     tmp_path: Path, local: base.Algorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:

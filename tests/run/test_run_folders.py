@@ -76,7 +76,6 @@ def clipped(norm):
         (optax.piecewise_constant_schedule(0.1, {200: 0.1}), optax.constant_schedule(0.1), "trial"),
     ],
 )
-@pytest.mark.slow
 def test_an_optimiser_is_identified_by_its_program_or_its_behaviour(first, second, shown):
     """Its program is compared if versions are equal, else its behaviour. Older records have less of both."""
     one, same, other = (described(each) for each in (first, first, second))
@@ -114,7 +113,6 @@ def described(optimizer):
         ),
     ],
 )
-@pytest.mark.slow
 def test_another_part_or_optimiser_is_noticed(first, second, difference, tmp_path):
     start(tmp_path, 5, parts=first)
     start(tmp_path, 6, parts=first)
@@ -122,11 +120,10 @@ def test_another_part_or_optimiser_is_noticed(first, second, difference, tmp_pat
         start(tmp_path, 7, parts=second)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "value", "difference"),
     [
-        pytest.param(jax.enable_x64, True, "x64: false -> true", marks=pytest.mark.slow),
+        (jax.enable_x64, True, "x64: false -> true"),
         (jax.default_matmul_precision, "bfloat16", 'matmul_precision: null -> "bfloat16"'),
         (jax.threefry_partitionable, False, "threefry_partitionable: true -> false"),
     ],
@@ -136,7 +133,6 @@ def test_jax_settings_that_affect_results_are_compared(setting, value, differenc
         start(folder)
 
 
-@pytest.mark.slow
 def test_every_argument_is_in_the_record():
     """Records of two cases of the laws are only equal if the algorithms print the same, up to explicit defaults."""
     params = {"w": np.zeros(2, np.float32)}
@@ -157,7 +153,6 @@ def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     assert _folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
-@pytest.mark.slow
 def test_a_run_without_a_folder_does_not_look_for_the_module_of_its_step():
     """A step from a file that was executed, not imported, does not have one."""
     problem = logistic.build(num_workers=4, dim=2, num_examples=8)
@@ -178,7 +173,6 @@ def untidy(record):
     return "_before" if isinstance(record, str) else record
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
     """Not by the library's closures. Arguments of the variant, the problem and the metrics count, and the checks."""
@@ -239,7 +233,6 @@ with _folder.held(Path(sys.argv[1])):
 """
 
 
-@pytest.mark.slow
 def test_a_second_process_is_refused_and_a_killed_one_leaves_no_lock(folder):
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     with subprocess.Popen([sys.executable, "-c", HOLD, str(folder)], stdout=subprocess.PIPE, text=True) as other:
@@ -291,7 +284,6 @@ def as_spreadsheets_do(text):
         (lambda text: "\n".join(line for line in text.split("\n") if not line.startswith("6,")), "has no"),
     ],
 )
-@pytest.mark.slow
 def test_a_modified_table_is_refused_and_not_changed(change, cause, folder):
     path = folder / "metrics.csv"
     changed = change(path.read_bytes().decode())
@@ -301,7 +293,6 @@ def test_a_modified_table_is_refused_and_not_changed(change, cause, folder):
     assert path.read_bytes() == changed.encode()
 
 
-@pytest.mark.slow
 def test_a_truncated_row_is_ignored(folder):
     with (folder / "metrics.csv").open("a") as file:
         file.write("12,0,lo")
@@ -309,7 +300,6 @@ def test_a_truncated_row_is_ignored(folder):
     np.testing.assert_array_equal(found.history["distance"][1], whole().history["distance"][1])
 
 
-@pytest.mark.slow
 def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, monkeypatch):
     """Storage may change data without an error, which is simulated on reading."""
     of_copies = checksums.of_copies
@@ -325,7 +315,6 @@ def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, m
     np.testing.assert_array_equal(found.params["w"], whole().params["w"])
 
 
-@pytest.mark.slow
 def test_a_bit_flipped_on_disk_never_changes_a_number(tmp_path):
     """For every file of a checkpoint, either the bit is irrelevant or the previous checkpoint is used."""
     trees = {step: {"w": np.random.default_rng(step).normal(size=500).astype(np.float32)} for step in (6, 12)}
@@ -350,14 +339,12 @@ def test_a_bit_flipped_on_disk_never_changes_a_number(tmp_path):
     assert {*found} == {6, 12}
 
 
-@pytest.mark.slow
 def test_a_checkpoint_of_a_newer_version_is_refused(folder, monkeypatch):
     monkeypatch.setattr("elastic_jax.run._checkpoints.FORMAT", 1)
     with pytest.raises(run.NewerFormat, match=r"checkpoint 12 .* has format 2"):
         start(folder)
 
 
-@pytest.mark.slow
 def test_a_run_can_resume_on_other_devices(folder):
     with pytest.warns(UserWarning, match="1 -> 2 devices"):
         found = start(folder, mesh=devices.make_mesh(2))
@@ -379,7 +366,6 @@ def test_names_of_leaves_do_not_collide(tmp_path):
     assert found["a"]["b"].shape == (2,)
 
 
-@pytest.mark.slow
 def test_another_machine_may_round_differently(folder):
     """Only there may checksums of floats differ.
 
@@ -401,14 +387,12 @@ def test_another_machine_may_round_differently(folder):
         start(folder)
 
 
-@pytest.mark.slow
 def test_an_unreadable_configuration_is_named(folder):
     (folder / "config.json").write_text("")
     with pytest.raises(ValueError, match=r"config.json cannot be read .* restore it"):
         start(folder)
 
 
-@pytest.mark.slow
 def test_different_versions_give_a_warning(folder):
     path = folder / "config.json"
     record = json.loads(path.read_text())

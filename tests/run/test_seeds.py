@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from in_ci import partly_in_ci
 from jax import lax
-from quick import some
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, run
 from elastic_jax._core import lanes, limits
@@ -78,7 +78,7 @@ def conditions_in_a_batch(algorithm, keys, **sharing):
     ]
 
 
-@pytest.mark.parametrize("name", some(algorithms.variants(), 8))
+@pytest.mark.parametrize("name", partly_in_ci(algorithms.variants(), 8))
 def test_a_batch_keeps_every_condition_or_the_loss_is_noticed(name):
     algorithm = build(algorithms.variant(name))
     alone, batched = conditions_in_a_batch(algorithm, KEY, seeds=3)
@@ -97,13 +97,11 @@ def test_a_shared_schedule_keeps_the_conditions_that_depend_on_it(wrap):
     assert batched == alone > 0
 
 
-@pytest.mark.slow
 def test_seeds_compress_only_when_it_is_due(conditions):
     diloco = build(outer_optimizer_sgd, period=5, compressor=compressors.top_k(0.5), error_feedback=True)
     assert conditions(start, diloco, seeds=4, seed_strategy="vmap") == conditions(start, diloco) > 0
 
 
-@pytest.mark.slow
 def test_counters_of_optimisers_and_conditions_of_metrics_stay_unbatched(conditions):
     def update(grads, count, _=None):
         return lax.cond(is_odd(count), jnp.negative, jnp.zeros_like, grads), count + 1
@@ -123,7 +121,6 @@ def is_odd(step):
     return step % 2 == 1
 
 
-@pytest.mark.slow
 def test_the_points_of_a_sweep_with_one_seed_share_its_coins(conditions):
     given = {"over": {"step_size": [0.1, 0.2]}, "num_steps": 9, "key": KEY, "progress": False}
     sweep = partial(run.sweep, partial(build, scaffnew_sgd), PARAMS, CENTERS, **given)
@@ -161,7 +158,6 @@ def test_equal_leaves_are_found_by_what_they_depend_on():
     assert Own(*shared.state) == Own(params=False, ticks=True, threshold=True, drawn=False, late=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sharing", [{}, {"seeds": 2}, {"seeds": 2, "share_schedule": True}])
 def test_points_that_differ_in_a_condition_equal_separate_runs(sharing):
     given = {"over": {"threshold": [1.5, 4.5]}, "num_steps": 9, "key": KEY, "progress": False, **sharing}
@@ -170,7 +166,6 @@ def test_points_that_differ_in_a_condition_equal_separate_runs(sharing):
     assert not np.allclose(*batched.params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", [scaffnew_sgd, ia2_sgd])
 def test_seeds_with_one_schedule_equal_separate_runs(module):
     given = {"seeds": 3, "share_schedule": True, "num_steps": 30, "metrics": {"loss": metrics.loss(3)}}
@@ -179,7 +174,6 @@ def test_seeds_with_one_schedule_equal_separate_runs(module):
     assert not np.allclose(*batched.params[:2])
 
 
-@pytest.mark.slow
 def test_a_stored_run_whose_counters_differ_keeps_them(tmp_path):
     """The user has changed `init` since the run began."""
 
@@ -235,7 +229,6 @@ def test_large_states_are_looped_and_many_small_ones_batched():
     assert strategy(local_sgd, 20, seeds=4) == strategy(local_sgd, 10_000, seeds=1000) == "vmap"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", [scaffnew_sgd, adasync_sgd])
 def test_conditions_that_depend_on_the_seed_are_looped_if_they_guard_much(module, monkeypatch):
     assert strategy(module, 20, seeds=1000) == "vmap"
@@ -244,7 +237,6 @@ def test_conditions_that_depend_on_the_seed_are_looped_if_they_guard_much(module
     assert strategy(module, 20, seeds=4) == strategy(local_sgd, 10**8, seeds=4) == "vmap"
 
 
-@pytest.mark.slow
 def test_a_small_state_is_looped_if_its_condition_reads_many_data():
     oracle = oracles.from_loss(lambda params, rows: jnp.mean((rows @ params) ** 2))
     algorithm = adasync_sgd.build(oracle, num_workers=N)
@@ -264,7 +256,6 @@ def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
         start(build(local_sgd), seeds=10_000, seed_strategy="loop", metrics={"loss": metrics.loss(1)})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("size", "begun"), [(10_000, "vmap"), (3, "loop")])
 def test_a_stored_run_keeps_its_strategy(tmp_path, size, begun):
     algorithm, params = build(local_sgd), jnp.ones(size)

@@ -20,7 +20,7 @@ from experiments.parts import overlap
     "names",
     [
         ("local_sgd", "gossip_sgd"),
-        pytest.param(FIRST_OF_FAMILIES, marks=pytest.mark.slow, id="families"),
+        pytest.param(FIRST_OF_FAMILIES, id="families"),
         pytest.param(FIRST_OF_FAMILIES, marks=pytest.mark.optimized, id="families, optimised"),
     ],
 )
@@ -33,7 +33,6 @@ def test_results_are_those_of_separate_runs(names):
         assert_same_run(one, start(**apart))
 
 
-@pytest.mark.slow
 def test_one_program_is_compiled(monkeypatch):
     """A call may start several runs, or none."""
     sizes, compiled = [], _side_by_side._compiled
@@ -48,7 +47,6 @@ def test_one_program_is_compiled(monkeypatch):
     assert sizes == [3, 2]
 
 
-@pytest.mark.slow
 def test_a_run_can_start_others():
     """They do not wait for each other, although each holds one of two turns."""
     inner = []
@@ -64,7 +62,6 @@ def test_a_run_can_start_others():
     assert inner == [2] * 4
 
 
-@pytest.mark.slow
 def test_a_run_is_interrupted_and_resumed(tmp_path):
     """A second call with the same folders resumes the runs."""
 
@@ -77,7 +74,6 @@ def test_a_run_is_interrupted_and_resumed(tmp_path):
         assert_same_run(whole, start(build(module)))
 
 
-@pytest.mark.slow
 def test_many_calls_are_made_in_groups(monkeypatch):
     monkeypatch.setattr(_side_by_side, "MAX_RUNS", 2)
     lengths = [3, 1, 4, 1, 5]
@@ -86,7 +82,6 @@ def test_many_calls_are_made_in_groups(monkeypatch):
     assert run.side_by_side(start, []) == []
 
 
-@pytest.mark.slow
 def test_large_states_are_compiled_separately(monkeypatch):
     monkeypatch.setattr(_side_by_side, "MAX_BYTES", 0)
     for result in run.side_by_side(lambda module: start(build(module)), [local_sgd, local_sgd]):
@@ -128,7 +123,6 @@ def test_an_error_in_a_thread_does_not_end_other_runs():
         assert found.name is None
 
 
-@pytest.mark.slow
 def test_data_from_the_host_are_fed_in_order():
     batches = np.arange(48.0).reshape(4, 4, 3)
 

@@ -47,12 +47,10 @@ def agrees(found, place, single):
 @pytest.mark.parametrize(
     ("name", "over"),
     [
-        pytest.param("local_sgd", {"step_size": [0.01, 0.3]}, marks=pytest.mark.slow),
+        ("local_sgd", {"step_size": [0.01, 0.3]}),
         # the penalty follows from the step size
-        pytest.param("inexact_admm_sgd", {"step_size": [0.05, 0.1]}, marks=pytest.mark.slow),
-        pytest.param(
-            "elastic_averaging_sgd", {"elasticity": [0.05, 0.1], "step_size": [0.01, 0.1]}, marks=pytest.mark.slow
-        ),
+        ("inexact_admm_sgd", {"step_size": [0.05, 0.1]}),
+        ("elastic_averaging_sgd", {"elasticity": [0.05, 0.1], "step_size": [0.01, 0.1]}),
     ],
 )
 def test_settings_that_differ_in_numbers_share_a_program(name, over, problem, params):
@@ -75,7 +73,6 @@ def test_the_step_size_of_every_variant_can_be_traced(name, problem, params):
     jax.eval_shape(start, jax.ShapeDtypeStruct((), params.dtype))
 
 
-@pytest.mark.slow
 def test_a_users_optimiser_can_be_swept(problem, params):
     """`build` may be any function of the numbers."""
 
@@ -88,7 +85,6 @@ def test_a_users_optimiser_can_be_swept(problem, params):
     agrees(found, 2, alone(problem, params, build(0.1, 0.5)))
 
 
-@pytest.mark.slow
 def test_sizes_and_names_have_separate_programs(problem, params):
     """There is one program for each of their values, with all numbers that belong to it.
 
@@ -102,7 +98,6 @@ def test_sizes_and_names_have_separate_programs(problem, params):
     agrees(found, 6, alone(problem, params, build(step_size=0.1, period=3)))
 
 
-@pytest.mark.slow
 def test_the_best_setting_is_returned_with_its_band():
     """Diverged runs are excluded. If the best value is at the edge of the sweep, a better one may lie beyond."""
     problem = problems.problem("quadratic").build(num_workers=N)
@@ -137,7 +132,6 @@ def test_nothing_lies_beyond_the_range_of_an_argument():
         assert found.best().edges == edges
 
 
-@pytest.mark.slow
 def test_a_sweep_can_be_resumed(problem, params, tmp_path):
     """Every program has a run folder that records its settings."""
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
@@ -162,7 +156,6 @@ def test_a_sweep_can_be_resumed(problem, params, tmp_path):
     np.testing.assert_array_equal(grown.history["objective"][1][[0, 2, 6, 8]], whole.history["objective"][1])
 
 
-@pytest.mark.slow
 def test_dtypes_of_parameters_are_kept(problem):
     """This includes half precision and mixed trees: a number is only traced if that does not change a dtype."""
     optimum = {"a": jnp.ones(3, jnp.bfloat16), "b": jnp.ones(2, jnp.float32)}
@@ -199,7 +192,6 @@ def test_invalid_sweeps_are_refused(over, message, problem, params):
         swept(problem, params, build, over)
 
 
-@pytest.mark.slow
 def test_parts_are_distinguished_by_their_labels(problem, params):
     """An optimiser does not show its numbers, so two of them could not be distinguished without labels."""
 
@@ -241,7 +233,6 @@ def test_parts_that_differ_in_one_real_number_have_a_range():
         assert _sweeps.numbers_in(texts) is None
 
 
-@pytest.mark.slow
 def test_a_grid_is_widened_until_its_best_point_is_inside(problem, params, tmp_path, monkeypatch):
     """The result is that of the whole grid. Only the added points are run, and the same call resumes all of them."""
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
@@ -262,7 +253,6 @@ def test_a_grid_is_widened_until_its_best_point_is_inside(problem, params, tmp_p
     assert found.num_programs == 2
 
 
-@pytest.mark.slow
 def test_a_grid_in_which_all_runs_diverge_is_widened_downwards():
     problem = problems.problem("quadratic").build(num_workers=N)
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)

@@ -78,7 +78,6 @@ def violated(constants, found):
     return names
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CLASSES)
 def test_random_problems_have_the_constants_of_their_class(name):
     """All constants hold, and constants that are 10 % wrong are violated, so that the test would notice them."""

@@ -59,7 +59,6 @@ def largest(file: str) -> dict[str, float]:
     }
 
 
-@pytest.mark.slow
 def test_old_gradients_cost_nothing_up_to_a_delay_of_two(write):
     file = write(
         "old_gradients",
@@ -77,7 +76,6 @@ def test_old_gradients_cost_nothing_up_to_a_delay_of_two(write):
     assert found["4"] == pytest.approx(x[-1] ** 2 / 2 * (4 * 0.3 * 8 + 2), rel=1e-6)
 
 
-@pytest.mark.slow
 def test_pairs_that_average_now_and_then_stay_together(write):
     """The bound on Γ_t is over random meetings, and for any gradients of norm 1."""
     file = write(
@@ -92,7 +90,6 @@ def test_pairs_that_average_now_and_then_stay_together(write):
     assert 0.05 < largest(file)["H = 3"] < 0.15
 
 
-@pytest.mark.slow
 def test_local_sgd_on_identical_data_has_its_rate(write):
     """The expectation is over all 1,024 paths of the noise."""
     file = write(
@@ -118,7 +115,6 @@ def test_local_sgd_on_identical_data_has_its_rate(write):
 DESCENT = "def left(run):\n    return run.values[1:] - run.values[:-1]"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "holds"), [(0.5, True), (0.8, False)])
 def test_sides_can_be_negative(write, factor, holds):
     """Gradient descent with α = 1/2 descends by at least α (1 - α/2) ‖∇f‖² = 0.75 α ‖∇f‖²."""
@@ -149,7 +145,6 @@ def test_files_of_other_editors_are_read(write, name, changed):
     assert edited.claim == clean.claim.replace("converges", "größer" if name == "in_latin_1" else "converges")
 
 
-@pytest.mark.slow
 def test_a_method_can_be_a_file_next_to_the_statement(write):
     Path("folder").mkdir()
     shutil.copy(Path(laws.__file__).with_name("examples") / "synchronous.py", "folder/my_next_sgd.py")
@@ -157,7 +152,6 @@ def test_a_method_can_be_a_file_next_to_the_statement(write):
     assert verdicts("./folder/own_method.py") == CLEAN
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "parts", "expected"),
     [
@@ -236,7 +230,6 @@ def refusal(file: str) -> str:
     return str(refused.value)
 
 
-@pytest.mark.slow
 def test_a_misspelt_argument_or_value_is_reported_with_the_closest_name(write):
     named = refusal(write("argument", methods='METHODS = {"a": ("local_sgd", {"perod": 3})}'))
     assert named.startswith("argument in METHODS['a'] = 'perod' is unknown; did you mean 'period'?")
@@ -331,7 +324,6 @@ def test_letters_of_papers_lead_to_the_names_of_a_run():
         runs.check_name("qqq", statement)
 
 
-@pytest.mark.slow
 def test_new_writes_a_statement_that_holds(tmp_path, monkeypatch, capsys):
     """It holds with equality for some function, and its assumption skips larger step sizes."""
     monkeypatch.chdir(tmp_path)
@@ -346,7 +338,6 @@ def test_new_writes_a_statement_that_holds(tmp_path, monkeypatch, capsys):
     assert verdicts("./my_next_theorem.py") == {"α = 1.0": CLEAN["gd"], "α = 1.5": {"skipped"}}
 
 
-@pytest.mark.slow
 def test_a_statement_without_its_suffix_or_for_another_command_is_recognised(write, capsys):
     write("named")
     for command in ("prove", "tighten"):
@@ -356,7 +347,6 @@ def test_a_statement_without_its_suffix_or_for_another_command_is_recognised(wri
     assert "./named.py is a statement; elastic-jax prove ./named.py checks it" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_another_variant_can_be_tested(write):
     """It is skipped if a side reads a name that only the methods of the file have."""
     named = 'METHODS = {"gd": ("synchronous_sgd", {"step_size": 0.5}, {"beta": 1.0})}'
@@ -365,7 +355,6 @@ def test_another_variant_can_be_tested(write):
     assert verdicts(_statements.with_method(statements.load(write("for_all")), "local_sgd")) == {"local_sgd": {"holds"}}
 
 
-@pytest.mark.slow
 def test_prove_prints_what_is_false_and_what_is_skipped(write, capsys):
     file = write(
         "partly",

@@ -30,13 +30,11 @@ def page(pages):
     return "".join(pages.values())
 
 
-@pytest.mark.slow
 def test_the_pages_of_statements_are_up_to_date(pages):
     stored = {path: path.read_text(encoding="utf-8") for path in (statements.PAGE, *statements.FOLDER.glob("*.md"))}
     assert pages == stored, "run `make docs`"
 
 
-@pytest.mark.slow
 def test_the_pages_have_every_statement_in_a_sentence(pages, page):
     """The sentence is the first line of the docstring; links to statements lead to their headings."""
     assert re.findall(r"^## (\w\w:.*)$", page, re.MULTILINE) == list(map(listing.named, STATEMENTS))

@@ -80,7 +80,6 @@ def whole():
     return page.render([outcome(id) for id in STATEMENTS], seconds=75.0)
 
 
-@pytest.mark.slow
 def test_every_statement_is_on_the_page(whole):
     """Each statement has an article with all headings, a link to its file, and an entry in the contents."""
     parsed = Parsed(whole)
@@ -94,7 +93,6 @@ def test_every_statement_is_on_the_page(whole):
         )
 
 
-@pytest.mark.slow
 def test_element_ids_are_unique_and_every_link_within_the_page_has_a_target(whole):
     parsed = Parsed(whole)
     ids = [attributes["id"] for _, attributes in parsed.tags if "id" in attributes]
@@ -110,7 +108,6 @@ def test_the_page_is_self_contained(whole):
     assert not re.search(r"https?:|@import|url\(", whole)
 
 
-@pytest.mark.slow
 def test_an_article_has_the_whole_docstring_of_its_statement(whole):
     """No line of the docstring is missing from the page; the first has the name next to the id."""
     parsed = Parsed(whole)
@@ -308,7 +305,6 @@ def test_the_page_has_the_inequality_and_marks_the_violation(name):
     assert parsed.of("path")[0]["d"].count("M") == 1 + (name == "left out")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["one place", "left out", "far apart"])
 def test_the_figure_has_the_inequality_and_marks_the_violation(name):
     """Drawing fails if Matplotlib reads the text between dollars as mathematics."""
@@ -483,7 +479,6 @@ def test_tighten_prints_the_exceeded_statement_first(files, monkeypatch, capsys)
     assert [each["methods"][0]["verdict"] for each in written["statements"]] == ["not refuted", "exceeded"]
 
 
-@pytest.mark.slow
 def test_the_counterexample_of_a_page_is_saved_and_runs_again(files, monkeypatch, capsys):
     """Its gradients give the measured value; as a counterexample in another dimension, it gets a file of its own."""
     assert exit_status("prove", *files, "--quick", "--html", "first.html") == 1

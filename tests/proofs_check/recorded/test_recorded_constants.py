@@ -51,7 +51,6 @@ def measured(run: dict[str, Any]) -> tuple[recorded.Noise | str, list[recorded.B
     return noise, recorded.bounds(steps, noise)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("period", [1, 8])
 def test_the_constants_are_those_of_the_functions(period: int) -> None:
     """Their bands are narrow, and contain the true values in most of 12 runs."""
@@ -99,7 +98,6 @@ def test_a_bound_is_skipped_with_the_reason(change: dict[str, Any], reason: str)
     assert bound.reason.startswith(reason)
 
 
-@pytest.mark.slow
 def test_bounds_for_convex_functions_need_equal_data() -> None:
     """With different data they are skipped; with equal data they hold."""
     known = {"strong_convexity": L, "optimum": CENTRES.mean(0)}
@@ -128,7 +126,6 @@ def averaged(run: dict[str, Any], num_steps: int) -> dict[str, Any]:
     return run | {"grads": grads}
 
 
-@pytest.mark.slow
 def test_averaged_gradients_get_a_warning_instead_of_no_noise(tmp_path, monkeypatch, capsys) -> None:
     """Nor is a theorem quoted with σ² = 0."""
     monkeypatch.chdir(tmp_path)
@@ -210,7 +207,6 @@ def test_a_statement_of_ones_own_reads_the_arrays(change, verdict, reason, folde
     assert "σ² = " in (folder / "run.html").read_text(encoding="utf-8")
 
 
-@pytest.mark.slow
 def test_the_documented_example_gives_the_documented_estimates(tmp_path, monkeypatch, capsys) -> None:
     """The page shows the first line in full."""
     monkeypatch.chdir(tmp_path)

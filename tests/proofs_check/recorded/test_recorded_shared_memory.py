@@ -66,7 +66,6 @@ def test_equivalent_ways_to_save_it_are_accepted(save):
     assert checked(run | save(run)) == (HOLD, [])
 
 
-@pytest.mark.slow
 def test_a_run_of_shared_memory_sgd_holds(key):
     oracle = oracles.from_loss(lambda x, _, key: jnp.sum((x - jax.random.normal(key, x.shape)) ** 2), takes_key=True)
     algorithm = shared_memory_sgd.build(oracle, num_workers=3, step_size=ALPHA, reads=reads.ages(4))
@@ -185,7 +184,6 @@ def test_an_array_of_ones_own_with_a_similar_name_is_still_accepted():
     assert recorded.of_arrays({"params": np.ones((2, 1)), "overlapped_bytes": 3}).ignored == ("overlapped_bytes",)
 
 
-@pytest.mark.slow
 def test_the_command_names_the_cause_if_overlaps_are_missing(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     run = hogwild()

@@ -189,7 +189,6 @@ def times(factor, side):
     return lambda run: factor * side(run)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", [1e-2, 3.0, 1e8])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_rounding_does_not_refute_a_rate_and_a_tenth_does(dtype, start):
@@ -199,7 +198,6 @@ def test_rounding_does_not_refute_a_rate_and_a_tenth_does(dtype, start):
     assert judged(values, times(0.9, linear_rate), run).verdict == "violated"
 
 
-@pytest.mark.slow
 def test_rounding_errors_that_add_up_do_not_refute_a_claim():
     """Every step of 0.55 units in the last place is rounded to a whole one."""
     run = summed(np.full((300, D), 6.5e-8, np.float32)) | {"grad_second_moment": 1.0}
@@ -215,14 +213,12 @@ def test_rounding_errors_that_add_up_do_not_refute_a_claim():
     assert "rounding" in check.reason
 
 
-@pytest.mark.slow
 def test_noise_that_is_small_beside_the_first_gradient_is_still_noise():
     check = judged(values, linear_rate, descent(start=1e4, noise=1.0, num_steps=60))
     assert check.verdict == "undecided"
     assert "grad_variance=0" in check.reason
 
 
-@pytest.mark.slow
 def test_an_undefined_place_is_left_out():
     def over_t(run):
         return run.values[0] / jnp.arange(run.num_steps + 1)
@@ -231,7 +227,6 @@ def test_an_undefined_place_is_left_out():
     assert judged(values, times(0.1, over_t), descent()).verdict == "violated"
 
 
-@pytest.mark.slow
 def test_one_draw_of_a_compressor_does_not_refute_its_mean():
     sides = (lambda run: (run.grads**2).sum(-1)), (lambda run: 0.5 * run.second_moment)
     run = descent(start=0.1)
@@ -239,14 +234,12 @@ def test_one_draw_of_a_compressor_does_not_refute_its_mean():
     assert judged(*sides, run, ANY_GRADIENTS, {"compressor": compressors.random_k(0.5)}).verdict == "undecided"
 
 
-@pytest.mark.slow
 def test_an_estimated_constant_does_not_refute_a_claim():
     check = judged(lambda run: run.values[1], lambda run: run.heterogeneity, descent() | {"grad_variance": 0})
     assert check.verdict == "undecided"
     assert "estimate" in check.reason
 
 
-@pytest.mark.slow
 def test_a_constant_that_is_built_into_a_side_is_not_refuted_by_another_class():
     """f(x) - f* <= ‖x - x*‖²/2 is true for L = 1."""
     sides = (lambda run: run.values[0]), (lambda run: run.start_distance_sq / 2)
@@ -256,7 +249,6 @@ def test_a_constant_that_is_built_into_a_side_is_not_refuted_by_another_class():
     assert "L = 2" in check.reason
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("dimension", "verdict"), [(4, "skipped"), (D, "violated"), ("any", "violated")])
 def test_a_claim_about_another_dimension_is_skipped(dimension, verdict):
     """‖x‖² <= 4 max x_j² is true for d = 4."""

@@ -64,7 +64,6 @@ def test_rows_that_no_doubly_stochastic_matrix_mixes_are_told(variant, given):
     assert mixed.of(build(variant, **given)) is None
 
 
-@pytest.mark.slow
 def test_a_step_without_gradients_applies_the_declared_matrix():
     """Unit vectors become the rows of W; a mixing that is due one step late does not give it."""
     algorithm = build("gossip_sgd", mixing=mixings.around_ring, period=2)
@@ -75,7 +74,6 @@ def test_a_step_without_gradients_applies_the_declared_matrix():
     assert not np.allclose(late[1], expected)
 
 
-@pytest.mark.slow
 def test_one_run_on_orthogonal_gradients_gives_the_mean_over_all_paths():
     """‖(I - J) X_t‖² of that run is the mean over all coins of the workers, per variance of a coin."""
     algorithm = algorithms.variant("gossip_sgd").build(
@@ -99,7 +97,6 @@ def test_all_settings_say_how_their_rows_are_mixed():
     assert len(settings.every(runs.PARTS)) > len(found)
 
 
-@pytest.mark.slow
 def test_the_late_averages_of_both_kinds_are_found():
     """Only one of the variants with an anchor has momentum; a sibling stores where rounds began."""
     kinds = (late_averages.is_drawn, late_averages.starts_over)
@@ -198,7 +195,6 @@ def worst_of_theorem_4(n, tie):
     return [-min(search(function, start).fun for start in starts) for function in (error, margin)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_no_matrix_and_no_elasticity_refutes_theorem_4(n):
     error, below = worst_of_theorem_4(n, anchored_gossip.tied)
@@ -206,7 +202,6 @@ def test_no_matrix_and_no_elasticity_refutes_theorem_4(n):
     assert -1e-3 < below < 1e-12  # the search comes close to the minimum
 
 
-@pytest.mark.slow
 def test_the_search_against_theorem_4_notices_another_matrix():
     """One that gossips twice is better than the theorem allows."""
     assert min(worst_of_theorem_4(3, lambda gossip, a: anchored_gossip.tied(gossip @ gossip, a))) > 0.01

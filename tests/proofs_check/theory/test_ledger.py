@@ -26,7 +26,6 @@ def hidden(oracle):
     return algorithm._replace(step=lambda key, state, data: algorithm.step(key, state, data))
 
 
-@pytest.mark.slow
 def test_a_gradient_enters_x_with_minus_the_step_size_over_n():
     """Also in views, which are two steps old here."""
     found = recorded("delayed_sgd", delays=delays.constant(2))
@@ -39,20 +38,17 @@ def test_a_gradient_enters_x_with_minus_the_step_size_over_n():
     np.testing.assert_allclose(found.largest_distances[:, 0], [0, 0.5, 1, 1, 1, 1], rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_top_k_is_not_taken_for_linear():
     """It keeps unit vectors, so that one run does not show what it does."""
     assert "not a sum of its gradients" in recorded("synchronous_sgd", compressor=compressors.top_k(0.25))
 
 
-@pytest.mark.slow
 def test_several_calls_of_the_oracle_in_a_step_are_refused():
     """A slot would stand for the gradients of all calls, here for those of two local steps."""
     assert "more than once" in recorded("fedbuff_sgd", local_steps=2)
     assert isinstance(recorded("fedbuff_sgd", local_steps=1), Ledger)
 
 
-@pytest.mark.slow
 def test_an_algorithm_with_another_oracle_is_refused():
     for algorithm in (instances.build("gradients", "delayed_sgd", 0.1), hidden(kinds.KINDS["gradients"].oracle)):
         with pytest.raises(ValueError, match=r"build it with proofs_check.worst_cases.ledger.oracle"):
@@ -60,7 +56,6 @@ def test_an_algorithm_with_another_oracle_is_refused():
     assert isinstance(ledger.record(hidden(ledger.oracle), num_steps=3), Ledger)
 
 
-@pytest.mark.slow
 def test_tree_distances_count_the_applied_gradients_that_a_view_misses():
     """Ringmaster with threshold R discards gradients that miss R updates, so that they do not count."""
     server = recorded("parameter_server_sgd", num_workers=4, num_steps=80)
@@ -71,7 +66,6 @@ def test_tree_distances_count_the_applied_gradients_that_a_view_misses():
     assert recorded("synchronous_sgd").tree_distances is None
 
 
-@pytest.mark.slow
 def test_instances_have_the_tree_distances_of_their_schedule():
     """Four workers that take turns: each gradient misses the last three, except for the first ones."""
     stored = instances.load(instances.FOUND / "gradients_parameter_server_sgd_equal_times.npz")
@@ -89,7 +83,6 @@ def test_two_gradients_of_a_worker_may_need_different_signs():
     np.testing.assert_array_equal(Ledger(params, views, workers, workers).worst_signs(1, 0, 2), 1)
 
 
-@pytest.mark.slow
 def test_a_wrong_weight_is_noticed():
     """Negative control: the worst gradients are run, and their distance must be the one that the weights predict."""
     setting = "push_sum_sgd (uneven shares)"
@@ -99,7 +92,6 @@ def test_a_wrong_weight_is_noticed():
     assert exact.instance(setting, instances.STEP_SIZE, worst._replace(ledger=wrong)) is None
 
 
-@pytest.mark.slow
 def test_stored_instances_are_the_exact_worst_cases_of_their_schedules():
     """For all settings that are linear in their gradients."""
     num_linear = 0

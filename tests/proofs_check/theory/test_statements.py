@@ -5,11 +5,13 @@ import inspect
 import json
 import multiprocessing
 import os
+import pickle
 import re
 import sys
-import time
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+import filelock
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -26,41 +28,48 @@ from proofs_check.page.words import status
 from proofs_check.theory import finite_sums
 
 STATEMENTS = proofs_check.statements()
+FIRST_OF_FAMILIES = [next(iter(members)) for members in proofs_check.families().values()]
 
-
-@pytest.fixture(autouse=True)
-def few_programs(request):
-    """No compiled program outlives a test that tries many settings."""
-    yield
-    marks = {mark.name for mark in request.node.iter_markers()}
-    if marks & {"proofs", "slow"} and "ci" not in marks:
-        report.clear_jit_caches()
+pytestmark = pytest.mark.grouped_by("id")  # so that a process proves neighbours, which share runs
 
 
 @pytest.fixture(scope="module")
-def outcomes(request):
-    """{id: outcome} of the statements that are tested now, with their planted bugs, as `elastic-jax prove` does it."""
-    chosen = [item.callspec.params["id"] for item in request.session.items if "outcomes" in item.fixturenames]
-    started_at = time.perf_counter()
-    found = {outcome.id: outcome for outcome in report.outcomes(list(dict.fromkeys(chosen)), num_processes=2)}
-    if "PROOF_PAGE" in os.environ and found.keys() == STATEMENTS.keys():
-        path = Path(os.environ["PROOF_PAGE"])
-        page.write(list(found.values()), path, seconds=time.perf_counter() - started_at)
-    return found
+def prover():
+    """Return a process like those of `elastic-jax prove`, whose memory is that of the proofs alone."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), report._start_process) as process:
+        yield process
 
 
 @pytest.fixture(scope="module")
-def checks(outcomes):
+def outcome_of(prover, tmp_path_factory):
+    """Return a function from an id to the outcome with all planted bugs; all processes of a run prove it once."""
+    folder, ids = tmp_path_factory.getbasetemp(), list(STATEMENTS)
+    folder = folder.parent if "PYTEST_XDIST_WORKER" in os.environ else folder
+
+    def outcome(id):
+        path = folder / f"outcome_{ids.index(id)}.pickle"
+        with filelock.FileLock(path.with_suffix(".lock")):
+            if not path.exists():
+                proved = prover.submit(report._one_of_many, ids, ids.index(id), is_quick=False, algorithm=None)
+                path.write_bytes(pickle.dumps(proved.result()))
+            return pickle.loads(path.read_bytes())
+
+    return outcome
+
+
+@pytest.fixture(scope="module")
+def checks(outcome_of):
     """The records of each statement, by its id."""
-    return lambda id: outcomes[id].checks
+    return lambda id: outcome_of(id).checks
 
 
-@pytest.mark.slow
 @pytest.mark.ci
-@pytest.mark.parametrize("id", STATEMENTS)
-def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(id):
+@pytest.mark.parametrize(
+    "name", [pytest.param(id, marks=[pytest.mark.ci_only] * (id not in FIRST_OF_FAMILIES)) for id in STATEMENTS]
+)
+def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(name):
     """Settings are tried until it holds in one, the quick ones first. Statements without claims are checked whole."""
-    module = STATEMENTS[id]
+    module = STATEMENTS[name]
 
     def holds(is_quick):
         with cases.sizes(is_quick=is_quick):
@@ -104,9 +113,9 @@ def test_constants_are_judged_on_the_hardest_instances_that_were_found(id, check
 
 @pytest.mark.proofs
 @pytest.mark.parametrize("id", ["EC:I2"])
-def test_what_is_quick_tries_fewer_settings_and_says_that_no_bug_was_planted(id, outcomes):
+def test_what_is_quick_tries_fewer_settings_and_says_that_no_bug_was_planted(id, outcome_of):
     """The verdict stands on the settings alone."""
-    quick, whole = report.outcome(id, is_quick=True), outcomes[id]
+    quick, whole = report.outcome(id, is_quick=True), outcome_of(id)
     assert 0 < len(quick.checks) < len(whole.checks)
     assert {check.control_tripped for check in quick.checks} == {None}
     assert (quick.controls, report.exit_status(quick.checks)) == ([], 0)
@@ -116,19 +125,16 @@ def test_what_is_quick_tries_fewer_settings_and_says_that_no_bug_was_planted(id,
 
 
 @pytest.mark.proofs
-@pytest.mark.parametrize("id", ["EC:I1"])
-def test_all_proofs_fit_into_the_memory_of_a_laptop(id, outcomes):
-    """Each of the two processes stays below 2.5 GB."""
-    resource = pytest.importorskip("resource")
-    for process in multiprocessing.active_children():
-        process.join()
-    peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-    print(f"{len(outcomes)} statements, the largest process {peak / 1e9:.2f} GB")
-    assert outcomes[id].checks
-    assert peak <= 2.5e9
+@pytest.mark.parametrize("id", STATEMENTS)
+def test_all_proofs_fit_into_the_memory_of_a_laptop(id, checks, prover):
+    """A process stays below 2.5 GB, with this statement and all that it has proved before."""
+    if sys.platform != "linux":
+        pytest.skip("reads /proc")
+    assert checks(id)
+    status = Path(f"/proc/{prover.submit(os.getpid).result()}/status").read_text(encoding="utf-8")
+    assert 1024 * int(re.search(r"VmHWM:\s*(\d+) kB", status)[1]) <= 2.5e9
 
 
-@pytest.mark.slow
 def test_several_processes_find_what_one_does():
     """In the same order, bit for bit."""
     ids = ("EC:I8", "EC:I9")
@@ -139,9 +145,9 @@ def test_several_processes_find_what_one_does():
 
 @pytest.mark.proofs
 @pytest.mark.parametrize("id", STATEMENTS)
-def test_every_planted_bug_is_noticed(id, outcomes):
+def test_every_planted_bug_is_noticed(id, outcome_of):
     """A statement has at least one control, and each trips."""
-    controls = outcomes[id].controls
+    controls = outcome_of(id).controls
     assert controls
     assert [c.setting for c in controls if not c.control_tripped] == []
 
@@ -221,23 +227,21 @@ def some_cases():
             yield from cases.exact(("quadratic",), applies_to=takes)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("id", ["EC:X2", "EC:X3", "EC:T2.1", "EC:T2.2", "EC:T2.3", "EC:T2.4"])
-def test_a_step_size_above_every_cap_skips_the_whole_theorem(id):
+@pytest.mark.parametrize("name", ["EC:X2", "EC:X3", "EC:T2.1", "EC:T2.2", "EC:T2.3", "EC:T2.4"])
+def test_a_step_size_above_every_cap_skips_the_whole_theorem(name):
     """With α = 10 / L the guard skips each form: nothing passes, nothing is violated."""
     for case in some_cases():
         steep = case.believing(smoothness=10 / case.step_size)
-        for check in claims.judged(id, STATEMENTS[id].CLAIMS, steep):
+        for check in claims.judged(name, STATEMENTS[name].CLAIMS, steep):
             assert check.verdict == "skipped"
             assert any("α <=" in h.name and not h.holds for h in check.hypotheses)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("id", ["EC:X2", "EC:X3", "EC:T2.1", "EC:T2.2", "EC:T2.3", "EC:T2.4"])
-def test_workers_that_differ_skip_the_whole_theorem(id):
+@pytest.mark.parametrize("name", ["EC:X2", "EC:X3", "EC:T2.1", "EC:T2.2", "EC:T2.3", "EC:T2.4"])
+def test_workers_that_differ_skip_the_whole_theorem(name):
     """With ζ > 0 gradients are biased: each form is skipped."""
     for case in some_cases():
-        checks = claims.judged(id, STATEMENTS[id].CLAIMS, case.believing(heterogeneity=1.0))
+        checks = claims.judged(name, STATEMENTS[name].CLAIMS, case.believing(heterogeneity=1.0))
         assert {check.verdict for check in checks} == {"skipped"}
 
 
@@ -284,7 +288,6 @@ def test_sampled_settings_are_skipped_only_for_known_reasons(id, checks):
         assert all(name.startswith(other_steps(check.setting)) for name in failed), (check.setting, failed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", cases.SAMPLED_PROBLEMS)
 def test_replicated_workers_leave_the_objective_alone(name, key):
     """With the data of one worker given to four, f is that of the one."""
@@ -345,7 +348,6 @@ def test_an_unknown_id_proposes_the_closest():
         report.prove(["EC:T2.11"])
 
 
-@pytest.mark.slow
 def test_prove_reports_what_it_found():
     """The JSON is plain data with every field of the record; the exit status is 0 only if all went well."""
     outcome = report.outcome("EC:I7")
@@ -361,3 +363,12 @@ def test_prove_reports_what_it_found():
     assert report.exit_status([found[0]._replace(control_tripped=False)]) == 1
     assert report.exit_status([found[0]._replace(verdict="skipped")]) == 1
     assert report.exit_status([]) == 1
+
+
+@pytest.mark.proofs
+def test_the_page_has_every_statement(outcome_of, tmp_path):
+    """It is written to $PROOF_PAGE, where the site finds it."""
+    path = Path(os.environ.get("PROOF_PAGE", tmp_path / "proofs.html"))
+    outcomes = [outcome_of(id) for id in reversed(STATEMENTS)][::-1]  # another process may still work from the front
+    page.write(outcomes, path, seconds=sum(each.seconds for each in outcomes))
+    assert [id for id in STATEMENTS if id not in path.read_text(encoding="utf-8")] == []

@@ -24,7 +24,6 @@ def member(smoothness, convexity, seed=0):
     return function, (points, *reversed(interpolation.evaluate(function, points)))
 
 
-@pytest.mark.slow
 @classes
 def test_data_of_a_member_satisfies_the_conditions_and_is_interpolated(smoothness, convexity):
     """The function through the data has the same values and gradients, but is another one."""
@@ -47,7 +46,6 @@ def test_conditions_are_violated_outside_the_class(smoothness, convexity):
 
 
 @pytest.mark.parametrize("kind", ["random", "on a line", "in pairs", "equal"])
-@pytest.mark.slow
 def test_weights_are_optimal(kind):
     """The dual bound proves it: no weights give less than min_i [d_i - ⟨s, c_i - x⟩] - ‖s‖²/(2M), for any s."""
     generator = np.random.default_rng(1)
@@ -83,7 +81,6 @@ def verified(data, function, smoothness, convexity, lowest=None):
 
 
 @classes
-@pytest.mark.slow
 def test_wrong_constants_are_noticed(smoothness, convexity):
     """The function holds what it claims; a smaller L or a larger c is refuted."""
     _, data = member(smoothness, convexity)
@@ -93,7 +90,6 @@ def test_wrong_constants_are_noticed(smoothness, convexity):
     assert verified(data, function, smoothness, convexity + 0.01) == {"smallest curvature"}
 
 
-@pytest.mark.slow
 def test_wrong_values_slopes_and_minima_are_noticed():
     """Each is reported under its own name."""
     function, (points, slopes, values) = member(1.0, -1.0)
@@ -112,7 +108,6 @@ def test_wrong_values_slopes_and_minima_are_noticed():
 
 
 @classes
-@pytest.mark.slow
 def test_the_lowest_value_is_attained_at_a_stationary_point(smoothness, convexity):
     """This is sufficient for convex functions. For c <= 0 the minimum is min_i f_i - ‖g_i‖²/(2L)."""
     _, (points, slopes, values) = member(smoothness, convexity)

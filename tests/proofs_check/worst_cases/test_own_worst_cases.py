@@ -61,7 +61,6 @@ def ways(monkeypatch):
     monkeypatch.setattr(attack, "WAYS", ("first", "second"))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("ways")
 def test_worst_cases_are_saved_drawn_and_run_again(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -88,7 +87,6 @@ def test_worst_cases_are_saved_drawn_and_run_again(tmp_path, monkeypatch, capsys
     assert "give it with the file of its statement" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("ways")
 def test_a_file_that_is_no_counterexample_is_refused(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -144,7 +142,6 @@ assert saved.outcome.__name__ == "outcome"
 """
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 def test_former_names_work_and_name_the_present_ones():
     ran = subprocess.run([sys.executable, "-c", FORMER], capture_output=True, text=True, check=False)

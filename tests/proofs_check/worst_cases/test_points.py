@@ -79,14 +79,12 @@ WORST = {
 """{name: (statement, largest left / right)}. The last two are the results of semidefinite programs with PEPit 0.5.1."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("claim", "worst"), WORST.values(), ids=WORST)
 def test_the_search_attains_the_exact_worst_case(claim, worst):
     """In a new run on the function that was found."""
     assert search(claim).ratio == pytest.approx(worst, rel=1e-4)
 
 
-@pytest.mark.slow
 def test_a_saved_worst_case_can_be_run_again(tmp_path):
     """Its ratio is the same."""
     found = search(DESCENT)
@@ -95,7 +93,6 @@ def test_a_saved_worst_case_can_be_run_again(tmp_path):
     assert float(sides.left[0] / sides.right[0]) == pytest.approx(found.ratio, rel=1e-9)
 
 
-@pytest.mark.slow
 def test_a_search_in_too_large_a_class_does_not_exceed_the_worst_case(monkeypatch):
     """Negative control: with conditions for 1.9 L it finds values with a ratio of 0.33, but a function of the class."""
     conditions = interpolation.conditions
@@ -116,7 +113,6 @@ def test_the_search_says_why_it_does_not_apply(constants, reason):
     assert reason in search(statement("synchronous_sgd", {}, last_value, start_distance_sq, constants=constants))
 
 
-@pytest.mark.slow
 def test_kinks_are_changed_outside_loops():
     """Minima and maxima of floats are replaced, in the order in which they are computed."""
 

@@ -32,13 +32,11 @@ def solved(variant, given, **others):
     return programs.solve(*stated(variant, given, **others))
 
 
-@pytest.mark.slow
 def test_gradient_descent_has_its_known_worst_case():
     """f(x_T) - f* <= L ‖x_0 - x*‖² / (4 T + 2) for α = 1/L."""
     assert solved("synchronous_sgd", {"step_size": 1.0}).ratio == pytest.approx(1 / 22, rel=1e-3)
 
 
-@pytest.mark.slow
 def test_without_convexity_the_minimum_follows_from_the_values():
     """GD with α = 1/L: mean ‖∇f(x_t)‖² <= 2 L (f(x_0) - f*)/T, for the mean over t < T."""
     ratio = solved(
@@ -51,14 +49,12 @@ def test_without_convexity_the_minimum_follows_from_the_values():
     assert ratio == pytest.approx(2 / 5, rel=1e-3)
 
 
-@pytest.mark.slow
 def test_heavy_ball_has_its_known_worst_case():
     """The value was computed with a program that was written by hand."""
     given = {"optimizer": optax.sgd(1.0, momentum=0.5)}
     assert solved("synchronous_sgd", given, num_steps=8).ratio == pytest.approx(0.032482, rel=1e-3)
 
 
-@pytest.mark.slow
 def test_old_gradients_cost_nothing_up_to_a_step_size():
     """With α = 0.3 and T = 8, gradients that are 2 steps old do not slow down gradient descent; 4 steps do."""
 
@@ -72,7 +68,6 @@ def test_old_gradients_cost_nothing_up_to_a_step_size():
     assert ratios == pytest.approx([1, 4.2897], rel=1e-3)
 
 
-@pytest.mark.slow
 def test_different_functions_of_workers_are_limited_at_the_optimum():
     """Local SGD with H = 4: the largest f(x_8) - f* for ‖x_0 - x*‖ <= 1 and mean ‖∇f_i(x*)‖² <= 1."""
     free, given = CONVEX._replace(heterogeneity=None), {"period": 4, "step_size": 0.2}
@@ -84,7 +79,6 @@ def test_different_functions_of_workers_are_limited_at_the_optimum():
     assert semidefinite.worst(found, found.left[0], found.right, free, 2).ratio > 5  # far more if they are not limited
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "constants",
     [CONVEX._replace(heterogeneity=1.0), Constants(smoothness=1.0, heterogeneity=0.0)],
@@ -118,7 +112,6 @@ def test_other_classes_are_refused_with_the_reason(reason, given):
     assert reason in solved("synchronous_sgd", {}, **given)
 
 
-@pytest.mark.slow
 def test_methods_and_sides_that_are_not_quadratic_are_refused():
     """Otherwise the program would be about something else."""
     compressor = {"compressor": compressors.top_k(0.25)}

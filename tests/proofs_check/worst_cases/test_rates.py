@@ -42,7 +42,6 @@ def case_of(rate):
     return Case(name(rate), algorithm, laid_out, constants, method.step_size)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rate", OF_CLAIMS, ids=name)
 def test_a_rate_is_attacked_where_its_assumptions_hold(rate):
     case, claim = case_of(rate), proofs_check.statement(rate.id).CLAIMS[rate.form]
@@ -51,7 +50,6 @@ def test_a_rate_is_attacked_where_its_assumptions_hold(rate):
     assert [test for test in tested if not test.holds] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rate", rates.RATES, ids=name)
 def test_the_stored_worst_case_of_a_rate_does_not_exceed_it(rate):
     closest = stored.closest(rate)
@@ -64,7 +62,6 @@ def test_the_stored_worst_case_of_a_rate_does_not_exceed_it(rate):
     assert ratio == pytest.approx(closest.check.ratio, abs=2e-3), "run make docs"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("named", [("EC:X7", 0), ("CO:T1", 1)], ids=str)
 def test_rates_that_are_attained_have_an_upper_limit(named):
     [rate] = [rate for rate in rates.RATES if (rate.id, rate.form) == named]

@@ -57,7 +57,6 @@ def valleys(params, worker, *, difference=1e-3):
 VALLEYS = oracles.from_loss(valleys)
 
 
-@pytest.mark.slow
 def test_bisecting_finds_a_stall_that_random_starts_miss():
     """The method really stays there when it is run again, and the slope is that of F."""
     algorithm = corrected_local_sgd.build(VALLEYS, num_workers=2, step_size=0.25, period=150)
@@ -78,7 +77,6 @@ def test_bisecting_finds_a_stall_that_random_starts_miss():
     assert stall.grad_norm_sq > 0.9
 
 
-@pytest.mark.slow
 def test_a_method_that_reaches_a_minimum_from_everywhere_is_not_reported():
     """With few local steps, the same workers do not get to different minima."""
     algorithm = corrected_local_sgd.build(VALLEYS, num_workers=2, step_size=0.25, period=10)
@@ -87,7 +85,6 @@ def test_a_method_that_reaches_a_minimum_from_everywhere_is_not_reported():
     assert "not settled" not in reason
 
 
-@pytest.mark.slow
 def test_a_fixed_point_that_is_biased_by_local_steps_is_found():
     """For f_i = (i + 1) (x - i)²/2, i = 0, 1, α = 1/2 and H = 2, worker 0 goes to x/4 in a round, and worker 1 to 1.
 
@@ -102,7 +99,6 @@ def test_a_fixed_point_that_is_biased_by_local_steps_is_found():
     assert stall.grad_norm_sq == pytest.approx((1.5 * (4 / 7 - 2 / 3)) ** 2, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_slow_convergence_is_not_taken_for_a_stall():
     """Each step is 1e-9, which is less than the last digits of a cycle in `ends.CLOSED`."""
     algorithm = synchronous_sgd.build(oracles.from_loss(lambda x, _: jnp.sum(x)), num_workers=2, step_size=1e-9)
@@ -112,7 +108,6 @@ def test_slow_convergence_is_not_taken_for_a_stall():
     assert "no run has settled after 20 steps" in reason
 
 
-@pytest.mark.slow
 def test_steps_that_are_lost_to_rounding_are_not_taken_for_a_stall():
     algorithm = synchronous_sgd.build(oracles.from_loss(lambda x, _: jnp.sum(x)), num_workers=2, step_size=1e-18)
     reason = stalls.search(
@@ -121,7 +116,6 @@ def test_steps_that_are_lost_to_rounding_are_not_taken_for_a_stall():
     assert "no run has settled" in reason
 
 
-@pytest.mark.slow
 def test_a_cycle_of_a_delayed_method_is_found():
     """On |x|, rounded at 0, with a delay of one step, x_t crosses the minimum by up to two steps, and returns."""
     oracle = oracles.from_loss(lambda x, _: jnp.sum(jnp.sqrt(x**2 + 1e-24)))
@@ -133,7 +127,6 @@ def test_a_cycle_of_a_delayed_method_is_found():
     assert np.ptp(stall.cycle) == pytest.approx(0.75)
 
 
-@pytest.mark.slow
 def test_heavy_ball_runs_in_a_cycle_if_curvatures_change():
     """The slope is 25 x, but grows by 1 only between 1 and 2; α and β are best for curvatures between 1 and 25."""
 
@@ -195,7 +188,6 @@ def similar_workers(difference, period):
     return statement(corrected_local_sgd, constants, period=period, step_size=1.0)
 
 
-@pytest.mark.slow
 def test_the_largest_slope_of_a_stall_agrees_with_a_semidefinite_program():
     """Its upper bound is 1.284 for δ = 1/2 and H = 5."""
     stall = class_stalls.search(*similar_workers(0.5, 5))
@@ -204,7 +196,6 @@ def test_the_largest_slope_of_a_stall_agrees_with_a_semidefinite_program():
     assert stall.length == 5
 
 
-@pytest.mark.slow
 def test_a_stall_is_on_functions_of_the_class_and_is_saved(tmp_path):
     """An independent check measures both functions, and the saved file has the same slope."""
     claim, method = similar_workers(0.5, 6)
@@ -226,7 +217,6 @@ def test_a_stall_is_on_functions_of_the_class_and_is_saved(tmp_path):
     np.testing.assert_allclose(sides.left / sides.right, stall.grad_norm_sq, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_heavy_ball_can_run_in_a_cycle_on_a_strongly_convex_function():
     """With the step size and the momentum that are best for quadratics whose curvatures are between 1 and 25.
 
@@ -240,13 +230,11 @@ def test_heavy_ball_can_run_in_a_cycle_on_a_strongly_convex_function():
     assert 1 < stall.grad_norm_sq / stall.value <= 2 * 25 * (1 + 1e-6)
 
 
-@pytest.mark.slow
 def test_gradient_descent_has_no_stall():
     claim, method = statement("synchronous_sgd", Constants(smoothness=1.0), num_workers=1, step_size=1.0)
     assert "∇f = 0" in class_stalls.search(claim, method)
 
 
-@pytest.mark.slow
 def test_a_cycle_that_does_not_close_is_noticed():
     """The planted bug changes one gradient of a cycle: a new run on the functions leaves it in the first round."""
     claim, method = similar_workers(0.5, 6)
@@ -258,7 +246,6 @@ def test_a_cycle_that_does_not_close_is_noticed():
     assert class_stalls.run_again(claim, method, chosen, cycle, wrong) == "the cycle found does not repeat in a new run"
 
 
-@pytest.mark.slow
 def test_the_length_of_a_round_is_read_from_a_run():
     """The corrected method forgets all but x when it averages, and SCAFFOLD does not."""
 
@@ -313,7 +300,6 @@ def objective(params, worker):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_tighten_searches_for_stalls(tmp_path, monkeypatch, capsys):
     """With an objective, on it; otherwise in the class."""
@@ -343,7 +329,6 @@ def test_an_objective_needs_starts(tmp_path, monkeypatch, capsys):
 
 # Methods whose limit is known: none that converges is said to stall, however long it seems to.
 
-pytestmark = pytest.mark.slow
 
 TWO_BOWLS = oracles.from_loss(lambda x, i: 0.5 * (1 + i) * jnp.sum((x - i) ** 2))
 """f' = 0 at 2/3, and f'' = 3/2."""

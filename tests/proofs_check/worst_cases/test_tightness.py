@@ -39,7 +39,6 @@ WITHOUT = {
 """Settings without an instance: their bounds are averages, or with two workers every view is x_t."""
 
 
-@pytest.mark.slow
 def test_every_setting_with_a_bound_has_an_instance_or_a_reason():
     """Only for variants that were searched. Use `elastic-jax tighten` for a new one."""
     found = {(each.kind, each.setting) for each in map(instances.load, FILES)}
@@ -51,7 +50,6 @@ def test_every_setting_with_a_bound_has_an_instance_or_a_reason():
     }
 
 
-@pytest.mark.slow
 def test_every_saved_instance_reproduces_its_ratio():
     """Its file has everything that is needed to run it again. No instance exceeds its bound."""
     for path in FILES:
@@ -69,7 +67,6 @@ def test_saving_and_loading_preserves_an_instance(tmp_path):
         np.testing.assert_array_equal(loaded.variables[name], value)
 
 
-@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "ratio", "seed"), [("gradients_crash_sgd", 1, 176), ("noise_of_two_lossy_sgd_drops_stand_ins", 8 / 9, 117)]
@@ -118,7 +115,6 @@ def test_which_bounds_are_reached():
         assert ratios["noise of two", setting] > search.TIGHT
 
 
-@pytest.mark.slow
 def test_gradient_ascent_improves_random_starts():
     """Random gradients are far from the bound, and ascent from there comes close to it."""
     kind = kinds.KINDS["gradients"]
@@ -131,7 +127,6 @@ def test_gradient_ascent_improves_random_starts():
     assert after.max() / limit > 0.95
 
 
-@pytest.mark.slow
 def test_the_search_is_repeatable_and_stays_below_the_bound():
     """Two searches with the same seed find the same instance."""
     first, second = (search.best("gradients", LATE, sizes=SMALL) for _ in range(2))
@@ -139,13 +134,11 @@ def test_the_search_is_repeatable_and_stays_below_the_bound():
     assert first.seed == second.seed
 
 
-@pytest.mark.slow
 def test_there_is_no_instance_for_a_bound_that_is_an_average():
     """A single schedule of the parameter server can exceed the mean over schedules, and the search says so."""
     assert "average" in search.best("gradients", "parameter_server_sgd", sizes=SMALL)
 
 
-@pytest.mark.slow
 def test_messages_later_than_declared_exceed_the_bound():
     """Negative control: with delays of τ + 1 instead of τ, the ratio of the saved instance exceeds 1."""
     kind = kinds.KINDS["gradients"]
@@ -156,7 +149,6 @@ def test_messages_later_than_declared_exceed_the_bound():
     assert later.max() / instances.bound(kind, algorithm) > 1.5
 
 
-@pytest.mark.slow
 def test_the_bound_for_error_feedback_is_nearly_attained_by_the_worst_compressor():
     """The ratio is close to 1 for b(γ), but not for the larger constant of the paper."""
     checks = [
@@ -171,7 +163,6 @@ def test_the_bound_for_error_feedback_is_nearly_attained_by_the_worst_compressor
     assert ratios["paper"] < 0.7
 
 
-@pytest.mark.slow
 def test_quick_proofs_use_a_single_instance():
     """With `is_quick`, each statement gets only one."""
     with cases.sizes(is_quick=True):
@@ -204,7 +195,6 @@ def test_errors_name_invalid_arguments(given, message):
 
 # `tighten VARIANT` says no more than it has shown, on variants whose bounds are known to be true or false.
 
-pytestmark = pytest.mark.slow
 
 VARIANT = '''
 """Gradients that are one step old, whose distance α M is attained; each view is then FACTOR times as far from x_t."""

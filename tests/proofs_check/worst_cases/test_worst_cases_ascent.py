@@ -93,7 +93,6 @@ def problem(found):
     return lambda x: mean(x)[0], lambda x: mean(x)[1], in_numpy(lambda x: functions.noises(found.member, x))
 
 
-@pytest.mark.slow
 def test_old_gradients_cost_nothing_with_a_delay_of_one_and_much_with_four(load):
     """The semidefinite programs of both worst cases have the values 1.0000 and 4.2897. NumPy repeats the runs."""
     statement = load(DELAYED)
@@ -108,7 +107,6 @@ def test_old_gradients_cost_nothing_with_a_delay_of_one_and_much_with_four(load)
         assert found.ratio == pytest.approx(repeated, rel=1e-6)
 
 
-@pytest.mark.slow
 def test_gradients_stay_large_on_functions_with_a_wave_for_each_step(load):
     """Without convexity the semidefinite program has the value 0.2667 for T = 5 and α = 1/L."""
     text = DELAYED.replace(", strong_convexity=0.0), 8", "), 5").replace("(1, 4)", "(0,)").replace("0.3}", "1.0}")
@@ -121,7 +119,6 @@ def test_gradients_stay_large_on_functions_with_a_wave_for_each_step(load):
     assert 0.98 * 0.2667 < found.ratio < 1.001 * 0.2667
 
 
-@pytest.mark.slow
 def test_expectations_are_over_all_paths_of_the_noise(load):
     """NumPy runs local SGD with two workers on all 1,024 sequences of signs, and gets the same ratio."""
     statement = load(LOCAL)
@@ -139,7 +136,6 @@ def test_expectations_are_over_all_paths_of_the_noise(load):
     assert found.ratio == pytest.approx(value(np.mean(means, 0)).mean() / right, rel=1e-6)
 
 
-@pytest.mark.slow
 def test_gradients_are_judged_on_schedules_that_the_search_has_not_seen(load):
     """The ratio is the same on other schedules within 10 %; gradients that fit 64 schedules lose 40 % there."""
     statement = load(PAIRS)
@@ -153,7 +149,6 @@ def test_gradients_are_judged_on_schedules_that_the_search_has_not_seen(load):
     assert (np.linalg.norm(found.member.function, axis=-1) <= 1 + 1e-12).all()
 
 
-@pytest.mark.slow
 def test_gradients_of_the_worst_run_respect_the_second_moment(load):
     """With a step size above 2/L they grow along the run, so that the start alone does not determine them."""
     statement = load(BOUNDED)
@@ -165,13 +160,11 @@ def test_gradients_of_the_worst_run_respect_the_second_moment(load):
     assert sides.left[0].mean() == pytest.approx(found.ratio)
 
 
-@pytest.mark.slow
 def test_what_given_gradients_do_not_have_is_named(load):
     statement = load(PAIRS.replace("return ((run", "return run.values[-1] + ((run"))
     assert ascent.search(statement, statement.methods["H = 1"]) == "given gradients do not have run.values"
 
 
-@pytest.mark.slow
 def test_a_saw_tooth_of_delays_is_worse_than_the_longest_delay(load):
     """For f(x_6), α = 0.6 and delays of at most 2, the semidefinite programs have the values 0.2048 and 0.1926."""
     text = DELAYED.replace("0.0), 8", "0.0), 6").replace("/ (4 * run.step_size * run.num_steps + 2)", "")
