@@ -21,6 +21,7 @@ with messages of 8 bits, and 4.4 for the source itself. After 1.5 times as many 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache, partial
@@ -38,7 +39,7 @@ from elastic_jax import algorithms, bands, base, compressors, data, figures, met
 from elastic_jax._reports.console import page
 from elastic_jax.data import translation
 from elastic_jax.problems import bleu, decoding, sequences, transformer
-from experiments.parts import curves, one_network, panels, record, runs, sweeps, tables
+from experiments.parts import curves, earlier, one_network, panels, record, runs, sweeps, tables
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, claim
@@ -480,6 +481,11 @@ judged = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, re
 
 def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
     """Run the experiment and add sample translations to its answer."""
+    if stored := earlier.opened(QUESTION, size, config, run_dir):
+        path = run_dir / "answer.json"
+        own = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {"samples": (), "score": ""}
+        sentences = tuple(Sample(**each) for each in own["samples"])
+        return TranslationAnswer(**vars(stored), samples=sentences, score=own["score"])
     answer_fields = vars(judged(config, size=size, run_dir=run_dir))
     answer = TranslationAnswer(**answer_fields, samples=samples(config, run_dir), score=bleu.signature())
     answer.save(run_dir)

@@ -8,7 +8,7 @@ import jax
 import pytest
 
 pytest_plugins = ["timing"]
-pytest.register_assert_rewrite("elastic_jax.laws")  # failing laws show their values, as failing tests do
+pytest.register_assert_rewrite("contract", "elastic_jax.laws", "trees")  # they show their values, as failing tests do
 
 hypothesis.settings.register_profile("seeded", derandomize=True)
 hypothesis.settings.load_profile("seeded")

@@ -158,12 +158,9 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
 
 
 def _check_repeated(command: Any, argv: Sequence[str]) -> None:
-    """Warn if --set is repeated, since the parser keeps only its last values; `plan` refuses any repeated list."""
-    is_plan = isinstance(command, Plan)
-    for flag in ("--set", "--runs", "--period") if is_plan else ("--set", "--problem-set"):
+    """Warn if a list is repeated, since the parser keeps only its last values."""
+    for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set"):
         if sum(word.partition("=")[0] == flag for word in argv) > 1:
-            if is_plan:
-                raise ValueError(f"{flag} is given twice; give it once, with all its values")
             warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
 
 

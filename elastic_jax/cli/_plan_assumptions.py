@@ -1,4 +1,4 @@
-"""The constants that `elastic-jax plan` has assumed, and warnings where one decides the result or is implausible."""
+"""The constants that `elastic-jax plan` has assumed, and warnings of decisive, implausible and unused inputs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_jax import links, planning
 from elastic_jax._core import units
-from elastic_jax.cli._plan_inputs import Inputs
+from elastic_jax.cli._plan_inputs import NOT_SET, Inputs
 from elastic_jax.cli._plan_methods import Methods, takes_period
 from elastic_jax.cli._plan_output import num_parameters
 from elastic_jax.links import Link
 from elastic_jax.planning._horizon import call_of
+from elastic_jax.planning._rows import broadcasts_buffers
 
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
@@ -137,11 +138,41 @@ def _is_ring_assumed(flags: Plan, link: Link) -> bool:
 
 
 def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
-    """Yield the values that are probably in another unit, and the assumptions that decide a result."""
+    """Yield inputs without an effect, values that are probably in another unit, and decisive assumptions."""
+    yield from unused(flags, inputs, methods)
     yield from _implausible(flags, inputs)
     if inputs.num_workers > 1:
         yield from _deciding(flags, inputs, methods)
         yield from (text for remark, _, text in _remarks(methods) if _OF_ONE_VECTOR in remark)
+
+
+def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+    """Yield the inputs that have no effect. They are not errors, since a script may give all methods the same flags."""
+    variants = list(dict.fromkeys(row.algorithm for row in methods.rows))
+    none_of, has_period = f"none of {', '.join(variants)}", any(map(takes_period, variants))
+    if flags.loss is not None and methods.to_loss is None:
+        yield "--loss has no effect without the losses of the methods; give --runs or --curves, too"
+    if flags.num_steps is not None and methods.to_loss is not None:
+        yield "--num-steps has no effect, since --runs or --curves give the steps to a loss"
+    if inputs.buffer_bytes and not any(map(broadcasts_buffers, variants)):
+        yield f"--buffer-bytes has no effect, since {none_of} is a synchronous variant"
+    elif inputs.buffer_bytes and math.isinf(inputs.link.bandwidth) and inputs.link.inner is None:
+        yield "--buffer-bytes has no effect on a link with unlimited bandwidth; give --bandwidth, too"
+    if inputs.compute_share is not None and not has_period:
+        yield f"--compute-share has no effect, since {none_of} takes a period"
+    if missing := ",".join(str(each) for each in inputs.periods if all(row.period != each for row in methods.rows)):
+        reason = "no run has such a period; train one that does" if has_period else f"{none_of} takes a period"
+        yield f"--period {missing} has no effect, since {reason}"
+    elif inputs.periods and not inputs.runs:
+        for row in methods.rows:
+            if takes_period(row.algorithm) and row.period not in inputs.periods:
+                yield f"--period has no effect on {row.algorithm}, which does not have a curve with such a period"
+    names = [text.partition("=")[0] for text in flags.set]
+    for name in dict.fromkeys(names):
+        if name not in inputs.bound:
+            yield f"--set {name}=... has no effect; {NOT_SET.get(name, '--period or --curves give the periods')}"
+        elif names.count(name) > 1:
+            yield f"--set has {name} twice, and only the last one counts"
 
 
 def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:

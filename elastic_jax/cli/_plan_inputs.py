@@ -1,4 +1,4 @@
-"""The flags of `elastic-jax plan` as numbers and parts. A flag that would be ignored is an error."""
+"""The flags of `elastic-jax plan` as numbers and parts."""
 
 from __future__ import annotations
 
@@ -15,10 +15,7 @@ from elastic_jax.run import StoredRun
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
 
-EXCLUSIVE = (
-    *(("bandwidth", "link"), ("bandwidth", "calibrate"), ("link", "calibrate"), ("latency", "link")),
-    *(("runs", "num_steps"), ("curves", "num_steps")),
-)
+EXCLUSIVE = (("bandwidth", "link"), ("bandwidth", "calibrate"), ("link", "calibrate"), ("latency", "link"))
 """Pairs of flags that answer the same question."""
 NOT_SET = {
     "clock": "give --step-times or --step-seconds",
@@ -26,7 +23,7 @@ NOT_SET = {
     "num_workers": "give --num-workers",
     "oracle": "a plan computes no gradients",
 }
-"""{argument of variants that --set must not have: why, or what to do instead}."""
+"""{argument of variants that --set cannot change: why, or what to do instead}."""
 _FARTHEST = 1e12
 """Limit of times, and of their inverses, within which a simulation in float32 neither overflows nor gives 0."""
 
@@ -59,7 +56,7 @@ def read(flags: Plan) -> Inputs:
     """Check the flags against each other, and read the files that they name.
 
     Raises:
-        TypeError, ValueError: naming the flag that is missing, wrong or without effect.
+        TypeError, ValueError: naming the flag that is missing or wrong.
     """
     variants = list(dict.fromkeys(name.strip() for name in flags.algorithm.split(",") if name.strip()))
     _check_together(flags, variants)
@@ -74,8 +71,6 @@ def read(flags: Plan) -> Inputs:
     buffer_bytes = arguments.integer(
         "--buffer-bytes", units.num_bytes("--buffer-bytes", flags.buffer_bytes), low=0, high=math.inf
     )
-    if buffer_bytes and math.isinf(link.bandwidth) and link.inner is None:
-        raise ValueError("--buffer-bytes has no effect on a link with unlimited bandwidth; give --bandwidth, too")
     share = units.share("--compute-share", flags.compute_share)
     return Inputs(
         num_workers=calibration.num_workers if num_workers is None and calibration else num_workers or 0,
@@ -106,8 +101,6 @@ def _check_together(flags: Plan, variants: list[str]) -> None:
         if all(getattr(flags, name) not in (None, ()) for name in pair):
             one, other = (f"--{name.replace('_', '-')}" for name in pair)
             raise ValueError(f"{one} and {other} are both given; give one of them")
-    if flags.loss is not None and not (flags.runs or flags.curves):
-        raise ValueError("--loss has no effect without the losses of the methods; give --runs or --curves, too")
 
 
 def _runs(flags: Plan) -> dict[str, StoredRun]:
@@ -141,16 +134,9 @@ def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration
 
 
 def _bound(flags: Plan) -> dict[str, Any]:
-    names = [text.partition("=")[0] for text in flags.set]
-    for name in names:
-        if name in NOT_SET:
-            raise ValueError(f"--set {name}=... has no effect on a plan; {NOT_SET[name]}")
-        if names.count(name) > 1:
-            raise ValueError(f"--set has {files.brief(name)} twice; it must have each name once")
-    if "period" in names and (flags.period or flags.curves):
-        other = "--period" if flags.period else "--curves"
-        raise ValueError(f"--set period=... and {other} both give periods; choose them with --period alone")
-    return by_name.assignments(flags.set, flag="--set")
+    """Return the arguments of --set, without those that other flags decide."""
+    decided = {*NOT_SET, *["period"] * bool(flags.curves or (flags.period and not flags.runs))}
+    return {name: value for name, value in by_name.assignments(flags.set, flag="--set").items() if name not in decided}
 
 
 def _count(flag: str, value: int | str | None, *, high: int) -> int | None:

@@ -11,7 +11,6 @@ from elastic_jax._core import arguments
 from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.planning import Row, SmallestPeriod, ToLoss
 from elastic_jax.planning._decision import names_of
-from elastic_jax.planning._rows import broadcasts_buffers
 
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
@@ -33,14 +32,12 @@ def predict(flags: Plan, inputs: Inputs) -> Methods:
     """Simulate the methods that the flags choose.
 
     Raises:
-        ValueError: a flag has no effect on any of them.
+        ValueError: none of them takes an argument of --set, or a curve is missing.
     """
     if inputs.runs:
         return _of_runs(flags, inputs)
     periods = dict.fromkeys(inputs.variants, inputs.periods) if flags.curves is None else _of_curves(flags, inputs)
-    _check_used(inputs, list(periods))
-    if flags.curves is None and inputs.periods not in ([], [1]) and not any(map(takes_period, periods)):
-        raise ValueError(f"--period has no effect, since none of {', '.join(periods)} takes a period")
+    _check_arguments(inputs, list(periods))
     with_period = {name: own for name, own in periods.items() if takes_period(name)}
     rows = planning.plan(list(periods), periods=with_period, has_shares=True, **inputs.settings())
     curves = None if flags.curves is None else planning.curves_from_csv(flags.curves, rows)
@@ -61,36 +58,20 @@ def arguments_of(variant: str) -> list[str]:
 
 
 def _of_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
-    """Return {variant: periods}, without the variants whose curves all have other periods than --period."""
+    """Return {variant: periods}. One without a curve for --period is left out; if it is named, it has its default."""
     assert flags.curves is not None
-    present = planning.periods_of_curves(flags.curves, inputs.variants)
-    chosen = {name: [each for each in own if each in (inputs.periods or own)] for name, own in present.items()}
-    missing = [
-        (" or ".join(present), each) for each in inputs.periods if not any(each in own for own in chosen.values())
-    ]
-    if inputs.periods:  # a variant that is named must not be dropped
-        missing += [(name, inputs.periods[0]) for name in inputs.variants if takes_period(name) and not chosen[name]]
-    for names, period in missing:
-        raise ValueError(
-            f"{flags.curves} does not have a curve for {names} with period {period}, which --period asks for"
-        )
-    return {name: own for name, own in chosen.items() if own or not present[name] or not takes_period(name)}
+    periods = planning.periods_of_curves(flags.curves, inputs.variants, inputs.periods)
+    return {name: own for name, own in periods.items() if own or inputs.variants or not takes_period(name)}
 
 
 def _of_runs(flags: Plan, inputs: Inputs) -> Methods:
     planned = planning.plan_runs(list(inputs.runs.values()), has_shares=True, **inputs.settings())
     rows = dict(zip(inputs.runs, planned, strict=True))
-    if inputs.periods:
-        present = sorted({row.period for row in rows.values()})
-        if missing := [period for period in inputs.periods if period not in present]:
-            raise ValueError(
-                f"--period {missing[0]} selects none of --runs, whose periods are {present}; the steps to a loss "
-                "depend on the period, so train a run with this one"
-            )
+    if any(row.period in inputs.periods for row in planned):
         rows = {
             name: row for name, row in rows.items() if row.period in inputs.periods or not takes_period(row.algorithm)
         }
-    _check_used(inputs, [row.algorithm for row in rows.values()])
+    _check_arguments(inputs, [row.algorithm for row in rows.values()])
     smallest = [
         planning.period_for_run(inputs.compute_share, inputs.runs[name], **_settings_of(row.algorithm, inputs))
         if inputs.compute_share is not None and takes_period(row.algorithm)
@@ -101,16 +82,10 @@ def _of_runs(flags: Plan, inputs: Inputs) -> Methods:
     return Methods(list(rows.values()), list(rows), to_loss, smallest)
 
 
-def _check_used(inputs: Inputs, variants: Sequence[str]) -> None:
-    """Raise a `ValueError` for an input that none of the variants uses."""
-    listed = ", ".join(dict.fromkeys(variants))
+def _check_arguments(inputs: Inputs, variants: Sequence[str]) -> None:
     known = {argument for variant in variants for argument in arguments_of(variant)}
     for argument in inputs.bound:
         arguments.one_of("--set: argument of these variants", argument, sorted(known))
-    if inputs.compute_share is not None and "period" not in known:
-        raise ValueError(f"--compute-share searches for a period, but none of {listed} takes one")
-    if inputs.buffer_bytes and not any(map(broadcasts_buffers, variants)):
-        raise ValueError(f"--buffer-bytes has no effect, since none of {listed} is a synchronous variant")
 
 
 def _settings_of(variant: str, inputs: Inputs) -> dict[str, Any]:

@@ -28,7 +28,7 @@ _MATRIX = 4096
 
 
 class UnusedInputWarning(UserWarning, ValueError):  # noqa: N818  (it is a warning)
-    """An input of a plan has no effect on any of its methods. On the command line it is an error."""
+    """An input of a plan has no effect on any of its methods."""
 
 
 class Method(NamedTuple):
@@ -81,7 +81,7 @@ def methods(
 ) -> list[Method]:
     """Return each variant with each of its periods, and with those of the arguments `bound` that it takes."""
     plain = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
-    check_bound(bound, plain)
+    bound = check_bound(bound, plain)
     found = []
     for method in plain:
         own = {name: value for name, value in bound.items() if method.takes(name)}
@@ -105,13 +105,15 @@ def methods(
     return found
 
 
-def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> None:
-    """Raise a `ValueError` for an argument that none of the methods takes, or that a plan gives itself."""
+def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, Any]:
+    """Return the arguments without those that a plan gives itself; one that no method takes is a `ValueError`."""
     known = sorted({name for method in among for name in inspect.signature(method.build).parameters})
     for name in bound:
         if name in REPLACED:
-            raise ValueError(f"{name} is an input of the whole plan, not an argument of its methods; give it there")
-        arguments.one_of("argument of these variants", name, known)
+            unused(f"{name} is an input of the whole plan, and has no effect as an argument of its methods")
+        else:
+            arguments.one_of("argument of these variants", name, known)
+    return {name: value for name, value in bound.items() if name not in REPLACED}
 
 
 def unused(message: str) -> None:

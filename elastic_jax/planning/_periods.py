@@ -41,21 +41,24 @@ def period_for(
 
     Args:
         share: in (0, 1).
-        variant: one that takes `period`.
+        variant: one that takes `period`. Any other has the period 1, and gives an `UnusedInputWarning`.
         most: in [1, `MOST_PERIOD`], the largest H to try.
         bound: further arguments of the variant; a period among them is replaced.
         **settings: as in `plan`, without `periods`.
 
     Raises:
-        TypeError, ValueError: as `plan`; or the variant does not take `period`, or none fits its arguments.
+        TypeError, ValueError: as `plan`; or no period fits the arguments of the variant.
     """
     share = arguments.real("share", share, above=0.0, below=1.0)
     most = arguments.integer("most", most, low=1, high=_horizon.MOST_PERIOD)
     bound = {name: value for name, value in (bound or {}).items() if name != "period"}
     n = arguments.integer("num_workers", settings.get("num_workers"), low=1, high=_horizon.MOST_WORKERS)
     (method,) = _methods.methods([variant], num_workers=n, periods=(), bound=bound)
+    bound = dict(method.bound)
     if not method.takes("period"):
-        raise ValueError(f"{variant} takes no period; a smallest period needs a variant such as local_sgd")
+        _methods.unused(f"{variant} takes no period; a smallest period needs a variant such as local_sgd")
+        (only,) = plan([variant], bound=bound, **settings)
+        return SmallestPeriod(1) if only.compute_share >= share else SmallestPeriod(None, _reason(only))
     cluster = Case(settings.get("clock"), links.check(settings.get("link")))  # type: ignore[arg-type]  # `plan` checks
 
     def fitting(periods: Iterable[int]) -> int | None:

@@ -104,7 +104,7 @@ def plan(
             gradients.
 
     Warns:
-        UnusedInputWarning: `periods` has no effect on any of the variants.
+        UnusedInputWarning: `periods` has no effect on any of the variants, or `bound` has an input of the whole plan.
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=_horizon.MOST_WORKERS)
     if (num_parameters is None) == (params is None):

@@ -47,7 +47,7 @@ class Answer:
         cls, question: str, size: str, config: Any, claims: Sequence[Claim], seconds: float, table: str
     ) -> Answer:
         """Make the answer of a run that was asked for with `config`, and compare it with the stored one."""
-        name, script = _script(question)
+        name, script = script_of(question)
         changes = changes_of(question, size, config)
         if changes:  # a paper has claimed nothing about this set-up
             claims = [replace(claim, source=OURS) for claim in claims]
@@ -94,7 +94,7 @@ class Answer:
 
 def changes_of(question: str, size: str, config: Any) -> dict[str, Any]:
     """Return {field: value} where `config` differs from that size of the experiment with this question."""
-    original = getattr(_script(question)[1], "SIZES", {}).get(size)
+    original = getattr(script_of(question)[1], "SIZES", {}).get(size)
     return {} if original is None else settings.differences(config, original)
 
 
@@ -103,7 +103,7 @@ def as_changed(changes: dict[str, Any], size: str) -> str:
     return f"Changed from size {size}: {' '.join(f'{name}={settings.as_text(new)}' for name, new in changes.items())}."
 
 
-def _script(question: str) -> tuple[str, Any]:
+def script_of(question: str) -> tuple[str, Any]:
     """Return the name and the module of a running experiment; "" and None if it is not registered."""
     scripts = ((name, sys.modules.get(f"experiments.{name}")) for name in experiments.names())
     return next((each for each in scripts if getattr(each[1], "QUESTION", None) == question), ("", None))

@@ -1,8 +1,8 @@
 """Claims about AdaSync and about methods in seconds follow the numbers; tiny runs write all files."""
 
 import csv
-import json
 
+import contract
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -175,14 +175,8 @@ class TestMethods:
 )
 def test_a_tiny_run_writes_all(module, config, lines, tmp_path):
     """The run writes table, points of all seeds, figure and answer, and keeps finished pieces."""
-    answer = module.main(config, size="tiny", run_dir=tmp_path)
-    assert (tmp_path / "figure.png").stat().st_size > 30_000
+    contract.checked(module, config, tmp_path)
     with (tmp_path / "points.csv").open(encoding="utf-8") as file:
         points = list(csv.DictReader(file))
     assert len(points) == lines
     assert all(np.isfinite(float(point["loss"])) for point in points)
-    assert json.loads((tmp_path / "answer.json").read_text())["question"] == answer.question
-    again = module.main(config, size="tiny", run_dir=tmp_path)
-    assert [claim.measured for claim in again.claims] == pytest.approx(
-        [claim.measured for claim in answer.claims], nan_ok=True
-    )

@@ -1,14 +1,10 @@
-"""Claims of an experiment follow its numbers, and its record contains everything needed to repeat it."""
+"""Claims of the experiment on digits follow its numbers, and its record contains everything needed to repeat it."""
 
-import ast
 import json
-from pathlib import Path
 
 import numpy as np
 import offered
-import pytest
 
-import experiments
 from experiments import families_on_digits
 from experiments.parts.answer import Answer
 
@@ -71,23 +67,3 @@ def test_the_record_has_what_is_needed_to_repeat_it(tmp_path):
     written = json.loads((tmp_path / "answer.json").read_text())
     assert offered.lacking("reproduce", written) == []
     assert written["versions"]["jax"]
-
-
-def test_every_experiment_has_its_sizes_and_a_question():
-    for name in experiments.names():
-        module = experiments.experiment(name)
-        assert set(module.SIZES) >= {"smoke", "small", "paper"}
-        assert module.__doc__.splitlines()[0].endswith("?")
-    with pytest.raises(ValueError, match="did you mean 'families_on_digits'"):
-        experiments.experiment("families_on_digit")
-
-
-def test_scripts_do_not_import_scripts():
-    """Code that two scripts need belongs in `experiments.parts`."""
-    home, scripts = Path(experiments.__file__).parent, set(experiments.names())
-    assert {path.stem for path in home.glob("*.py")} == {"__init__", "answer", *scripts}
-    for path in home.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.ImportFrom) and path != home / "__init__.py":
-                names = {alias.name for alias in node.names} if node.module == "experiments" else set()
-                assert not scripts & (names | set((node.module or "").split("."))), path

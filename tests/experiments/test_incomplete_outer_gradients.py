@@ -2,6 +2,7 @@
 
 import dataclasses
 
+import contract
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -54,10 +55,9 @@ def test_all_is_written_and_what_was_trained_is_kept(tmp_path, as_users_run, mon
     config = dataclasses.replace(
         experiment.SIZES["smoke"], num_steps=8, period=2, usual=0.25, pruned=(), width=8, num_seeds=2
     )
-    answer = experiment.main(config, size="tiny", run_dir=tmp_path)
+    answer = contract.checked(experiment, config, tmp_path)
     assert len(answer.claims) == 2
     assert sorted(path.name for path in (tmp_path / "pieces").glob("start*")) == ["start_2_0.npz", "start_2_1.npz"]
-    assert (tmp_path / "figure.png").stat().st_size > 20_000
     assert len((tmp_path / "points.csv").read_text().splitlines()) == 1 + 3 * 2
     monkeypatch.setattr(experiment, "follow", pytest.fail)
     assert experiment.main(config, size="tiny", run_dir=tmp_path).claims == answer.claims

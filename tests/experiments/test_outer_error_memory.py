@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import json
 
+import contract
 import numpy as np
 import pytest
 
@@ -20,7 +21,7 @@ def test_saved_bits_are_those_that_uncompressed_training_needs_for_the_same_loss
 
 def test_all_is_written_and_finished_pieces_are_kept(tmp_path, as_users_run):
     config = dataclasses.replace(experiment.SIZES["smoke"], num_steps=4, num_points=2, num_train=200, num_seeds=2)
-    answer = experiment.main(config, size="tiny", run_dir=tmp_path)
+    answer = contract.checked(experiment, config, tmp_path)
     assert len(answer.claims) > 0
     assert len(list((tmp_path / "pieces").glob("*.npz"))) == 2 * 8 * (1 + 2)
 

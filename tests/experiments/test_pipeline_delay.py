@@ -2,6 +2,7 @@
 
 import dataclasses
 
+import contract
 import jax
 import numpy as np
 import pytest
@@ -63,9 +64,8 @@ def test_all_is_written_and_what_was_trained_is_kept(tmp_path, as_users_run, mon
     config = dataclasses.replace(
         experiment.SIZES["smoke"], num_steps=12, width=8, num_seeds=2, delays=(2, STAGES), optimizers=(ADAMW,)
     )
-    answer = experiment.main(config, size="tiny", run_dir=tmp_path)
+    answer = contract.checked(experiment, config, tmp_path)
     assert len(answer.claims) == 2
-    assert (tmp_path / "figure.png").stat().st_size > 20_000
     assert len((tmp_path / "points.csv").read_text().splitlines()) == 1 + (1 + 2 * 4) * 2
     with np.load(tmp_path / "pieces" / f"{ADAMW}_0.npz") as fresh:
         assert experiment.chosen(fresh) == 1

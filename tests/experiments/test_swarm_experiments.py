@@ -4,6 +4,7 @@ import csv
 import dataclasses
 import json
 
+import contract
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -55,7 +56,7 @@ def runs(tmp_path_factory):
     found = {}
     for module, config in ((swarm_against_others, OTHERS), (quantised_swarm, QUANTISED)):
         folder = tmp_path_factory.mktemp("swarm")
-        found[module.__name__] = module, config, folder, module.main(config, size="tiny", run_dir=folder)
+        found[module.__name__] = module, config, folder, contract.checked(module, config, folder)
     return list(found.values())
 
 
@@ -77,10 +78,7 @@ class TestRuns:
     """Both experiments with a few steps of a tiny network."""
 
     def test_all_is_written(self, runs):
-        for module, config, folder, answer in runs:
-            assert (folder / "figure.png").stat().st_size > 30_000
-            assert json.loads((folder / "answer.json").read_text())["question"] == module.QUESTION
-            assert len(answer.claims) == len({claim.claim for claim in answer.claims})
+        for _, config, folder, _ in runs:
             table = (folder / "table.md").read_text(encoding="utf-8").splitlines()
             points = lines_of(folder / "points.csv")
             assert len(points) == (len(table) - 4) * config.num_seeds * config.num_points
@@ -94,8 +92,6 @@ class TestRuns:
         for module, config, folder, answer in runs:
             again = module.main(config, size="tiny", run_dir=folder).claims
             assert list(map(str, again)) == list(map(str, answer.claims))  # a NaN is not equal to itself
-            with pytest.raises(ValueError, match="another configuration"):
-                module.main(dataclasses.replace(config, epochs=9.0), size="tiny", run_dir=folder)
 
     def test_a_worker_sends_what_its_way_sends(self, runs):
         """Copies per step: one to all, a third with three local steps, two to both neighbours or in an exchange."""

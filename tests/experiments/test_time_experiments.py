@@ -2,8 +2,8 @@
 
 import csv
 import dataclasses
-import json
 
+import contract
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -57,7 +57,7 @@ def runs(tmp_path_factory):
     found = {}
     for module, config in EXPERIMENTS:
         folder = tmp_path_factory.mktemp("time")
-        found[module.__name__] = module, config, folder, module.main(config, size="tiny", run_dir=folder)
+        found[module.__name__] = module, config, folder, contract.checked(module, config, folder)
     return list(found.values())
 
 
@@ -77,10 +77,7 @@ class TestRuns:
     """All three experiments in tiny sizes."""
 
     def test_all_is_written(self, runs):
-        for module, config, folder, answer in runs:
-            assert (folder / "figure.png").stat().st_size > 30_000
-            assert json.loads((folder / "answer.json").read_text())["question"] == module.QUESTION
-            assert len(answer.claims) == len({claim.claim for claim in answer.claims})
+        for module, config, folder, _ in runs:
             assert (folder / "table.md").read_text(encoding="utf-8").count("|\n") >= 4
             if module is not slow_and_stale_time:
                 assert {int(line["seed"]) for line in lines_of(folder / "points.csv")} == set(range(config.num_seeds))
@@ -91,8 +88,6 @@ class TestRuns:
         for module, config, folder, answer in runs:
             again = module.main(config, size="tiny", run_dir=folder).claims
             assert list(map(str, again)) == list(map(str, answer.claims))  # a NaN is not equal to itself
-            with pytest.raises(ValueError, match="another configuration"):
-                module.main(dataclasses.replace(config, seed=9), size="tiny", run_dir=folder)
 
     def test_seconds_of_an_update_are_about_the_expected_ones(self, runs):
         _, config, folder, _ = runs[1]

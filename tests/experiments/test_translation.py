@@ -6,6 +6,7 @@ import dataclasses
 import json
 from types import SimpleNamespace
 
+import contract
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -288,7 +289,7 @@ def test_large_batch_adam_is_adam_on_the_mean_gradient(key, users_rules):
 
 def test_a_run_is_kept_and_shows_what_it_translates(tmp_path, monkeypatch, users_rules):
     """The second run trains nothing; the answer contains sentences, references and translations."""
-    answer = translation.main(TINY, size="tiny", run_dir=tmp_path / "run")
+    answer = contract.checked(translation, TINY, tmp_path / "run")
     written = json.loads((tmp_path / "run/answer.json").read_text(encoding="utf-8"))
     assert offered.lacking("reproduce translation", written) == []
     assert len(written["samples"]) == 2
@@ -301,8 +302,6 @@ def test_a_run_is_kept_and_shows_what_it_translates(tmp_path, monkeypatch, users
     monkeypatch.setattr(translation, "train", pytest.fail)
     again = translation.main(TINY, size="tiny", run_dir=tmp_path / "run")
     assert again.claims == answer.claims
-    with pytest.raises(ValueError, match="another configuration"):
-        translation.main(translation.SIZES["smoke"], size="smoke", run_dir=tmp_path / "run")
 
 
 def test_a_cut_sentence_is_scored_as_it_is():

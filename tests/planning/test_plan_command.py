@@ -1,4 +1,4 @@
-"""The inputs and the output of `elastic-jax plan`. No input is ignored, and all that was assumed is printed."""
+"""The inputs and the output of `elastic-jax plan`. Unused inputs are named, and all that was assumed is printed."""
 
 import dataclasses
 import itertools
@@ -13,7 +13,7 @@ from commands import exit_status
 from matplotlib import pyplot as plt
 
 from elastic_jax import clocks, figures, links, planning
-from elastic_jax.cli import _plan_inputs, _plan_methods
+from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods
 from elastic_jax.cli.plan import Plan
 from elastic_jax.planning import Row, SmallestPeriod, ToLoss
 
@@ -74,7 +74,7 @@ def plan(capsys, monkeypatch):
     return run
 
 
-# An input that is ignored is an error.
+# An input without an effect gives a warning.
 
 VALUES = {
     "num_parameters": "2M",
@@ -123,7 +123,7 @@ def test_the_law_knows_all_flags():
 
 @pytest.fixture
 def effect(monkeypatch):
-    """Return a function that returns all that reaches the simulation and the decision; None for refused flags.
+    """Return a function that returns all that reaches the simulation and the decision; None after a refusal.
 
     It replaces the simulation, and keeps only what a variant can use.
     """
@@ -155,7 +155,8 @@ def effect(monkeypatch):
             try:
                 inputs = _plan_inputs.read(flags := Plan(**given))
                 methods = _plan_methods.predict(flags, inputs)
-                known[key] = repr((methods, inputs.num_steps if methods.to_loss is None else None))
+                unused = list(_plan_assumptions.unused(flags, inputs, methods))
+                known[key] = repr((methods, inputs.num_steps if methods.to_loss is None else None, unused))
             except ValueError:
                 known[key] = None
         return known[key]
@@ -164,7 +165,7 @@ def effect(monkeypatch):
 
 
 def ignored(start, effect):
-    """Yield (flag, other flag) if the first is accepted together with the second, and changes nothing."""
+    """Yield (flag, other flag) if the first is accepted with the second, and changes nothing, not even a warning."""
 
     def given(*names):
         replaced = [other for name in names for other in INSTEAD.get(name, ())]
@@ -180,7 +181,7 @@ def ignored(start, effect):
 @pytest.mark.ci
 @pytest.mark.usefixtures("runs")
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
-def test_each_flag_has_an_effect_with_each_other_or_is_refused(start, effect):
+def test_each_flag_has_an_effect_with_each_other_or_is_named(start, effect):
     assert effect({**CLUSTER, **start}) is not None
     assert list(ignored(start, effect)) == []
 
@@ -189,26 +190,18 @@ def test_each_flag_has_an_effect_with_each_other_or_is_refused(start, effect):
 def test_an_ignored_flag_is_noticed(effect, monkeypatch):
     """Negative control."""
     monkeypatch.setattr(_plan_inputs, "EXCLUSIVE", ())
+    monkeypatch.setattr(_plan_assumptions, "unused", lambda *_: ())
     assert {("latency", "link"), ("num_steps", "curves")} <= set(ignored(STARTS["without a link"], effect))
 
 
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--algorithm local_sgd --loss 1", "--loss has no effect"),
-        ("--algorithm synchronous_sgd --period 8", "--period has no effect, since none of synchronous_sgd takes"),
-        ("--algorithm synchronous_sgd --compute-share 0.5", "none of synchronous_sgd takes one"),
         ("--algorithm local_sgd --compute-share 90", "--compute-share = 90.0 is out of range"),
-        ("--algorithm local_sgd --period 8 --set period=4", "--set period=... and --period both"),
-        ("--curves curves.csv --set period=2", "--set period=... and --curves both"),
-        ("--curves curves.csv --period 3", "with period 3, which --period asks for"),
-        ("--curves curves.csv --period 50 --algorithm local_sgd,outer_optimizer_sgd", "for local_sgd with period 50"),
-        ("--algorithm k_async_sgd --set clock=constant(2)", "give --step-times or --step-seconds"),
-        ("--algorithm local_sgd --set period=2 period=4", "--set has 'period' twice"),
-        ("--algorithm local_sgd --set period=2 --set first_exchange=1", "--set is given twice"),
+        ("--curves curves.csv --period 3", "does not have a curve for local_sgd with period 3"),
+        ("--curves curves.csv --period 50 --algorithm local_sgd,outer_optimizer_sgd", "a curve for local_sgd with"),
         ("--algorithm local_sgd --set overlap=2", "--set: argument of these variants = 'overlap'"),
         ("--algorithm local_sgd --period 1,024", "--period '1,024' cannot be read"),
-        ("--algorithm local_sgd --bandwidth 1e9 --buffer-bytes 8", "none of local_sgd is a synchronous variant"),
         ("--algorithm local_sgd --bandwidth 10G", "--bandwidth = '10G' cannot be read"),
         ("--algorithm local_sgd --link 10Gbit", "--link = '10Gbit'"),
     ],
@@ -218,8 +211,44 @@ def test_the_reason_for_a_refusal_is_named(capsys, flags, message):
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("flags", "unused", "message"),
+    [
+        ("--algorithm local_sgd", "--loss 1", "--loss has no effect"),
+        ("--curves curves.csv --period 2", "--num-steps 1k", "--num-steps has no effect"),
+        ("--algorithm synchronous_sgd", "--period 8", "--period 8 has no effect, since none of synchronous_sgd takes"),
+        ("--curves curves.csv --algorithm synchronous_sgd", "--period 3", "--period 3 has no effect"),
+        ("--curves curves.csv --algorithm local_sgd,outer_optimizer_sgd --period 2", "", "on outer_optimizer_sgd"),
+        ("--algorithm synchronous_sgd", "--compute-share 0.5", "--compute-share has no effect"),
+        ("--algorithm local_sgd --period 8", "--set period=4", "--set period=... has no effect"),
+        ("--curves curves.csv --period 8", "--set period=2", "--set period=... has no effect"),
+        ("--algorithm k_async_sgd", "--set clock=constant(2)", "give --step-times or --step-seconds"),
+        ("--algorithm local_sgd", "--set period=2 period=4", "--set has period twice"),
+        ("--algorithm local_sgd --bandwidth 1e9", "--buffer-bytes 8", "none of local_sgd is a synchronous variant"),
+        ("--algorithm synchronous_sgd", "--buffer-bytes 8", "on a link with unlimited bandwidth"),
+    ],
+)
+def test_an_input_without_an_effect_gives_a_warning_and_the_same_plan(plan, flags, unused, message):
+    """Scripts give all methods the same flags, and released versions ran them."""
+    flags = f"--num-parameters 1M --step-seconds 1 --num-workers 4 {flags}"
+    lines, record = plan(f"{flags} {unused}")
+    [warning] = [each for each in record["warnings"] if message in each]
+    assert f"warning: {warning}" in lines
+    assert record["rows"] == plan(flags)[1]["rows"]
+
+
+@pytest.mark.ci
+def test_of_a_repeated_list_the_last_one_counts(plan):
+    with pytest.warns(UserWarning, match="--period is given twice"):
+        _, record = plan(
+            "--num-parameters 1M --step-seconds 1 --num-workers 4 --algorithm local_sgd --period 2 --period 8"
+        )
+    assert [row["period"] for row in record["rows"]] == [8]
+
+
 @pytest.mark.usefixtures("runs")
-def test_runs_are_selected_by_period_and_keep_their_arguments(plan, capsys):
+def test_runs_are_selected_by_period_and_keep_their_arguments(plan):
     flags = f"--runs {' '.join(RUNS)} --num-parameters 10M --step-seconds 1s --link link(0,1Gbit)"
     lines, record = plan(f"{flags} --compute-share 90% --buffer-bytes 1MB --set first_exchange=1")
     averaging = 1.5 * 32 * 1e7 / 1e9
@@ -228,8 +257,10 @@ def test_runs_are_selected_by_period_and_keep_their_arguments(plan, capsys):
     assert (record["num_workers"], record["decision"]["num_steps"]) == (4, None)
     assert "to a loss of" in lines[-1]
     assert [row["name"] for row in plan(f"{flags} --period 2")[1]["rows"]] == ["sync", "short"]
-    assert exit_status(*f"plan {flags} --period 2,3".split()) == 2
-    assert "--period 3 selects none of --runs, whose periods are [1, 2, 8]" in capsys.readouterr().err
+    for periods, names in (("2,3", ["sync", "short"]), ("3", list(RUNS))):
+        record = plan(f"{flags} --period {periods}")[1]
+        assert [row["name"] for row in record["rows"]] == names
+        assert "--period 3 has no effect, since no run has such a period; train one that does" in record["warnings"]
 
 
 # Units, assumptions and warnings.

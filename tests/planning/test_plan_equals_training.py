@@ -309,6 +309,7 @@ def test_no_period_comes_with_its_reason(changes, reason):
         ("synchronous_sgd", {"periods": (8,)}, "period = 8 has no effect: synchronous_sgd takes no period"),
         ("local_sgd", {"periods": {"diloco": (8,)}}, "diloco is not among the methods"),
         ("local_sgd", {"periods": (8,), "bound": {"period": 4}}, "period = 4 is given besides"),
+        ("asgd", {"bound": {"clock": clocks.constant()}}, "^clock is an input of the whole plan"),
     ],
 )
 def test_an_input_without_an_effect_is_named(name, given, message):
@@ -327,7 +328,6 @@ def test_an_input_without_an_effect_is_named(name, given, message):
         ("cocod_sgd", {"periods": (10**7,)}, "period, overlap or delay of cocod_sgd .* at most 1048575"),
         ("asgd", {"num_workers": 10**6}, "^num_workers = 1000000 is out of range for asgd; .* at most 100000$"),
         ("gossip_sgd", {"num_workers": 30_000}, "^num_workers = 30000 is out of range for gossip_sgd; .* 4096$"),
-        ("asgd", {"bound": {"clock": clocks.constant()}}, "^clock is an input of the whole plan"),
     ],
 )
 def test_a_plan_past_a_limit_is_refused(name, given, message):

@@ -1,0 +1,58 @@
+"""What every experiment does, at any size: it writes its files, resumes, and refuses a folder that is not its own."""
+
+import dataclasses
+import json
+
+import offered
+import pytest
+
+from experiments.parts import record
+
+
+def checked(script, config, folder, *, size="tiny"):
+    """Run an experiment, check the contract, and return the answer."""
+    answer = script.main(config, size=size, run_dir=folder)
+    check_files(script, answer, folder)
+    if (folder / record.PIECES).exists():  # a script that takes a minute keeps nothing
+        check_resuming(script, config, answer, folder)
+        check_refusals(script, config, answer, folder)
+    return answer
+
+
+def check_files(script, answer, folder):
+    written = json.loads((folder / "answer.json").read_text(encoding="utf-8"))
+    assert offered.lacking("reproduce", written) == []
+    assert (written["question"], written["size"]) == (script.QUESTION, answer.size)
+    assert [each["claim"] for each in written["claims"]] == list(dict.fromkeys(each.claim for each in answer.claims))
+    assert json.loads((folder / record.CONFIG).read_text(encoding="utf-8"))["size"] == answer.size
+    assert (folder / "table.md").read_text(encoding="utf-8") == answer.table
+    assert answer.table.count("|\n") >= 3
+    assert (folder / "figure.png").stat().st_size > 30_000
+    assert (folder / "figure.pdf").exists()
+    assert [path for path in folder.glob("*.csv") if len(path.read_bytes().splitlines()) > 1]
+
+
+def check_resuming(script, config, answer, folder):
+    """After an interruption before the last piece, only that one is computed, and all results are the same."""
+    *pieces, last = sorted((folder / record.PIECES).glob("*.npz"), key=lambda path: path.stat().st_mtime_ns)
+    kept = {path: path.read_bytes() for path in (*pieces, folder / "table.md", *folder.glob("*.csv"))}
+    for path in (last, *kept.keys() - {*pieces}, folder / "answer.json", folder / "figure.png"):
+        path.unlink()
+    again = script.main(config, size=answer.size, run_dir=folder)
+    assert list(map(str, again.claims)) == list(map(str, answer.claims))  # a NaN is not equal to itself
+    assert [path.name for path, old in kept.items() if path.read_bytes() != old] == []  # a piece has its seconds
+    assert last.exists()
+    check_files(script, again, folder)
+
+
+def check_refusals(script, config, answer, folder):
+    before = _content(folder)
+    name, number = [(name, value) for name, value in vars(config).items() if type(value) is int][-1]
+    for other, size in ((dataclasses.replace(config, **{name: number + 1}), answer.size), (config, "another")):
+        with pytest.raises(ValueError, match="another configuration"):
+            script.main(other, size=size, run_dir=folder)
+    assert _content(folder) == before
+
+
+def _content(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}

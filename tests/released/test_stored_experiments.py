@@ -1,0 +1,102 @@
+"""The folder of every experiment and size of a released version opens: it is continued, or else shown."""
+
+import json
+import lzma
+import tarfile
+from pathlib import Path
+
+import offered
+import pytest
+from commands import exit_status
+
+import experiments
+from experiments.parts import earlier, record
+
+STORED = Path(__file__).parents[1] / "stored"
+SIZES = json.loads(lzma.decompress((STORED / "experiment_sizes.json.xz").read_bytes()))
+"""{commit: {"name size": the content of config.json}}."""
+
+pytestmark = pytest.mark.ci
+
+
+def content(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def begun(folder, config):
+    (folder / "pieces").mkdir(parents=True)
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
+@pytest.mark.filterwarnings("ignore:.* and continues with it")
+@pytest.mark.parametrize("commit", SIZES)
+def test_every_size_of_a_released_version_is_continued_or_shown(commit, tmp_path, capsys):
+    shown = set()
+    for label, config in SIZES[commit].items():
+        (name, size), folder = label.split(), begun(tmp_path / label, config)
+        try:
+            record.open_folder(folder, experiments.experiment(name).SIZES[size], size=size)
+        except ValueError:
+            assert exit_status("reproduce", name, "--size", size, "--run-dir", folder) == 0, label
+            assert "an unfinished run of 0.1.0" in capsys.readouterr().out
+            shown.add((name, size))
+    replaced = {(name, size) for name, sizes in earlier.SET_UPS.items() for size in sizes}
+    assert shown == (replaced if commit == "efac0cb" else set())
+
+
+@pytest.fixture(params=["error_against_time", "variable_step_size"])
+def folder(request, tmp_path):
+    """Return a folder that efac0cb wrote with --smoke, without its figure."""
+    with tarfile.open(STORED / "experiments_efac0cb.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path / request.param
+
+
+def shown(folder, capsys):
+    """Return the output and the JSON of the command, after checking that it has changed nothing."""
+    before, written = content(folder), folder.with_name("out.json")
+    assert exit_status("reproduce", folder.name, "--smoke", "--run-dir", folder, "--json", written) == 0
+    assert content(folder) == before
+    text, found = " ".join(capsys.readouterr().out.split()), json.loads(written.read_text())
+    assert offered.lacking("reproduce", found) == []
+    assert ", ".join(sorted(path.stem for path in folder.glob("pieces/*"))) in text
+    assert "give another --run-dir" in text
+    return text, found
+
+
+def test_a_finished_folder_shows_its_table_answer_and_pieces(folder, capsys):
+    stored, (text, found) = json.loads((folder / "answer.json").read_text()), shown(folder, capsys)
+    assert " ".join((folder / "table.md").read_text(encoding="utf-8").split()) in text
+    for old, new in zip(stored.pop("claims"), found["claims"], strict=True):
+        assert old["claim"] in text
+        assert (old["claim"], old["holds"]) == (new["claim"], new["holds"])
+    assert stored.items() <= found.items()
+
+
+def test_an_unfinished_folder_says_how_to_finish_it(folder, capsys):
+    for path in (folder / "answer.json", folder / "table.md", min(folder.glob("pieces/*"))):
+        path.unlink()
+    text, found = shown(folder, capsys)
+    assert "To finish it, run the same command with 0.1.0" in text
+    assert (found["claims"], found["seconds"] > 0) == ([], True)
+
+
+def test_another_request_or_a_damaged_answer_is_refused(folder, capsys):
+    command = ("reproduce", folder.name, "--run-dir", folder)
+    for flags in (["--size", "small"], ["--smoke", "--set", "seed=1"]):
+        assert exit_status(*command, *flags) == 2
+        assert "another configuration" in capsys.readouterr().err
+    (folder / "answer.json").write_text("[]")
+    assert exit_status(*command, "--smoke") == 2
+    assert "answer.json is damaged" in capsys.readouterr().err
+
+
+def test_a_stored_translation_keeps_its_samples_and_its_exit_status(tmp_path):
+    folder = begun(tmp_path / "run", SIZES["efac0cb"]["translation small"])
+    claim = {"claim": "BLEU", "expected": "> 1", "measured": 0.5, "low": 0.4, "high": 0.6, "holds": False}
+    own = {"samples": [{"source": "a", "reference": "b", "outputs": {"SwarmSGD": "c"}}], "score": "nrefs:1"}
+    stored = {"question": "Why?", "size": "small", "claims": [claim], "seconds": 1.0, **own}
+    (folder / "answer.json").write_text(json.dumps(stored))
+    assert exit_status("reproduce", "translation", "--run-dir", folder, "--json", tmp_path / "out.json") == 1
+    assert own.items() <= json.loads((tmp_path / "out.json").read_text()).items()
