@@ -236,6 +236,15 @@ def put_row(rows: PyTree, index: Array, row: PyTree) -> PyTree:
     )
 
 
+def swap_row(rows: PyTree, index: Array, row: PyTree) -> tuple[PyTree, PyTree]:
+    """Return the row at `index` int32[], and the rows [r, ...] with `row` [...] in its place.
+
+    With `take_row` and `put_row`, XLA would copy the table unless the new row depends on the old one.
+    """
+    old, row = _once((jax.tree.map(lambda leaf: _take(leaf, index), rows), row), rows)
+    return old, put_row(rows, index, row)
+
+
 def fill_rows(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
     """Replace each of the rows [n, ...] where `is_filled` bool[n] is True by `row` [...]; the others cost nothing."""
     return (_fill_one_by_one if _is_large(rows) else _fill_all)(rows, is_filled, row)
@@ -410,12 +419,15 @@ def _is_large(rows: PyTree) -> bool:
 
 
 def _read(rows: PyTree, indices: Array) -> PyTree:
-    """Return rows[indices]. A few rows of a large table are read once, before anything uses them.
+    return _once(jax.tree.map(lambda leaf: _take(leaf, indices), rows), rows)
+
+
+def _once(taken: PyTree, rows: PyTree) -> PyTree:
+    """Return `taken`. If it is small beside a large table `rows`, it is computed once, before anything uses it.
 
     XLA would read the table again in each kernel that uses a row. If one of these runs after the table is written, the
     old table must survive, and is copied in every step. A branch that is never taken prevents this; a barrier does not.
     """
-    taken = jax.tree.map(lambda leaf: _take(leaf, indices), rows)
     is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(taken))
     if not is_traced or not _is_large(rows) or num_bytes(rows) < 2 * num_bytes(taken):
         return taken

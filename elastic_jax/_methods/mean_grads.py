@@ -29,15 +29,15 @@ def add_grad(means: Stacked[PyTree], worker: Array, grad: PyTree, count: Array) 
     Returns:
         The new means [n, ...], and the change of m^i [...], counted from 0 if the old mean is dropped.
     """
-    difference = subtract_old(grad, means, worker, has_old=count > 1)
+    difference = subtract_old(grad, stacked.take_row(means, worker), has_old=count > 1)
     share = 1.0 / count.astype(float)
     new_mean = stacked.subtract(stacked.wide(grad), stacked.scale(1.0 - share, difference))
     return stacked.put_row(means, worker, new_mean), stacked.scale(share, difference)
 
 
-def subtract_old(grad: PyTree, rows: Stacked[PyTree], worker: Array, *, has_old: Array) -> PyTree:
-    """Return `grad` [...] minus the row of its worker, or minus 0 without `has_old` bool[]."""
-    old = jax.tree.map(lambda leaf: jnp.where(has_old, leaf, jnp.zeros_like(leaf)), stacked.take_row(rows, worker))
+def subtract_old(grad: PyTree, old: PyTree, *, has_old: Array) -> PyTree:
+    """Return `grad` [...] minus the `old` row of its worker, or minus 0 without `has_old` bool[]."""
+    old = jax.tree.map(lambda leaf: jnp.where(has_old, leaf, jnp.zeros_like(leaf)), old)
     return stacked.subtract(stacked.wide(grad), old)
 
 

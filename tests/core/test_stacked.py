@@ -133,6 +133,8 @@ def test_rows_that_are_put_can_be_taken_again(indices):
         for name in expected:
             expected[name][index] = new[name][position]
     assert_same(put, expected)
+    old, swapped = jax.jit(stacked.swap_row)(tree, jnp.int32(2), one(tree, 0))
+    assert_same((old, swapped), (one(tree, 2), stacked.put_row(tree, jnp.int32(2), one(tree, 0))))
 
 
 def test_distances_and_products_agree_with_numpy():

@@ -255,9 +255,9 @@ def _replace_entry(tables: PyTree, place: Array, grad: PyTree, is_there: Array) 
     """Return g, g - a^ij and the tables with a^ij = g, for `place` = i q + j; g is NaN unless `is_there`."""
     entries = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), tables)
     grad = stacked.where(is_there, grad, stacked.scale(jnp.nan, grad))
-    change = stacked.subtract(grad, stacked.take_row(entries, place))
-    entries = stacked.put_row(entries, place, grad)
-    return grad, change, jax.tree.map(lambda leaf, old: leaf.reshape(old.shape), entries, tables)
+    old, entries = stacked.swap_row(entries, place, grad)
+    change = stacked.subtract(grad, old)
+    return grad, change, jax.tree.map(lambda leaf, table: leaf.reshape(table.shape), entries, tables)
 
 
 def _function(data: PyTree, worker: Array, function: Array, num_functions: int) -> tuple[Shards, Array]:

@@ -124,9 +124,9 @@ def step(
     # communicate: ḡ = ḡ + (g - g^i)/n, g^i = g
     has_old = state.jobs.numbers > 1
     grad = stacked.first(grads)
-    change = mean_grads.subtract_old(grad, state.old_grads, worker, has_old=has_old[worker])
+    old, old_grads = stacked.swap_row(state.old_grads, worker, grad)
+    change = mean_grads.subtract_old(grad, old, has_old=has_old[worker])
     mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / num_workers, change))
-    old_grads = stacked.put_row(state.old_grads, worker, grad)
 
     # apply: x = x - α ḡ, if every worker has arrived
     is_complete, weight = jnp.all(has_old.at[worker].set(True)), 1.0 / num_workers
