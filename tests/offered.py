@@ -1,9 +1,10 @@
-"""The public interface that programs rely on; as a script, this file adds new entries to `offered.txt`.
+"""The public interface that programs rely on; as a script, this file prints what `offered.txt` lacks.
 
     python tests/offered.py
 
 It consists of the modules that the site's reference documents, the top level of `proofs_check`, the flags of the
 command line, and the keys of `--json` that `docs/json.md` names. `offered.txt` keeps what earlier versions offered.
+Its lines are added by hand, since each is a promise.
 """
 
 import ast
@@ -186,9 +187,5 @@ def missing(old):
 
 
 if __name__ == "__main__":
-    stored = FILE.read_text(encoding="utf-8").splitlines() if FILE.exists() else []
-    if missing(stored):
-        sys.exit("\n".join(["nothing is written, since this was offered:", *missing(stored)]))
-    names = {name_and_parameters(line)[0] for line in surface()}  # a changed line replaces its old version
-    kept = [line for line in stored if name_and_parameters(line)[0] not in names]
-    FILE.write_text("\n".join(sorted({*surface(), *kept})) + "\n", encoding="utf-8")
+    listed = FILE.read_text(encoding="utf-8").splitlines()
+    print(*sorted({*surface()} - {*listed}), sep="\n")

@@ -43,7 +43,7 @@ def closest(rate: Rate) -> Closest | None:
     """Run the stored worst case of a rate again; None if there is none."""
     statement = rates.statement(rate)
     [method] = statement.methods.values()
-    path = saved.path_of(statement.name, method.name, FOUND)
+    path = _in_ascii(saved.path_of(statement.name, method.name, FOUND))
     if not path.exists():
         return None
     instance = saved.load(path)
@@ -62,10 +62,16 @@ def search(rate: Rate, *, seed: int = 0) -> str:
     if known is not None and known.check.verdict != "skipped":
         before = known.check.ratio or 0.0
         instance = saved.load(known.path) if found.check.ratio <= before else instance
-    saved.save(instance._replace(notes={"limit": found.limit}), FOUND)
+    path = saved.save(instance._replace(notes={"limit": found.limit}), FOUND)
+    path.replace(_in_ascii(path))
     way = "" if found.found is None else found.found.way
     told = f"{found.verdict}, {found.check.ratio:.4f}{', exact' * found.is_exact} (stored: {before:.4f})"
     return f"{statement.name}: {told} by {way}, {found.seconds:.0f} s"
+
+
+def _in_ascii(path: Path) -> Path:
+    """Spell out the letter of a form's name, since tools such as `git ls-files | xargs` fail on it."""
+    return path.with_name(path.name.replace("Γ", "Gamma"))
 
 
 def main(ids: Sequence[str]) -> None:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.ci
 
 
 def test_no_public_name_is_gone():
-    """If this fails, keep the old name or argument as an alias. `python tests/offered.py` adds new names."""
+    """If this fails, keep the old name or argument as an alias."""
     assert offered.missing(offered.FILE.read_text(encoding="utf-8").splitlines()) == []
 
 

@@ -317,3 +317,8 @@ def test_copies_are_equal(function, variants):
 def test_copies_that_differ_are_noticed():
     """Negative control: K-async SGD can give late gradients less weight."""
     assert code("scheduled_sgd", "step") != code("k_async_sgd", "step")
+
+
+def test_names_of_files_are_ascii():
+    folders = ("docs", "elastic_jax", "experiments", "proofs_check", "tests")
+    assert [path for folder in folders for path in (HOME.parent / folder).rglob("*") if not path.name.isascii()] == []
