@@ -1,6 +1,7 @@
 """Strict JAX for every test, four virtual devices, and keys derived from the test's name."""
 
 import gc
+import sys
 import zlib
 
 import hypothesis
@@ -55,7 +56,15 @@ def as_users_run():
 
 
 @pytest.fixture(scope="module", autouse=True)
-def no_programs_of_other_files():
-    """Clear compiled programs after each test file: otherwise a process grows to several gigabytes."""
+def nothing_of_other_files(tmp_path_factory):
+    """After each test file, forget its compiled programs and the modules that it has written.
+
+    Otherwise a process grows to several gigabytes, and the next file cannot write a module of the same name.
+    """
     yield
     jax.clear_caches()
+    temporary = str(tmp_path_factory.getbasetemp())
+    sys.path[:] = [folder for folder in sys.path if not str(folder).startswith(temporary)]
+    for name, module in list(sys.modules.items()):
+        if str(getattr(module, "__dict__", {}).get("__file__")).startswith(temporary):
+            del sys.modules[name]

@@ -4,6 +4,7 @@ No algorithm is built before a test runs.
 """
 
 import functools
+import itertools
 from collections import Counter
 from types import SimpleNamespace
 
@@ -24,6 +25,7 @@ PRESETS = [
     Case(f"presets.{name}", SimpleNamespace(build=getattr(presets, name), State=algorithms.variant(each.variant).State))
     for name, each in usual_names.presets().items()
 ]
+_NUM_CHECKED = itertools.count(1)
 
 
 def variant_of(case):
@@ -125,7 +127,8 @@ def check_first(law, cases, *, most=3):
             error.add_note(f"in the case {case.name}")
             raise
         finally:
-            jax.clear_caches()  # programs for many workers are large
+            if next(_NUM_CHECKED) % 8 == 0:  # programs for many workers are large, but cases share many traces
+                jax.clear_caches()
         return True
 
     if not applies(cases[0]):
