@@ -15,7 +15,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import AbstractMesh, Mesh, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 PyTree = Any
 
@@ -44,6 +44,19 @@ def mesh_of(tree: PyTree) -> AbstractMesh | None:
     """Return the mesh in the types of the leaves, if it has several devices over which XLA may split workers."""
     meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
     return next((mesh for mesh in meshes if AXIS in mesh.auto_axes and mesh.size > 1), None)
+
+
+def for_scatter(*vectors: Any) -> Any:
+    """Return the indices [m] and the values [m] of `.at[].add` or `.max`, on every device where that is necessary.
+
+    On two axes, XLA may split them although the groups do not divide m. It then applies the padding to entry 0, without
+    an error (JAX 0.10.2). `.at[].set` is not affected.
+    """
+    mesh = mesh_of(vectors)
+    if devices_per_worker(mesh) == 1 or len(vectors[0]) % num_groups(mesh) == 0:
+        return vectors
+    assert mesh is not None
+    return jax.lax.with_sharding_constraint(vectors, NamedSharding(mesh, PartitionSpec()))
 
 
 def places(shape: tuple[int, ...]) -> jax.Array:

@@ -198,7 +198,8 @@ def _by_entries(leaf: Array, weights: nonzeros.Entries, num_results: int, *, unr
     if is_left.any():
         hubs, own = np.unique(rows[is_left], return_inverse=True)
         more = _by_entries(numbers, nonzeros.Entries(own, columns[is_left], values[is_left]), len(hubs))
-        total = total.at[hubs].add(more, indices_are_sorted=True, unique_indices=True)
+        # not `add`: see `layouts.for_scatter`
+        total = total.at[hubs].set(total[hubs] + more, indices_are_sorted=True, unique_indices=True)
     return total.astype(leaf.dtype)
 
 

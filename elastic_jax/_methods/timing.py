@@ -29,7 +29,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base
-from elastic_jax._core import arguments, nonzeros
+from elastic_jax._core import arguments, layouts, nonzeros
 from elastic_jax.base import Algorithm, Communication
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -122,7 +122,8 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     # begin: b^i, when x_{t-s} existed if i reads old parameters
     begun = times.ready
     if how.reads_old:
-        begun = begun.at[active].max(times.params[(t - info.staleness) % num_rows], mode="drop")
+        readers, existed = layouts.for_scatter(active, times.params[(t - info.staleness) % num_rows])
+        begun = begun.at[readers].max(existed, mode="drop")
 
     # compute: a^i = b^i + X^i
     ended = begun + _of_all(seconds.astype(dtype), active, begun)
@@ -148,13 +149,14 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     later = jnp.maximum(now, jnp.max(jnp.maximum(ready, free) if how.reads_old else ready))
     if is_present is not None:  # a worker that returns begins when all others can
         ready = jnp.where(is_present, ready, later)
-    numbers = times.numbers.at[active].add(1, mode="drop")
+    numbers = times.numbers + _of_all(jnp.ones(active.shape, times.numbers.dtype), active, begun)
     # a row of arrivals need not be cleared: its workers have waited for it, so that it is in their past
     return Times(numbers, ready, arrivals, free, times.params.at[row].set(later)), later
 
 
 def _of_all(values: Array, active: Array, like: Array) -> Array:
     """Return the values [k] of the active workers, and 0 for the others: [n]."""
+    active, values = layouts.for_scatter(active, values)
     return jnp.zeros(like.shape, values.dtype).at[active].add(values, mode="drop")
 
 
@@ -240,6 +242,7 @@ def _one_by_one(arrivals: Array, link: Link, sent: Array, bits: Array, t: Array,
     (receivers, senders, waits), num_rows = messages, len(arrivals)
     is_awaited = (waits >= 0) & _at(bits > 0, senders) & (receivers != senders)
     arrived = jnp.where(is_awaited, _at(sent, senders) + _message_seconds(link, bits, messages, is_awaited), -jnp.inf)
+    arrived, waits, receivers = layouts.for_scatter(arrived, waits, receivers)
     if num_rows > 1:
         return arrivals.at[(t + 1 + waits) % num_rows, receivers].max(arrived)
     if waits.ndim == 1:
@@ -255,7 +258,9 @@ def _message_seconds(link: Link, bits: Array, messages: nonzeros.Entries, is_awa
 
     def count(is_counted: Array) -> Array:  # for each sender
         ones = is_counted.astype(bits.dtype)
-        return jnp.sum(ones.T, axis=1) if ones.ndim == 2 else jax.ops.segment_sum(ones, senders, len(bits))
+        if ones.ndim == 2:
+            return jnp.sum(ones.T, axis=1)
+        return jax.ops.segment_sum(*layouts.for_scatter(ones, senders), len(bits))
 
     size = min(link.group_size, len(bits))
     groups, is_inside = np.arange(len(bits), dtype=np.int32) // size, receivers // size == senders // size

@@ -176,7 +176,7 @@ def begin_some(key: Array, jobs: Jobs, clock: Clock, workers: Array, *, message_
     """Let workers int32[k], all different, begin a gradient; only k times are drawn."""
     fresh = clock.draw(key, workers, jobs.numbers[workers]) + message_seconds
     times = clock.snap_to_unit(jobs.remaining_times.at[workers].set(fresh), message_seconds)
-    return Jobs(times, jobs.numbers.at[workers].add(1))
+    return Jobs(times, jobs.numbers.at[workers].set(jobs.numbers[workers] + 1))
 
 
 def begin_one(key: Array, jobs: Jobs, clock: Clock, worker: Array, *, message_seconds: float | Array = 0.0) -> Jobs:
@@ -200,7 +200,8 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
     if not schedule.num_slots:
         return snapshots
     if (m := len(found.kept_slots)) > 2 * schedule.num_awaited:  # one for each worker who may read; most repeat a slot
-        last = jnp.full(schedule.num_slots, -1, jnp.int32).at[found.kept_slots].max(jnp.arange(m, dtype=jnp.int32))
+        slots, places = layouts.for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
+        last = jnp.full(schedule.num_slots, -1, jnp.int32).at[slots].max(places)
         is_kept, is_new = last >= 0, found.next_reads[last] > t
         # x_{t+1} first: it depends on the rows that were read, so that XLA need not keep a copy of them
         return stacked.fill_rows(stacked.fill_rows(snapshots, is_kept & is_new, new_params), is_kept & ~is_new, params)

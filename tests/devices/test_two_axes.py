@@ -1,6 +1,7 @@
 """A worker on several devices takes the same steps as on one, and its arrays are split as the rules say."""
 
 import functools
+from types import SimpleNamespace
 
 import flax.linen as nn
 import jax
@@ -13,8 +14,11 @@ from jax.sharding import AxisType, Mesh, PartitionSpec
 from laws import majority_vote_sgd
 from laws.cases import DEFAULTS, OF_VARIANTS, combined, variant_of
 from trajectories import FIRST_OF_FAMILIES
+from trees import assert_same
 
-from elastic_jax import algorithms, base, devices, metrics, oracles, run
+from elastic_jax import algorithms, base, clocks, devices, links, members, metrics, oracles, run, schedules
+from elastic_jax._core import nonzeros
+from elastic_jax._methods import timing
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd, parameter_server_sgd
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.quick_keys import quick_key
@@ -118,6 +122,42 @@ def test_other_meshes_give_it_too(variant, shape):
     """One group; one axis, on which few active workers share all devices; devices that divide nothing."""
     case = OF_VARIANTS[variant][0]
     assert_same_destination(on(mesh_of(*shape), case), on_one_device(case), PARAMS, 1e-9)
+
+
+def _counted(workers):
+    return timing._of_all(jnp.ones(5), workers, jnp.zeros(4))
+
+
+def _begun(workers):
+    jobs = schedules.Jobs(jnp.zeros(4, jnp.float32), jnp.zeros(4, jnp.int32))
+    return schedules.begin_some(quick_key(0), jobs, clocks.constant(), workers[:3])
+
+
+def _kept(workers):
+    found = SimpleNamespace(kept_slots=workers, next_reads=jnp.arange(5))
+    return schedules.keep(
+        SimpleNamespace(num_slots=4, num_awaited=1), found, 0, jnp.ones(()), jnp.ones(()), jnp.zeros(4)
+    )
+
+
+def _arrived(workers):
+    messages = nonzeros.Entries(workers, workers - 1, jnp.zeros(5, jnp.int32))
+    return timing._one_by_one(jnp.full((1, 4), -9.0), links.link(), jnp.arange(1.0, 5), jnp.ones(4), 0, messages)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("function", [_counted, _begun, _kept, _arrived])
+def test_indices_that_the_groups_do_not_divide_leave_worker_0_alone(function):
+    """XLA pads them with zeros. They are split because they come from an entry for each worker."""
+    workers = np.array([1, 2, 3, 3], np.int32)
+    appended = jax.jit(lambda workers: function(jnp.append(workers, workers[-1])))
+    assert_same(appended(devices.place_data(workers, mesh_of(2, 2))), appended(workers))
+
+
+@pytest.mark.ci
+def test_a_worker_of_fedbuff_keeps_its_model_while_another_one_arrives():
+    """With members, a step writes five slots."""
+    check_on_two_axes(Case("", algorithms.variant("fedbuff_sgd"), {"members": members.random(4, 2)}))
 
 
 def operations(mesh, variant):
