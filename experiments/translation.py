@@ -483,9 +483,9 @@ def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
     """Run the experiment and add sample translations to its answer."""
     if stored := earlier.opened(QUESTION, size, config, run_dir):
         path = run_dir / "answer.json"
-        own = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {"samples": (), "score": ""}
-        sentences = tuple(Sample(**each) for each in own["samples"])
-        return TranslationAnswer(**vars(stored), samples=sentences, score=own["score"])
+        own = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+        sentences = tuple(Sample(**each) for each in own.get("samples", ()))
+        return TranslationAnswer(**vars(stored), samples=sentences, score=own.get("score", ""))
     answer_fields = vars(judged(config, size=size, run_dir=run_dir))
     answer = TranslationAnswer(**answer_fields, samples=samples(config, run_dir), score=bleu.signature())
     answer.save(run_dir)

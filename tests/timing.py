@@ -45,6 +45,16 @@ def within(budget, seconds, num_cases):
     return range(0, num_cases, stride)
 
 
+def covering(cases, always=()):
+    """Return the places of a few cases, each a set of values, that have all values about equally often."""
+    chosen, used = set(always), Counter(value for place in always for value in cases[place])
+    while wanted := [place for place, case in enumerate(cases) if not case <= used.keys()]:
+        best = min(wanted, key=lambda place: sorted(used[value] for value in cases[place]))
+        chosen.add(best)
+        used.update(cases[best])
+    return chosen
+
+
 def names_in(path):
     """Return the names of a file's test functions, without importing it."""
     return set(re.findall(r"^ *def (test_\w+)", path.read_text(encoding="utf-8"), re.MULTILINE))
@@ -79,7 +89,15 @@ class Timing:
 
     @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
     def pytest_collection_modifyitems(self, config, items):
-        functions = defaultdict(list)
+        functions, products = defaultdict(list), defaultdict(list)
+        for item in items:
+            if item.get_closest_marker("each_value_once"):
+                products[function_of(item.nodeid)].append(item)
+        for cases in products.values():
+            values = [{(name, repr(value)) for name, value in item.callspec.params.items()} for item in cases]
+            chosen = covering(values, [place for place, item in enumerate(cases) if item.get_closest_marker("ci")])
+            for place in set(range(len(cases))) - chosen:
+                cases[place].add_marker("full")
         for item in items:
             if _is_apart(item):
                 item.add_marker("slow")

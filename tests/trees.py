@@ -16,15 +16,16 @@ def assert_close(found, expected, *, rtol=0.0, atol=0.0, of_largest=0.0):
     """Check that two trees have the same structure, shapes and dtypes, and that only their floats differ.
 
     They may differ by `atol`, plus `rtol` times the expected entry, plus `of_largest` times the largest expected entry
-    of their leaf. NaN equals NaN, except with `of_largest`.
+    of their leaf. NaN equals NaN; with `of_largest`, all must be finite.
     """
     for path, one, other in _pairs(found, expected):
         if not jnp.issubdtype(other.dtype, jnp.inexact):
             np.testing.assert_array_equal(one, other, err_msg=path)
             continue
         one, other = _comparable(one), _comparable(other)
+        assert not of_largest or np.isfinite(other).all(), f"{path}: the largest expected entry is not finite"
         allowed = atol + (of_largest and of_largest * np.abs(other).max())
-        np.testing.assert_allclose(one, other, rtol, allowed, equal_nan=not of_largest, err_msg=path)
+        np.testing.assert_allclose(one, other, rtol, allowed, err_msg=path)
 
 
 def assert_same_run(found, expected):

@@ -260,7 +260,8 @@ def _message_seconds(link: Link, bits: Array, messages: nonzeros.Entries, is_awa
         ones = is_counted.astype(bits.dtype)
         if ones.ndim == 2:
             return jnp.sum(ones.T, axis=1)
-        return jax.ops.segment_sum(*layouts.for_scatter(ones, senders), len(bits))
+        ones, owners = layouts.for_scatter(ones, senders)
+        return jax.ops.segment_sum(ones, owners, len(bits))
 
     size = min(link.group_size, len(bits))
     groups, is_inside = np.arange(len(bits), dtype=np.int32) // size, receivers // size == senders // size

@@ -100,7 +100,7 @@ class Plan:
         with figures.paper(), counting_seconds("drawing"):
             files = figures.save_twice(planning.draw(rows, inputs.link, names), self.figure)
         show(f"compute share by bandwidth: {', '.join(map(str, files))}", soft_wrap=True)
-        decision = planning.decide(rows, to_loss, num_steps=inputs.num_steps, names=names)
+        decision = planning.decide(rows, to_loss, num_steps=None if to_loss else inputs.num_steps, names=names)
         show(decision.sentence, soft_wrap=True, style="bold", highlight=False)
         record = {
             **_plan_output.record(methods, inputs),

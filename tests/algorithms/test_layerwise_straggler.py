@@ -162,6 +162,7 @@ MADE = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("deadline", MADE.values(), ids=MADE)
 def test_draws_have_the_declared_probabilities(deadline):
     """This holds to 5 standard errors for each worker and layer, and for each layer that no worker reaches."""

@@ -22,6 +22,7 @@ def changes(module, num_steps, **given):
     return params.ravel()[is_changed].tolist(), np.cumsum(info.elapsed)[is_changed].tolist()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("module", "params", "seconds"),
     [

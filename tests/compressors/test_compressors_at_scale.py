@@ -112,6 +112,7 @@ def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared
     assert "model" in name or largest < 2 * WHOLE  # no leaf of two workers
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("n", "devices_per_worker"), [(1, 2), (4, 2), (2, 4)])
 @pytest.mark.parametrize("name", ["top_k, random values", "qsgd of chunks"])
 def test_fewer_or_more_workers_than_groups_of_devices(name, n, devices_per_worker):

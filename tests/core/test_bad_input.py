@@ -321,6 +321,7 @@ def nothing_is_compiled():
         yield
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("function", "others", "name", "values"),
     FUNCTIONS,

@@ -103,6 +103,7 @@ def test_every_variant_refuses_wrong_results_of_a_stacked_oracle(module, tree, n
     refuses(r"losses = ", step, module, lambda *given: (jnp.zeros(num_losses), given[1]))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("module", VARIANTS.values(), ids=VARIANTS)
 def test_a_stacked_oracle_returns_losses_and_gradients(module):
     """Losses or gradients alone are refused."""

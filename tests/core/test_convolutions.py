@@ -402,6 +402,7 @@ def arguments() -> tuple[jax.Array, jax.Array]:
     return normal(rng, (3, 3, 2, 3), "float64") / 4, normal(rng, (4, 5, 6, 2), "float64")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("place", PLACES)
 def test_convolutions_are_rewritten_in_every_control_flow_construct(place: str, arguments: Any) -> None:
     """All convolutions have the fast layout afterwards, and the results are the same."""

@@ -38,6 +38,7 @@ def mesh() -> Mesh:
     return devices.make_mesh(4)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("dtype", [pytest.param("float64", marks=pytest.mark.ci), "float32"])
 @pytest.mark.parametrize("variant", trajectories.VARIANTS)
 def test_a_mesh_gives_the_trajectory_of_one_device_with_one_compilation(variant, dtype, mesh):

@@ -116,6 +116,7 @@ def test_two_axes_give_it_for_a_users_variant():
     check_on_two_axes(Case("a user's variant", majority_vote_sgd))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("variant", FIRST_OF_FAMILIES)
 @pytest.mark.parametrize("shape", [(1, 4), (4, 1), (1, 3)], ids=str)
 def test_other_meshes_give_it_too(variant, shape):
@@ -257,6 +258,7 @@ MODELS = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("shape", [(2, 2), (1, 4), (4, 1)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_that_declares_its_partitioning_trains_with_it(name, shape):
@@ -351,6 +353,7 @@ MODEL_PROBLEMS = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("variant", [outer_optimizer_sgd, parameter_server_sgd])
 @pytest.mark.parametrize("name", MODEL_PROBLEMS)
 def test_networks_take_the_same_steps_on_two_axes(name, variant):

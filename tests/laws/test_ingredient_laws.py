@@ -99,6 +99,7 @@ FURTHER = (
 )
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "has_further"),
     partly_in_ci(
@@ -359,6 +360,7 @@ RENEWING = (
 """Arguments with which optimisers' states are averaged, reset, copied or paused."""
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "renewing"),
     partly_in_ci([(name, (each,)) for name in BUILDS for each in RENEWING if takes(name, each[0])], 100)

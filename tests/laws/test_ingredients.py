@@ -111,6 +111,7 @@ def with_wrapper(place, name):
     return jit_fast_compile(lambda: of_variant(module, WRAPPERS[name], PARAMS, **arguments)[0])()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("place", "name"), partly_in_ci([(each, name) for name in WRAPPERS for each in range(len(FORGETFUL))], 20)
 )
@@ -170,6 +171,7 @@ MANY = "200 leaves"
 PLANTED = [(family, name) for name in TREES for family in FIRST if name != MANY or family == "local"]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("family", "name"), partly_in_ci(PLANTED, every=25))
 def test_all_trees_and_formats_can_be_trained_saved_and_resumed(family, name, tmp_path):
     """All workers are equal, so the distance shrinks by 1 - α/2 per step. The tree and its dtypes are kept."""
@@ -229,6 +231,7 @@ def test_all_trees_and_formats_can_be_compressed(name):
 KEYS = ("threefry2x32", "rbg", "unsafe_rbg")
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("family", "kind", "is_partitionable"),
     partly_in_ci([(family, kind, flag) for flag in (False, True) for kind in KEYS[::-1] for family in FIRST], every=24),

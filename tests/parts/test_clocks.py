@@ -169,6 +169,7 @@ def simulated_staleness(clock, rule, num_workers, num_awaited, num_updates):
     return np.array(found, float)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("n", "k"), [(1, 1), (2, 1), (5, 1), (4, 2), (5, 3), (5, 5)])
 @pytest.mark.parametrize("rule", ["k_async", "k_batch_async"])
 @pytest.mark.parametrize("name", ["exponential", "constant"])

@@ -56,6 +56,7 @@ def _draws(name):
     return np.asarray(jit_fast_compile(jax.vmap(ALL[name].matrix))(keys, np.arange(NUM_DRAWS, dtype=np.int32)), float)
 
 
+@pytest.mark.ci
 @over_all
 def test_every_matrix_is_doubly_stochastic(mixing):
     """Rows and columns sum to 1 in every draw."""

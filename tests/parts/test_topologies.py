@@ -185,6 +185,7 @@ def test_mixing_is_a_matrix_product(name, dtype, key):
         np.testing.assert_allclose(np.mean(mixed[name_of_leaf], 0), np.mean(leaf, 0), atol=4 * tolerance)
 
 
+@pytest.mark.ci
 @over_all
 def test_differences_are_what_mixing_removes(name, key):
     """The mean of (I - W) X is zero up to rounding of the differences, however large X is."""

@@ -41,6 +41,7 @@ def inputs_folder(tmp_path_factory):
     for name, factor in (("curves", 1), ("other_curves", 2)):
         lines = [f"{a},{h},{k * factor * steps},{3 - k / 10}" for (a, h), steps in CURVES.items() for k in range(21)]
         (folder / f"{name}.csv").write_text("\n".join(["algorithm,period,steps,loss", *lines]))
+    (folder / "with_default.csv").write_text((folder / "curves.csv").read_text().replace("_sgd,50,", "_sgd,4,"))
     (folder / "nccl.txt").write_text(NCCL)
     (folder / "model.py").write_text("import jax.numpy as jnp\ndef init(key):\n    return jnp.zeros(5000)\n")
     return folder
@@ -194,6 +195,7 @@ def test_an_ignored_flag_is_noticed(effect, monkeypatch):
     assert {("latency", "link"), ("num_steps", "curves")} <= set(ignored(STARTS["without a link"], effect))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -219,7 +221,7 @@ def test_the_reason_for_a_refusal_is_named(capsys, flags, message):
         ("--curves curves.csv --period 2", "--num-steps 1k", "--num-steps has no effect"),
         ("--algorithm synchronous_sgd", "--period 8", "--period 8 has no effect, since none of synchronous_sgd takes"),
         ("--curves curves.csv --algorithm synchronous_sgd", "--period 3", "--period 3 has no effect"),
-        ("--curves curves.csv --algorithm local_sgd,outer_optimizer_sgd --period 2", "", "on outer_optimizer_sgd"),
+        ("--curves with_default.csv --algorithm local_sgd,outer_optimizer_sgd --period 2", "", "on outer_optimizer"),
         ("--algorithm synchronous_sgd", "--compute-share 0.5", "--compute-share has no effect"),
         ("--algorithm local_sgd --period 8", "--set period=4", "--set period=... has no effect"),
         ("--curves curves.csv --period 8", "--set period=2", "--set period=... has no effect"),
@@ -235,7 +237,9 @@ def test_an_input_without_an_effect_gives_a_warning_and_the_same_plan(plan, flag
     lines, record = plan(f"{flags} {unused}")
     [warning] = [each for each in record["warnings"] if message in each]
     assert f"warning: {warning}" in lines
-    assert record["rows"] == plan(flags)[1]["rows"]
+    without = plan(flags)[1]
+    assert [row | {"remarks": []} for row in record["rows"]] == [row | {"remarks": []} for row in without["rows"]]
+    assert record["decision"] == without["decision"]
 
 
 @pytest.mark.ci

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from in_ci import partly_in_ci
 
 from elastic_jax import (
     algorithms,
@@ -30,7 +31,13 @@ from elastic_jax.planning import _simulation
 
 N = 4
 PARAMS = [jnp.zeros((4, 4), jnp.float32)] * 3
-METHODS = [*algorithms.variants(), *usual_names.presets()]
+METHODS = [
+    pytest.param(
+        name, marks=[pytest.mark.ci] if place % 13 == 0 else [pytest.mark.full] * (name in usual_names.presets())
+    )
+    for place, name in enumerate([*algorithms.variants(), *usual_names.presets()])
+]
+"""Every variant, and some presets: the planner knows a preset only as a call of its variant."""
 LOG = np.random.default_rng(0).uniform(0.5, 1.5, (N, 6000))
 LOG[2, 4500:] *= 3
 """Step times of a job in which a worker slows down late."""
@@ -48,10 +55,6 @@ INPUTS = {
 }
 CLUSTER = {"clock": clocks.constant(1.0), "link": links.link(0.1, 1000.0)}
 NUM_STEPS = 30_000
-
-
-def with_some_in_ci(cases, every):
-    return [pytest.param(case, marks=[pytest.mark.ci] * (place % every == 0)) for place, case in enumerate(cases)]
 
 
 def oracle(keys, views, data, workers):
@@ -100,7 +103,7 @@ def two_inputs(name, seed):
     raise AssertionError(name)
 
 
-@pytest.mark.parametrize("name", with_some_in_ci(METHODS, 13))
+@pytest.mark.parametrize("name", METHODS)
 def test_a_plan_of_a_run_gives_the_seconds_that_the_run_measures(name, tmp_path):
     given = two_inputs(name, 0)
     seconds = trained(name, tmp_path, **given)
@@ -182,7 +185,7 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize("form", with_some_in_ci(FORMS, 4))
+@pytest.mark.parametrize("form", partly_in_ci(FORMS, 4))
 def test_a_plan_gives_the_closed_form(form):
     name, link, bound, waiting = FORMS[form]
     row = planned(name, clocks.constant(1.0), link, num_workers=8, **bound)
@@ -226,6 +229,7 @@ def test_many_asynchronous_workers_are_past_their_start():
     assert (row.seconds_per_round, row.compute_share) == pytest.approx((2, 0.5), rel=1e-3)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("clock", [clocks.per_worker(clocks.constant(), (1, 1, 1, 0.1)), clocks.pareto(1.5)])
 @pytest.mark.parametrize("name", ["k_sync_sgd", "k_async_sgd", "rennala_sgd"])
 def test_fast_workers_and_cancelled_gradients_keep_a_share_below_one(name, clock):

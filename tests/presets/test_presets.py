@@ -31,6 +31,7 @@ def test_the_listed_presets_are_those_of_the_module():
     assert not PRESETS.keys() & algorithms.variants().keys()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_preset_is_an_algorithm_of_its_variant_and_takes_all_that_it_lists(name, key):
     preset, about = getattr(presets, name), PRESETS[name]
@@ -259,6 +260,7 @@ def test_names_are_found_as_people_write_them(text, name):
     assert algorithms.spelled(text) == name
 
 
+@pytest.mark.ci
 def test_every_name_leads_to_its_own_method():
     for name in [*PRESETS, *algorithms.variants()]:
         assert algorithms.spelled(name.upper()) == name

@@ -243,8 +243,10 @@ CASES = [
 
 
 def case(seed):
+    """Each bound is tried as a true and as a false claim; bounds take turns with the twists."""
     bound, twist, factor = CASES[seed]
     marks = [pytest.mark.ci] * ((bound, twist) == (descent, threshold))
+    marks += [pytest.mark.full] * ((twist is signed) != (bound in (momentum, noise, mean_of_rare_drops)))
     return pytest.param(seed, id=f"{bound.__name__}, {twist.__name__}, {factor}", marks=marks)
 
 

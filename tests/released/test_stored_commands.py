@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -19,8 +20,8 @@ from elastic_jax.run._checkpoints import Checkpoints
 END = 60
 WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator"}
 """Flags that do not change what a folder holds."""
-OLD_RULES = {"demo": ("--set", "mean_over=workers")}
-"""Flags with which a new run has the rule of a stored one."""
+OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
+"""{(archive, name): flags with which a new run has the rule of the stored one}."""
 
 pytestmark = [
     pytest.mark.usefixtures("as_users_run"),
@@ -58,6 +59,7 @@ def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
 def results(name, *flags):
     """Run a command in the current folder; return the numbers and verdicts that it writes."""
     stored_commands.write_own_files()
+    sys.modules.pop("own_line", None)  # that of the folder before
     words = stored_commands.words(name, END)
     if "--num-devices" in words and name != "processes":  # tests have started JAX with four
         words[words.index("--num-devices") + 1] = "4"
@@ -68,16 +70,17 @@ def results(name, *flags):
 
 
 @functools.cache
-def uninterrupted(name):
+def uninterrupted(name, *flags):
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        return results(name, *OLD_RULES.get(name, ()))
+        return results(name, *flags)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(("archive", "name"), FOLDERS, ids=lambda value: str(getattr(value, "name", value)))
 def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     """Every stored checkpoint and piece is used, not computed again."""
-    expected, restored, restore = uninterrupted(name), set(), Checkpoints.restore
+    old_rule = OLD_RULES.get((archive.name, name), ())
+    expected, restored, restore = uninterrupted(name, *old_rule), set(), Checkpoints.restore
     monkeypatch.chdir(tmp_path)
     with tarfile.open(archive) as packed:
         packed.extractall(members=[each for each in packed if each.name.split("/")[0] == name], filter="data")
@@ -90,7 +93,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(Checkpoints, "restore", watched)
-    with pytest.warns(UserWarning, match="old rule") if name in OLD_RULES else contextlib.nullcontext():
+    with pytest.warns(UserWarning, match="old rule") if old_rule else contextlib.nullcontext():
         found = results(name)
     assert checkpoints or pieces
     assert restored == checkpoints

@@ -83,6 +83,7 @@ def upward(files):
     ]
 
 
+@pytest.mark.ci
 def test_imports_only_point_down():
     """The levels are: arguments, base, parts, algorithms, run and metrics, laws, proofs_check, experiments, cli."""
     assert upward(PROJECT) == []

@@ -87,3 +87,12 @@ def test_a_test_that_hangs_shows_all_stacks_and_the_others_run(run, tmp_path):
     output = run("-p", "xdist", "-n", "1", "--dist", "worksteal", "-o", "faulthandler_timeout=2")
     assert output.count(" in helper") == 2
     assert "1 failed, 11 passed" in output
+
+
+def test_a_few_cases_of_a_product_have_each_value():
+    cases = [{f"variant {variant}", f"dtype {dtype}"} for variant in range(6) for dtype in range(3)]
+    chosen = timing.covering(cases, always=[4])
+    assert 4 in chosen
+    assert len(chosen) == 6
+    assert set().union(*(cases[place] for place in chosen)) == set().union(*cases)
+    assert [sum(f"dtype {dtype}" in cases[place] for place in chosen) for dtype in range(3)] == [2, 2, 2]

@@ -93,6 +93,7 @@ FORMULAS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", FORMULAS)
 def test_a_measure_agrees_with_its_formula(name: str, measured: Any) -> None:
     """They agree at every step, up to rounding."""
@@ -157,6 +158,7 @@ def test_the_objective_uses_all_data_even_if_batches_are_fed() -> None:
     np.testing.assert_allclose(history["f"][1][0], objective(PARAMS, CENTERS), rtol=1e-12)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", algorithms.variants())
 @pytest.mark.parametrize("num_workers", [2, 4])
 def test_states_hold_the_bytes_they_promise(name: str, num_workers: int, key: jax.Array) -> None:

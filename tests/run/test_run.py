@@ -411,6 +411,7 @@ def tell_tale(keys: Any, views: Any, data: Any, workers: Any, *, is_sticky: bool
     return losses, -jnp.ones_like(views)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("chunk", [None, 1, 10, 37, 38])
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
 def test_a_run_stops_at_the_first_loss_that_is_not_finite(check: str, chunk: int | None) -> None:

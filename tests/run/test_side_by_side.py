@@ -16,6 +16,7 @@ from elastic_jax.run import _side_by_side
 from experiments.parts import overlap
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "names",
     [

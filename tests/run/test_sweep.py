@@ -62,6 +62,7 @@ def test_settings_that_differ_in_numbers_share_a_program(name, over, problem, pa
         agrees(found, place, alone(problem, params, build(**point), seeds=2))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_the_step_size_of_every_variant_can_be_traced(name, problem, params):
     """No program may depend on its value."""

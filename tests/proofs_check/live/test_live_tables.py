@@ -183,6 +183,7 @@ def test_seeds_under_vmap_are_checked(name: str) -> None:
     assert judge(2, NUM_STEPS - 1)[next(iter(SETTINGS[name][2].values()))].verdict == "violated"
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("how", ["bfloat16", "float64", "mesh"])
 @pytest.mark.parametrize("name", ["a schedule", "gossip"])
 def test_no_false_alarm(name: str, how: str) -> None:

@@ -1,6 +1,7 @@
 """Every statement of the theory holds, and notices every bug that is planted for it."""
 
 import functools
+import html
 import inspect
 import json
 import multiprocessing
@@ -28,7 +29,6 @@ from proofs_check.page.words import status
 from proofs_check.theory import finite_sums
 
 STATEMENTS = proofs_check.statements()
-FIRST_OF_FAMILIES = [next(iter(members)) for members in proofs_check.families().values()]
 
 pytestmark = pytest.mark.grouped_by("id")  # so that a process proves neighbours, which share runs
 
@@ -64,9 +64,7 @@ def checks(outcome_of):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    "name", [pytest.param(id, marks=[pytest.mark.ci_only] * (id not in FIRST_OF_FAMILIES)) for id in STATEMENTS]
-)
+@pytest.mark.parametrize("name", [pytest.param(id, marks=[pytest.mark.ci_only] * (id != "EC:I7")) for id in STATEMENTS])
 def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(name):
     """Settings are tried until it holds in one, the quick ones first. Statements without claims are checked whole."""
     module = STATEMENTS[name]
@@ -371,4 +369,5 @@ def test_the_page_has_every_statement(outcome_of, tmp_path):
     path = Path(os.environ.get("PROOF_PAGE", tmp_path / "proofs.html"))
     outcomes = [outcome_of(id) for id in reversed(STATEMENTS)][::-1]  # another process may still work from the front
     page.write(outcomes, path, seconds=sum(each.seconds for each in outcomes))
-    assert [id for id in STATEMENTS if id not in path.read_text(encoding="utf-8")] == []
+    text = html.unescape(path.read_text(encoding="utf-8"))
+    assert [id for id in STATEMENTS if id not in text] == []
