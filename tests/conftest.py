@@ -25,16 +25,6 @@ def pytest_configure(config):
     config.addinivalue_line("filterwarnings", "ignore:.* gives each worker its own optimiser")
 
 
-def pytest_collection_modifyitems(items):
-    """Move the tests of a file that share the parameter named by `grouped_by` next to the first of them."""
-    first, places = {}, {}
-    for place, item in enumerate(items):
-        mark = item.get_closest_marker("grouped_by")
-        value = mark and hasattr(item, "callspec") and item.callspec.params.get(mark.args[0])
-        places[item] = first.setdefault((item.path, value), place) if value else place
-    items.sort(key=places.__getitem__)
-
-
 def pytest_collection_finish():
     """Keep the collected tests out of all later garbage collections."""
     gc.freeze()

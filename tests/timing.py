@@ -1,4 +1,4 @@
-"""A pytest plugin that measures the tests, and sets the marks `slow` and `ci` from the stored measurement.
+"""A pytest plugin that orders and measures the tests, and sets the marks `slow`, `ci` and `full`.
 
 Each test function has the same budget of seconds in `make test`, and a larger one in `.ci/run`. If its cases take
 longer, every second one is run, or every fourth, and so on; none if a single case is too long. A function that has not
@@ -27,6 +27,13 @@ def function_of(nodeid):
     """Return "test_file.py::test_name", without the folder, so that a file keeps its seconds when it moves."""
     path, *names = nodeid.partition("[")[0].split("::")
     return "::".join([Path(path).name, *names])
+
+
+def group_of(item):
+    """Return what the tests of a file have in common if they share the parameter named by `grouped_by`; else None."""
+    mark = item.get_closest_marker("grouped_by")
+    value = mark and hasattr(item, "callspec") and item.callspec.params.get(mark.args[0])
+    return (item.path, value) if value else None
 
 
 def read(path):
@@ -76,7 +83,7 @@ class Timing:
     def __init__(self, config):
         """Read the stored measurement."""
         self.options, self.stored = config.option, read(STORED)
-        self.of_fixtures, self.of_cases, self.of_folders = {}, defaultdict(Counter), Counter()
+        self.of_fixtures, self.of_groups, self.of_cases, self.of_folders = {}, {}, defaultdict(Counter), Counter()
         self.counted = _processor_seconds()
 
     def pytest_ignore_collect(self, collection_path):
@@ -85,19 +92,14 @@ class Timing:
         prefix = f"{collection_path.name}::"
         known = {name: seconds for name, seconds in self.stored.items() if name.startswith(prefix)}
         is_known = names_in(collection_path) <= {name.rpartition("::")[2] for name in known}
-        return (is_known and all(seconds > QUICK for seconds in known.values())) or None
+        is_wanted = "mark.quick" in collection_path.read_text(encoding="utf-8")
+        return (is_known and not is_wanted and all(seconds > QUICK for seconds in known.values())) or None
 
     @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
     def pytest_collection_modifyitems(self, config, items):
-        functions, products = defaultdict(list), defaultdict(list)
-        for item in items:
-            if item.get_closest_marker("each_value_once"):
-                products[function_of(item.nodeid)].append(item)
-        for cases in products.values():
-            values = [{(name, repr(value)) for name, value in item.callspec.params.items()} for item in cases]
-            chosen = covering(values, [place for place, item in enumerate(cases) if item.get_closest_marker("ci")])
-            for place in set(range(len(cases))) - chosen:
-                cases[place].add_marker("full")
+        _move_groups_together(items)
+        _mark_products(items)
+        functions = defaultdict(list)
         for item in items:
             if _is_apart(item):
                 item.add_marker("slow")
@@ -106,7 +108,7 @@ class Timing:
         for function, cases in functions.items():
             quick, in_ci = (within(budget, self.stored.get(function, 0), len(cases)) for budget in (QUICK, IN_CI))
             for place, item in enumerate(cases):
-                if place not in quick:
+                if place not in quick and not item.get_closest_marker("quick"):
                     item.add_marker("slow")
                 if place in in_ci:
                     item.add_marker("ci")
@@ -130,6 +132,8 @@ class Timing:
         # Any test may be the first that needs a shared fixture. The end of a file is not the work of its last test.
         of_fixtures = sum(self.of_fixtures.get(name, 0) for name in item.fixturenames)
         seconds = {"setup": of_fixtures, "call": call.duration}.get(call.when)
+        if call.when == "call" and not _is_apart(item) and (group := group_of(item)):  # it may reuse earlier work
+            seconds = self.of_groups[group] = max(seconds, self.of_groups.get(group, 0))
         report.seconds = None if _is_apart(item) else seconds
         return report
 
@@ -157,6 +161,25 @@ class Timing:
         present = {(path.name, name) for path in HOME.rglob("test_*.py") for name in names_in(path)}
         kept = [name for name in sorted(self.stored) if (name.split("::")[0], name.split("::")[-1]) in present]
         STORED.write_text("".join(f"{self.stored[name]:.4f} {name}\n" for name in kept), encoding="utf-8")
+
+
+def _move_groups_together(items):
+    first, places = {}, {}
+    for place, item in enumerate(items):
+        places[item] = first.setdefault(group_of(item) or item, place)
+    items.sort(key=places.__getitem__)
+
+
+def _mark_products(items):
+    products = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("each_value_once"):
+            products[function_of(item.nodeid)].append(item)
+    for cases in products.values():
+        values = [{(name, repr(value)) for name, value in item.callspec.params.items()} for item in cases]
+        chosen = covering(values, [place for place, item in enumerate(cases) if item.get_closest_marker("ci")])
+        for place in set(range(len(cases))) - chosen:
+            cases[place].add_marker("full")
 
 
 def _is_apart(item):

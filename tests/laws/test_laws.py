@@ -24,6 +24,10 @@ TOGETHER = {
 }
 
 
+def as_quick(parameter):
+    return pytest.param(*parameter.values, id=parameter.id, marks=[*parameter.marks, pytest.mark.quick])
+
+
 def over(cases, *, having=None):
     """Test each case, and skip it with a reason if the law does not apply.
 
@@ -35,6 +39,7 @@ def over(cases, *, having=None):
 
     chosen = [OF_CASES[case] for case in cases if is_meant(case)]
     if cases is SINGLE:
+        chosen = [as_quick(each) if each.id in OF_VARIANTS else each for each in chosen]
         chosen += [TOGETHER[name] for name, own in OF_VARIANTS.items() if any(map(is_meant, own[1:]))]
 
     def decorate(test):
