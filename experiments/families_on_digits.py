@@ -298,7 +298,7 @@ def plot(rows: list[Row], config: Config, path: Path) -> None:
         constants.set_yticks(range(len(rows)), [row.label for row in rows])
         constants.tick_params(axis="y", length=0, pad=36)  # room for the samples of the curves
         figure.suptitle(f"CNN on digits, {config.num_workers} workers, mean and range of {config.num_seeds} seeds")
-        figures.save(figure, path)
+        figures.save_twice(figure, path)
 
 
 def _draw_constant(axis: Axes, place: int, row: Row, look: dict[str, Any]) -> None:

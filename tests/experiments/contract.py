@@ -9,17 +9,18 @@ import pytest
 from experiments.parts import record
 
 
-def checked(script, config, folder, *, size="tiny"):
+def checked(script, config, folder, *, size="tiny", least_figure_bytes=30_000):
     """Run an experiment, check the contract, and return the answer."""
     answer = script.main(config, size=size, run_dir=folder)
-    check_files(script, answer, folder)
-    if (folder / record.PIECES).exists():  # a script that takes a minute keeps nothing
-        check_resuming(script, config, answer, folder)
+    check_files(script, answer, folder, least_figure_bytes)
+    if any((folder / record.PIECES).glob("*.npz")):  # a script that takes a minute keeps nothing
+        check_files(script, resumed(script, config, answer, folder), folder, least_figure_bytes)
+    if (folder / record.PIECES).exists():
         check_refusals(script, config, answer, folder)
     return answer
 
 
-def check_files(script, answer, folder):
+def check_files(script, answer, folder, least_figure_bytes):
     written = json.loads((folder / "answer.json").read_text(encoding="utf-8"))
     assert offered.lacking("reproduce", written) == []
     assert (written["question"], written["size"]) == (script.QUESTION, answer.size)
@@ -27,12 +28,12 @@ def check_files(script, answer, folder):
     assert json.loads((folder / record.CONFIG).read_text(encoding="utf-8"))["size"] == answer.size
     assert (folder / "table.md").read_text(encoding="utf-8") == answer.table
     assert answer.table.count("|\n") >= 3
-    assert (folder / "figure.png").stat().st_size > 30_000
+    assert (folder / "figure.png").stat().st_size > least_figure_bytes
     assert (folder / "figure.pdf").exists()
     assert [path for path in folder.glob("*.csv") if len(path.read_bytes().splitlines()) > 1]
 
 
-def check_resuming(script, config, answer, folder):
+def resumed(script, config, answer, folder):
     """After an interruption before the last piece, only that one is computed, and all results are the same."""
     *pieces, last = sorted((folder / record.PIECES).glob("*.npz"), key=lambda path: path.stat().st_mtime_ns)
     kept = {path: path.read_bytes() for path in (*pieces, folder / "table.md", *folder.glob("*.csv"))}
@@ -42,12 +43,12 @@ def check_resuming(script, config, answer, folder):
     assert list(map(str, again.claims)) == list(map(str, answer.claims))  # a NaN is not equal to itself
     assert [path.name for path, old in kept.items() if path.read_bytes() != old] == []  # a piece has its seconds
     assert last.exists()
-    check_files(script, again, folder)
+    return again
 
 
 def check_refusals(script, config, answer, folder):
     before = _content(folder)
-    name, number = [(name, value) for name, value in vars(config).items() if type(value) is int][-1]
+    *_, (name, number) = (each for kind in (float, int) for each in vars(config).items() if type(each[1]) is kind)
     for other, size in ((dataclasses.replace(config, **{name: number + 1}), answer.size), (config, "another")):
         with pytest.raises(ValueError, match="another configuration"):
             script.main(other, size=size, run_dir=folder)

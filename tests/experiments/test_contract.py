@@ -16,18 +16,24 @@ from experiments.parts import record
 from experiments.parts.experiment import Results, experiment
 
 IN_CI = ("swarm_spread",)
+WARNINGS = {"translation": [pytest.mark.filterwarnings(r"ignore:\d+ messages were decoded wrongly:RuntimeWarning")]}
+"""The lattice quantiser misses a few messages at this size, and the run says so."""
 
 
 @pytest.mark.usefixtures("as_users_run")
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.smoke) for name in experiments.names()],
+    [
+        pytest.param(name, marks=[pytest.mark.ci if name in IN_CI else pytest.mark.smoke, *WARNINGS.get(name, [])])
+        for name in experiments.names()
+    ],
 )
 def test_an_experiment_writes_its_files_resumes_and_refuses_other_folders(name, tmp_path, monkeypatch):
-    """Size smoke does not need a download."""
+    """Size smoke does not need a download. Some of its figures are low, with only two methods."""
     monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "nothing"))
     script = experiments.experiment(name)
-    assert contract.checked(script, script.SIZES["smoke"], tmp_path / "run", size="smoke").status == 0
+    answer = contract.checked(script, script.SIZES["smoke"], tmp_path / "run", size="smoke", least_figure_bytes=20_000)
+    assert answer.status == 0
 
 
 @dataclasses.dataclass(frozen=True)
