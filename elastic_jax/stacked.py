@@ -423,7 +423,7 @@ def _read(rows: PyTree, indices: Array) -> PyTree:
 
 
 def _once(taken: PyTree, rows: PyTree) -> PyTree:
-    """Return `taken`. If it is small beside a large table `rows`, it is computed once, before anything uses it.
+    """Return `taken`. If it is small compared with a large table `rows`, it is computed once, before anything uses it.
 
     XLA would read the table again in each kernel that uses a row. If one of these runs after the table is written, the
     old table must survive, and is copied in every step. A branch that is never taken prevents this; a barrier does not.

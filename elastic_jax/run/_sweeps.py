@@ -289,10 +289,10 @@ def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[st
             programs.append(Program(folder, [left.pop(each) for each in texts], same))
     for number, group in enumerate(_by_program(points, traced).values()):
         if places := [point for point in group if point.texts in left]:
-            folder = str(number)
-            if not is_first or folder in stored:
+            folder, texts = str(number), [each.texts for each in places]
+            if not is_first or stored.get(folder, texts) != texts:  # process 0 may have listed these points already
                 # the same points have the same folder, whichever others were added before
-                folder = f"added-{zlib.crc32(repr([each.texts for each in places]).encode()):08x}"
+                folder = f"added-{zlib.crc32(repr(texts).encode()):08x}"
             programs.append(Program(folder, places, {}))
     return programs
 

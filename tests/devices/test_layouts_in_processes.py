@@ -138,7 +138,7 @@ def store(place):
 def in_processes(task, place):
     """Return the exit status and output of each process, and what it has found."""
     command = (sys.executable, __file__, "{process}", "{port}", task, place)
-    ended = ends(launch(*command, number=NUM_PROCESSES), timeout=900)
+    ended = ends(launch(*command, number=NUM_PROCESSES), timeout=500)
     files = [place / f"{task}_{process}.pickle" for process in range(NUM_PROCESSES)]
     assert all(file.exists() for file in files), [output[-3000:] for _, _, output in ended]
     return ended, [pickle.loads(file.read_bytes()) for file in files]

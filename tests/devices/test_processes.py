@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import socket
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 import pytest
-from commands import with_test_modules
+from test_runs_in_processes import ends, launch
 
 NUM_PROCESSES = 2
 DTYPE = "float64"
@@ -61,25 +59,9 @@ def take_part(process: int, port: int, directory: Path) -> None:
 def seen(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     """Return the results of each process."""
     directory = tmp_path_factory.mktemp("processes")
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    started = [
-        subprocess.Popen(
-            [sys.executable, __file__, str(process), str(port), str(directory)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            env=with_test_modules(),
-        )
-        for process in range(NUM_PROCESSES)
-    ]
-    try:
-        outputs = [process.communicate(timeout=600)[0] for process in started]
-    finally:
-        for process in started:
-            process.kill()
-    assert [process.returncode for process in started] == [0] * NUM_PROCESSES, "\n".join(outputs)
+    command = (sys.executable, __file__, "{process}", "{port}", directory)
+    ended = ends(launch(*command, number=NUM_PROCESSES), timeout=500)
+    assert [status for status, _, _ in ended] == [0] * NUM_PROCESSES, ended
     return [pickle.loads((directory / f"{each}.pickle").read_bytes()) for each in range(NUM_PROCESSES)]
 
 

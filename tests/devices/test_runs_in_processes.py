@@ -129,6 +129,7 @@ def launch(*command: Any, env: dict[str, str] | None = None, number: int = NUM_P
             stderr=subprocess.PIPE,
             text=True,
             env=with_test_modules()
+            | {"PYTHONFAULTHANDLER": "1"}
             | {name: value.format(process=process, port=port) for name, value in (env or {}).items()},
         )
         for process in range(number)
@@ -136,9 +137,13 @@ def launch(*command: Any, env: dict[str, str] | None = None, number: int = NUM_P
 
 
 def ends(started: list[subprocess.Popen], *, timeout: float) -> list[tuple[int, str, str]]:
-    """Return (status, stdout, stderr) of each process."""
+    """Return (status, stdout, stderr) of each process; fail with the stacks of all if one does not end in time."""
     try:
         outputs = [process.communicate(timeout=timeout) for process in started]
+    except subprocess.TimeoutExpired:
+        for process in started:
+            process.send_signal(signal.SIGABRT)
+        pytest.fail("\n\n".join([f"no end after {timeout} s", *(process.communicate()[1] for process in started)]))
     finally:
         for process in started:
             process.kill()
@@ -149,7 +154,7 @@ def ends(started: list[subprocess.Popen], *, timeout: float) -> list[tuple[int, 
 def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the folder in which both processes have trained every variant and resumed it once."""
     found = tmp_path_factory.mktemp("runs")
-    ended = ends(launch(sys.executable, __file__, "{process}", "{port}", "variants", found), timeout=600)
+    ended = ends(launch(sys.executable, __file__, "{process}", "{port}", "variants", found), timeout=500)
     assert [status for status, _, _ in ended] == [0, 0], ended
     return found
 

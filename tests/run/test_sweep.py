@@ -157,6 +157,14 @@ def test_a_sweep_can_be_resumed(problem, params, tmp_path):
     np.testing.assert_array_equal(grown.history["objective"][1][[0, 2, 6, 8]], whole.history["objective"][1])
 
 
+def test_a_program_that_is_only_listed_keeps_its_folder(problem, params, tmp_path):
+    """A process that comes a little after process 0 finds this. With another folder, the others would hang."""
+    _sweeps.write_points(tmp_path, {"0": [("0.01",), ("0.1",)]})
+    build = functools.partial(local_sgd.build, problem.oracle, num_workers=N, period=3)
+    swept(problem, params, build, {"step_size": [0.01, 0.1]}, run_dir=tmp_path)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["0", "points.json"]
+
+
 def test_dtypes_of_parameters_are_kept(problem):
     """This includes half precision and mixed trees: a number is only traced if that does not change a dtype."""
     optimum = {"a": jnp.ones(3, jnp.bfloat16), "b": jnp.ones(2, jnp.float32)}
@@ -178,6 +186,7 @@ def test_a_loaders_batches_cannot_be_shared(problem, params):
         run.sweep(build, params, iter([problem.data]), over={"step_size": [0.1]}, num_steps=1, key=KEY)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("over", "message"),
     [
