@@ -114,7 +114,7 @@ test-peers: install-peers  ## real PyTorch, in several processes, and Flower giv
 peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/from_pytorch.md
 	$(WITH_PEERS) $(BIN)/python tests/peers/side_by_side.py
 
-check-all: install-docs  ## lint, types, every test that needs no download, and all proofs; goes on after a failure
+check-all: install-docs  ## lint, types, every test that needs no download, and all proofs; continues after a failure
 	$(MAKE) --keep-going lint types test-all test-optimized
 
 check-release: install-peers data  ## the site, the wheel, PyTorch and Flower, downloaded data, every experiment at size smoke

@@ -112,6 +112,7 @@ def root(rule, k0, p, ratio, shape=1.0):
     return optimize.brentq(lambda k: cost(k) - cost(k0) - math.log(ratio), 1e-9, p - 1e-12)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("clock", "rule", "shape"),
     [

@@ -34,6 +34,7 @@ def rows(algorithm, data=DATA, num_steps=11, **given):
     return np.asarray(found.local_params)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("variant", "given", "expected"),
     [

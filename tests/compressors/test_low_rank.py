@@ -23,6 +23,7 @@ def matrix(values, *, rows=20, columns=12):
     return left[:, : len(values)] * np.asarray(values) @ right[:, : len(values)].T
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("num_iterations", [1, 3])
 @pytest.mark.parametrize(("values", "is_attained"), [(np.ones(12), True), (np.geomspace(1, 0.1, 12), False)])
 def test_a_matrix_keeps_the_declared_share_on_average(values, is_attained, num_iterations):

@@ -269,6 +269,7 @@ def test_a_biased_compressor_cannot_be_contracted(biased):
 # The norm factor
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("compressor", "factor"),
     [

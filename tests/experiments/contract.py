@@ -1,4 +1,4 @@
-"""What every experiment does, at any size: it writes its files, resumes, and refuses a folder that is not its own."""
+"""The contract of experiments at any size: each writes its files, resumes, and refuses a foreign folder."""
 
 import dataclasses
 import json

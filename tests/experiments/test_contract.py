@@ -41,13 +41,13 @@ class Config:
     seed: int = 0
 
 
-@pytest.mark.parametrize("bug", [None, "no figure", "computes again", "draws anew", "takes any folder"])
+@pytest.mark.parametrize("bug", [None, "no figure", "computes again", "draws again", "takes any folder"])
 def test_a_planted_bug_breaks_the_contract(bug, tmp_path, monkeypatch):
     shared = np.random.default_rng(0)
 
     def measure(config, run_dir):
         def draw(number):
-            return {"loss": (shared if bug == "draws anew" else np.random.default_rng(number)).random()}
+            return {"loss": (shared if bug == "draws again" else np.random.default_rng(number)).random()}
 
         if bug == "computes again":
             (run_dir / record.PIECES / "loss_0.npz").unlink(missing_ok=True)

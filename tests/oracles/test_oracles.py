@@ -254,6 +254,7 @@ def test_oracles_can_be_vmapped_over_seeds(options, convolved):
     assert_close(jax.device_get(jax.tree.map(lambda leaf: leaf[1], both)), expected["all"], rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.ci
 @ALL_OPTIONS
 def test_an_oracle_only_reads_the_rows_of_the_batch(options):
     """No intermediate array is as large as a shard, whichever workers are active."""

@@ -267,6 +267,7 @@ def test_a_mixing_without_consensus_has_no_spread():
     assert mixings.spread(apart, period=1, num_workers=4) is None
 
 
+@pytest.mark.ci
 @over_all
 def test_a_mixing_is_drawn_if_its_matrix_depends_on_the_key(mixing):
     found = {np.asarray(mixing.matrix(jax.random.key(seed), jnp.int32(0))).tobytes() for seed in range(20)}

@@ -247,6 +247,7 @@ def test_a_stage_of_a_vgg_ends_with_the_maximum_over_squares():
     assert_array_equal(vgg.VGG(11, (1,), 4, "none").apply({"params": layers}, image), [[5.0, 6.0, 8.0, 0.0]])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("norm", normalization.KINDS)
 @pytest.mark.parametrize(
     "module",

@@ -58,6 +58,7 @@ def test_values_and_slopes_are_those_of_the_objective(paths):
         np.testing.assert_allclose(run.view_slopes[7, 2, 0], slope, rtol=1e-13)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", OBJECTIVES)
 def test_the_constants_of_an_objective_are_certified(name):
     """Curvature on a grid of [-6, 6] stays within [c, L] and reaches L to 1 %; the slope stays within M."""

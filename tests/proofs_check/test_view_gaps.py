@@ -134,6 +134,7 @@ def late_and_unsent():
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wrong", [None, "staleness", "memories", "weights"])
 def test_mass_is_accounted_for_where_messages_are_late_and_partly_unsent(late_and_unsent, wrong):
     """Applied + pending + memory is what was generated; not so with a memory, an age or a weight that is wrong."""

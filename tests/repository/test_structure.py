@@ -89,6 +89,7 @@ def test_imports_only_point_down():
     assert upward(PROJECT) == []
 
 
+@pytest.mark.ci
 def test_no_modules_import_each_other():
     """Also not inside functions, or by way of others. Only commands do, so that `--help` need not import JAX."""
     graph = networkx.DiGraph(

@@ -1,4 +1,4 @@
-"""Marks follow the stored seconds, a test that hangs shows its stack, and the run goes on."""
+"""Marks follow the stored seconds, a test that hangs shows its stack, and the run continues."""
 
 import os
 import shutil

@@ -116,6 +116,7 @@ def test_step_t_uses_the_key_of_step_t(local: base.Algorithm) -> None:
     np.testing.assert_allclose(losses[-1], np.mean(info.losses), rtol=1e-13)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
 @pytest.mark.parametrize("num_steps", [1, 8, 9, 10, 40])
 def test_metrics_are_measured_at_their_cadence_and_at_the_end(

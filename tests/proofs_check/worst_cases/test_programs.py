@@ -99,6 +99,7 @@ def test_the_worst_case_is_a_real_function(constants):
     assert found.ratio == pytest.approx(programs.solve(*mine).ratio, rel=1e-5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("reason", "given"),
     [
