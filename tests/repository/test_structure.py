@@ -323,4 +323,5 @@ def test_copies_that_differ_are_noticed():
 
 def test_names_of_files_are_ascii():
     folders = ("docs", "elastic_jax", "experiments", "proofs_check", "tests")
-    assert [path for folder in folders for path in (HOME.parent / folder).rglob("*") if not path.name.isascii()] == []
+    others = [path for folder in folders for path in (ROOT / folder).rglob("*") if not path.name.isascii()]
+    assert [path for path in others if not path.is_relative_to(ROOT / "docs" / "runs")] == []  # notebooks write there
