@@ -78,7 +78,7 @@ from jax import Array
 
 from elastic_jax import keys, stacked
 from elastic_jax._core import arguments, descriptions
-from elastic_jax._core.tracing import traced_once
+from elastic_jax._core.tracing import or_usual_keys, traced_once
 
 PyTree: TypeAlias = Any
 """A tree of arrays in JAX's sense: a bare array, or nested tuples, lists and dicts of them."""
@@ -291,10 +291,26 @@ class Algorithm(NamedTuple):
     extra_cost: str | None = None
     """Why the work of a step grows with the number of workers, or with the longest delay, times the size of the model,
     if it must. The law of cost then asks that it does; see docs/cost.md."""
+    variant: str | None = None
+    """The full name of the module that defines it. `bind` sets this field and the next two, so that an algorithm stays
+    known if you wrap its functions, as in `algorithm._replace(step=jax.jit(algorithm.step))`."""
+    arguments: Mapping[str, Any] = descriptions.Arguments()
+    """{name: value} of the oracle and the hyper-parameters that are bound to the functions."""
+    asked: Mapping[str, Any] = descriptions.Arguments()
+    """Arguments of `build` that the functions only get in another form."""
+
+    @property
+    def name(self) -> str:
+        """The name of the variant, such as "local_sgd"; without `variant`, that of the module of `step`."""
+        return _module_name(self).rpartition(".")[2]
 
     def __repr__(self) -> str:
         lines = [f"    {name}={descriptions.as_text(value)},\n" for name, value in hyper_parameters(self).items()]
-        return f"{getattr(self.step, 'func', self.step).__module__.rpartition('.')[2]}.build(\n{''.join(lines)})"
+        return f"{self.name}.build(\n{''.join(lines)})"
+
+    def _as_recorded(self) -> dict[str, Any]:
+        """Return the fields for `descriptions`, without those that repeat what the functions show."""
+        return {name: value for name, value in self._asdict().items() if name not in ("variant", "arguments", "asked")}
 
 
 jax.tree_util.register_static(Algorithm)  # a `metrics.Moment` has one, and can be an argument of a jitted function
@@ -327,7 +343,7 @@ class Shards(NamedTuple):
     """An on-device data set, split over workers."""
 
     examples: PyTree
-    """[n, m, ...]: the examples of each worker in order, padded to the longest shard, maybe on demand."""
+    """[n, m, ...]: the examples of each worker in order, padded to the longest shard."""
     sizes: Array
     """int32[n]: the number of real examples of each worker, at most m."""
 
@@ -419,9 +435,7 @@ def bind(
         partial(function, **{name: every[name] for name in names}) if names else function
         for function, names in zip(functions, taken, strict=True)
     )
-    if asked:  # kept with the step, so that an algorithm with another step does not inherit them
-        step = descriptions.remember(partial(step), "build", dict(asked))
-    return Algorithm(
+    algorithm = Algorithm(
         init,
         step,
         global_params,
@@ -432,6 +446,11 @@ def bind(
         communication or Communication(),
         extra_traffic or _declared_by(given, "extra_traffic"),
         extra_cost or _declared_by(given, "extra_cost"),
+    )
+    return algorithm._replace(
+        variant=_module_name(algorithm),
+        arguments=descriptions.Arguments(hyper_parameters(algorithm)),
+        asked=descriptions.Arguments(asked or {}),
     )
 
 
@@ -450,19 +469,27 @@ def check_oracle(oracle: Any) -> Oracle:
 
 
 def hyper_parameters(algorithm: Algorithm) -> dict[str, Any]:
-    """Return the arguments bound to the functions of an algorithm, by name; {} if they are plain functions."""
+    """Return the `arguments` of an algorithm, updated by those that `functools.partial` has bound to its functions."""
     bound = [getattr(field, "keywords", {}) for field in (algorithm.init, algorithm.step, algorithm.consistency_bound)]
-    bound_by_name = {name: value for keywords in bound for name, value in keywords.items()}
-    return bound_by_name | ({"oracle": oracle_of(algorithm)} if "oracle" in bound_by_name else {})
+    given = dict(algorithm.arguments)
+    for name, value in (pair for keywords in bound for pair in keywords.items()):
+        value = unchecked(value) if name == "oracle" else value
+        if name not in algorithm.arguments or value is not algorithm.arguments[name]:
+            given[name] = value
+    return given
 
 
 def module_of(algorithm: Algorithm) -> ModuleType:
-    """Return the module of a variant, found by its `step`, a plain function or one with bound arguments."""
-    return sys.modules[getattr(algorithm.step, "func", algorithm.step).__module__]
+    """Return the module of an algorithm's `variant`; if it has none, that of its `step`."""
+    return sys.modules[_module_name(algorithm)]
+
+
+def _module_name(algorithm: Algorithm) -> str:
+    return algorithm.variant or getattr(algorithm.step, "func", algorithm.step).__module__
 
 
 def oracle_of(algorithm: Algorithm) -> Oracle | None:
-    """Return the oracle that `build` was given; None if the step does not have one."""
+    """Return the oracle that is bound to the step; None for a wrapped step, which may change the data."""
     return unchecked(getattr(algorithm.step, "keywords", {}).get("oracle"))
 
 
@@ -497,6 +524,7 @@ def make_optimizer(
     return None, arguments.optimizer("optimizer", optimizer)
 
 
+@or_usual_keys
 def num_active(algorithm: Algorithm, params: Params, data: PyTree) -> int:
     """Return k, the number of workers active in a step, from shapes alone, without computing a step."""
     key = keys.unrolled(jax.random.key(0))  # the kind of key that runs use, so that they need not trace the step again

@@ -390,7 +390,7 @@ def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
     sentence = re.search(r"Bytes: (.+?)\.(?:\s|$)", about, re.DOTALL)
     if sentence is None:
         raise ValueError(f"the docstring of {module.__name__}.State has no sentence 'Bytes: FORMULA.'")
-    bound = {**getattr(algorithm.init, "keywords", {}), **getattr(algorithm.step, "keywords", {})}
+    bound = hyper_parameters(algorithm)
 
     def bytes_of(name: str, params: Params) -> int:
         optimizer = bound.get(name)

@@ -81,6 +81,19 @@ def _given(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mappin
     return dict(given.arguments)
 
 
+def is_plain_call(made: Any) -> bool:
+    """Return whether a part remembers its call, and that has only numbers and names, so that its record says all."""
+    call = getattr(made, "made_by", None)
+    return call is not None and all(isinstance(leaf, str | int | float) for leaf in jax.tree.leaves(call[1]))
+
+
+class Arguments(dict[str, Any]):
+    """{name: value} that can be hashed, so that it can be a part of a static argument of `jax.jit`."""
+
+    def __hash__(self) -> int:  # type: ignore[override]  # it is never changed
+        return hash(frozenset(self))
+
+
 class Deferred(functools.partial[Any]):
     """An argument in `remember` that would take much memory: this function makes it when it is recorded."""
 

@@ -1,4 +1,4 @@
-"""Paths as users write them, and recognition of files that are not text."""
+"""Paths as users write them, checksums of files, and recognition of files that are not text."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import codecs
 import os
 import re
 import struct
+import zlib
+from collections.abc import Callable
+from contextvars import ContextVar
 from pathlib import Path
 
 _KNOWN = {
@@ -67,6 +70,26 @@ def expanded(path: str | os.PathLike[str], name: str = "path") -> Path:
     check_local(name, path)
     # the methods of Path raise errors for names that are too long, and for ~old if there is no such user
     return Path(path if os.path.exists(path) else os.path.expanduser(path))
+
+
+on_input: ContextVar[Callable[[Path], None] | None] = ContextVar("on_input", default=None)
+"""Is called with each file of the user that is about to be read."""
+
+
+def as_input(path: Path) -> Path:
+    """Return the path of what is about to be read; report it to `on_input` if it is a file, and not a pipe."""
+    if (report := on_input.get()) is not None and path.is_file():
+        report(path)
+    return path
+
+
+def checksum(path: Path) -> str:
+    """Return the CRC-32 of a file."""
+    crc = 0
+    with path.open("rb") as stream:
+        while block := stream.read(2**24):
+            crc = zlib.crc32(block, crc)
+    return f"crc32 {crc:08x}"
 
 
 def kind(content: bytes) -> str | None:

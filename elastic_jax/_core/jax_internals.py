@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
 import re
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -40,6 +43,9 @@ AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
 """The options of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
 
 
+DISABLED = "xla_disable_hlo_passes"
+
+
 def jit_fast_compile(
     function: Callable[..., Any], *, options: Mapping[str, Any] = QUICK, **jit_options: Any
 ) -> Callable[..., Any]:
@@ -47,14 +53,14 @@ def jit_fast_compile(
 
     Args:
         function: as `jax.jit` takes it.
-        options: of XLA's compiler; those that the installed version does not support are left out.
+        options: of XLA's compiler; those that the installed version does not know, or the user has set, are left out.
         **jit_options: of `jax.jit`.
     """
 
     @functools.cache
     def compiled() -> Any:
         # determined in the first call, since asking XLA starts the backend, which fixes the number of devices
-        return jax.jit(function, compiler_options=known_options(options), **jit_options)
+        return jax.jit(function, compiler_options=with_users_flags(known_options(options)), **jit_options)
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -73,7 +79,7 @@ def for_large_arrays(num_entries: int) -> dict[str, Any]:
 
     One of its passes counts the entries of a matrix-vector product in 32 bits, and aborts the process (JAX 0.10.2).
     """
-    return {"xla_disable_hlo_passes": "gemv-rewriter"} if num_entries >= 2**31 else {}
+    return with_users_flags({DISABLED: "gemv-rewriter"}) if num_entries >= 2**31 else {}
 
 
 def in_place() -> dict[str, Any]:
@@ -88,7 +94,21 @@ def in_place() -> dict[str, Any]:
     ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
     if not ordered or jax.default_backend() != "cpu":
         return {}
-    return {**ordered, "xla_disable_hlo_passes": "small-while-loop-hoisting"}
+    options = with_users_flags({**ordered, DISABLED: "small-while-loop-hoisting"})
+    return options if DISABLED in options else {}
+
+
+def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options so that they override nothing in XLA_FLAGS: disabled passes are joined, others left out."""
+    text = os.environ.get("XLA_FLAGS", "").strip()
+    if text and not text.startswith("-") and os.path.isfile(text):  # XLA reads the flags from this file
+        text = Path(text).read_text(encoding="utf-8")
+    flags = [flag.lstrip("-").partition("=")[::2] for flag in shlex.split(text)]
+    names = {name for name, _ in flags}
+    kept = {name: value for name, value in options.items() if name not in names and name != DISABLED}
+    if DISABLED in options and "xla_enable_hlo_passes_only" not in names:  # XLA refuses to have both
+        kept[DISABLED] = ",".join([*(value for name, value in flags if name == DISABLED and value), options[DISABLED]])
+    return kept
 
 
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -30,6 +30,9 @@ from typing import cast
 
 from elastic_jax._core import files
 
+_OF_OTHERS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]), "<frozen")
+"""Beginnings of the paths of files that the user has not written."""
+
 
 @cache
 def names(package: str) -> tuple[str, ...]:
@@ -51,7 +54,7 @@ def installed(group: str) -> dict[str, EntryPoint]:
 
 
 def from_user(what: str, example: str = "my_sgd") -> ModuleType:
-    """Import a module of the user, in the way Python would import it from the current folder.
+    """Import a module of the user as Python would in its folder, whose modules come before all others of their names.
 
     Args:
         what: the path of a file, "./my_sgd.py", or the name of a module, "my_package.my_sgd", which is also searched in
@@ -68,13 +71,19 @@ def from_user(what: str, example: str = "my_sgd") -> ModuleType:
         return _by_name(what, example)
     if not path.is_file():
         raise FileNotFoundError(f"{what} does not exist; it must be a Python file")
-    _add_to_path(path.resolve().parent)
+    _add_to_path(folder := path.resolve().parent)
     spec = find_spec(path.stem) if path.stem.isidentifier() and path.stem != "__main__" else None
     if spec is None:
         raise ValueError(f"{what} cannot be imported by that name; it must be letters, digits and underscores")
     if Path(spec.origin or "").resolve() != path.resolve():
         raise ValueError(f"{what} has the name of another module, {path.stem!r}; rename the file")
-    return _imported(path.stem, what)
+    with _first_in_path(folder):
+        return _imported(path.stem, what)
+
+
+def is_installed(module: ModuleType | None) -> bool:
+    """Return whether a module belongs to Python or to an installed package."""
+    return module is not None and (getattr(module, "__file__", None) or sys.prefix).startswith(_OF_OTHERS)
 
 
 def short_name(what: str) -> str:
@@ -94,7 +103,8 @@ def _by_name(name: str, example: str) -> ModuleType:
         raise ValueError(f"{name} is {kind}; it must be e.g. ./{example}.py or my_package.{example}{_file_for(name)}")
     _add_to_path(Path.cwd())
     try:
-        return _imported(name, name)
+        with _first_in_path(Path.cwd()):
+            return _imported(name, name)
     except ModuleNotFoundError as error:
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise
@@ -121,9 +131,8 @@ def _imported(name: str, what: str) -> ModuleType:
             name=error.name,
         ) from error
     except Exception as error:
-        of_others = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]), "<frozen")
         places = traceback.extract_tb(error.__traceback__)
-        own = [(frame.filename, frame.lineno) for frame in places if not frame.filename.startswith(of_others)]
+        own = [(frame.filename, frame.lineno) for frame in places if not frame.filename.startswith(_OF_OTHERS)]
         reason = str(error)
         if isinstance(error, SyntaxError):  # its traceback does not include the wrong line
             own, reason = [(error.filename or what, error.lineno)] if error.lineno else [], error.msg
@@ -136,6 +145,32 @@ def _add_to_path(folder: Path) -> None:
     importlib.invalidate_caches()  # a file may have been written a moment ago
     if str(folder) not in sys.path:
         sys.path.append(str(folder))
+        _users_folders.add(folder)
+
+
+_users_folders: set[Path] = set()
+
+
+@contextmanager
+def _first_in_path(folder: Path) -> Iterator[None]:
+    """Within the context, prefer the modules in a folder, also to those that another file of the user has imported.
+
+    Afterwards the folder is the last again, so that its files do not hide what the library imports.
+    """
+    own, hidden = {each.name for each in pkgutil.iter_modules([str(folder)])}, {}
+    for name, module in list(sys.modules.items()):
+        top = name.partition(".")[0]
+        place = Path(getattr(module, "__file__", None) or "") if top in own else Path()
+        if any(
+            place.is_relative_to(other / top) or place == other / f"{top}.py" for other in _users_folders - {folder}
+        ):
+            hidden[name] = sys.modules.pop(name)
+    sys.path.insert(0, str(folder))
+    try:
+        yield
+    finally:
+        sys.path.remove(str(folder))
+        sys.modules.update(hidden)
 
 
 @contextmanager

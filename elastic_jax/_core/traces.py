@@ -96,7 +96,7 @@ class Table:
         self.path = files.expanded(path)
         if not self.path.exists():
             raise FileNotFoundError(f"{self.path} does not exist; it must be a file with {content}")
-        self._texts = text_blocks.Blocks(self.path)
+        self._texts = text_blocks.Blocks(files.as_input(self.path))
         self.head = next(iter(self._texts), "").split("\n")
         self.separator = max(";\t, ", key=self._num_numbers)  # the first wins a tie, as in 0,5;1,5
         self.top, self.repeated = 0, ""  # the number of the line above the data, and that line if it has only names

@@ -1,12 +1,36 @@
-"""Functions that JAX traces once, for all programs that contain them."""
+"""Tracing of users' functions: once for all programs, and with JAX's own keys if they take no others."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
-from typing import Any, Protocol
+from functools import lru_cache, wraps
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 import jax
+
+Given = ParamSpec("Given")
+Found = TypeVar("Found")
+
+usual_keys: Any = jax.make_user_context(False)
+"""Within `usual_keys(True)`, the library makes keys of JAX's own generator instead of faster ones."""
+REFUSALS = (NotImplementedError, TypeError, ValueError)
+"""What a function may raise if it takes only keys of JAX's own generator, as `jax.random.poisson` does."""
+
+
+def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
+    """Decorate a function without side effects that hands fast keys to a user's code; if that fails, try JAX's own."""
+
+    @wraps(function)
+    def call(*args: Given.args, **keywords: Given.kwargs) -> Found:
+        try:
+            return function(*args, **keywords)
+        except REFUSALS:
+            if usual_keys.value:
+                raise
+        with usual_keys(True):  # an error with another cause comes again
+            return function(*args, **keywords)
+
+    return call
 
 
 class HasStep(Protocol):

@@ -34,7 +34,7 @@ def checked(
     init = _Init(bound.func, **bound.keywords)
     init.optimizer = optimizer
     init.text = (
-        f"{base.module_of(algorithm).__name__.rpartition('.')[2]} gives each worker its own optimiser and averages "
+        f"{algorithm.name} gives each worker its own optimiser and averages "
         "their updates. This optimiser is not linear in the gradients (like Adam, clipping or Muon), so that is not "
         "data-parallel training, and can be much worse if the workers' data differ. For one optimiser on the mean "
         f"gradient, use {instead}; if one for each worker is meant, pass own_optimizers=True"

@@ -135,16 +135,17 @@ def _classifier(job: Job) -> tuple[base.Problem, Any]:
         (random.standard_normal((before, after), np.float32) / before**0.5, np.zeros(after, np.float32))
         for before, after in pairwise(job.widths)
     ]
-    problem = supervised.build(
-        init=lambda _: jax.device_put(layers),
-        loss=_loss,
-        examples=(inputs, labels),
-        labels=labels,
-        num_workers=job.num_workers,
-        batch_size=None if job.is_host_fed else job.batch_size,
-        split="iid" if job.alpha is None else "dirichlet",
-        alpha=job.alpha,
-    )
+    with data.without_padding():
+        problem = supervised.build(
+            init=lambda _: jax.device_put(layers),
+            loss=_loss,
+            examples=(inputs, labels),
+            labels=labels,
+            num_workers=job.num_workers,
+            batch_size=None if job.is_host_fed else job.batch_size,
+            split="iid" if job.alpha is None else "dirichlet",
+            alpha=job.alpha,
+        )
     return problem, (inputs, labels)
 
 

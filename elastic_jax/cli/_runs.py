@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import numpy as np
@@ -31,8 +33,9 @@ from elastic_jax import (
     run,
     stacked,
 )
-from elastic_jax._core import arguments, by_name, descriptions, files, layouts, limits, texts, units
+from elastic_jax._core import arguments, by_name, descriptions, files, layouts, limits, registry, texts, units
 from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._methods import packing
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS
@@ -68,7 +71,7 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
 
     if problem is None:
         with counting_seconds("preparing the problem"):
-            problem = problem_of(flags, num_workers, mesh)
+            problem = problem_of(flags, num_workers, mesh, [flags.algorithm])
     algorithm = by_name.call(
         partial(build, problem.oracle),
         bound,
@@ -266,8 +269,11 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
     }
 
 
-def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None) -> base.Problem:
-    """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`."""
+def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str]) -> base.Problem:
+    """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`.
+
+    Unequal shards are stored without padding if neither the problem nor one of the `variants` is a user's.
+    """
     module = problems.problem(flags.problem)
     takes = inspect.signature(module.build).parameters
     takes_any = any(each.kind is each.VAR_KEYWORD for each in takes.values())
@@ -275,8 +281,8 @@ def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None) -> bas
     if mesh is not None and "mesh" in takes:
         fixed["mesh"] = mesh
     bound = by_name.assignments(flags.problem_set, flag="--problem-set")
-    own = _loader_of(module)
-    of_data = {name: bound.pop(name) for name in getattr(own, "__kwdefaults__", None) or () if name in bound}
+    own, settable = _loader_of(module, is_needed=flags.data is not None)
+    of_data = {name: bound.pop(name) for name in settable if name in bound}
     if flags.data is not None or of_data:
         if "dataset" not in takes and not takes_any:
             hint = "; its `build` would need an argument `dataset`" * (flags.problem not in problems.names())
@@ -290,17 +296,40 @@ def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None) -> bas
         load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None)
         fixed["dataset"] = load(flags.data, flags.root, **of_data)
     if flags.problem in problems.names():
-        return by_name.call(module.build, bound, what=flags.problem, **fixed)
+        with packing.requested(all(descriptions.is_ours(algorithms.variant(name).build) for name in variants)):
+            return by_name.call(module.build, bound, what=flags.problem, **fixed)
     if takes_any:
         fixed |= {name: bound.pop(name) for name in list(bound) if name not in takes}
     return _users_problem(flags.problem, module, bound, fixed)
 
 
-def _loader_of(module: ModuleType) -> Callable[..., Any] | None:
-    """Return a problem's own `load(name, root, ...)` for --data; in a user's file, a `load` may be anything else."""
+def _loader_of(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
+    """Return a problem's own `load(name, root, ...)` for --data, and its keyword-only arguments.
+
+    In a user's file, a `load` may be anything else, such as NumPy's. If it is the user's and data are needed, a warning
+    says that it is not used.
+    """
     load = getattr(module, "load", None)
-    is_own = inspect.isfunction(load) and load.__module__ == module.__name__
-    return load if is_own and list(inspect.signature(cast(Any, load)).parameters)[1:2] == ["root"] else None
+    if not callable(load) or load is getattr(sys.modules.get("elastic_jax.data"), "load", None):
+        return None, []
+    try:
+        takes = list(inspect.signature(load).parameters.values())
+    except ValueError:  # written in C
+        takes = []
+    settable = [each.name for each in takes if each.kind is each.KEYWORD_ONLY and each.name != "root"]
+    if takes[1:] and takes[1].name == "root" and takes[1].kind is takes[1].KEYWORD_ONLY:
+        return lambda name, root, **more: load(name, root=root, **more), settable
+    is_users = getattr(load, "__name__", "") != "load" or not registry.is_installed(inspect.getmodule(load))
+    is_wrapper = is_users and takes and takes[0].kind is takes[0].VAR_POSITIONAL
+    if is_wrapper or (takes[1:] and takes[1].name == "root"):
+        return load, settable
+    if is_users and is_needed:
+        warnings.warn(
+            f"`load` of {module.__name__} is not used for --data, since its arguments are not (name, root)",
+            UserWarning,
+            stacklevel=1,
+        )
+    return None, []
 
 
 def _users_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:

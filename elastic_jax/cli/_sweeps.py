@@ -60,7 +60,7 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
     mesh = flags.mesh(num_workers)
     with counting_seconds("preparing the problem"):
-        problem = _runs.problem_of(flags, num_workers, mesh)
+        problem = _runs.problem_of(flags, num_workers, mesh, [own.algorithm for own in variants.values()])
     name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
     if flags.dry_run:

@@ -19,6 +19,7 @@ from elastic_jax.data.loading import names as names
 from elastic_jax.data.splits import check_batch_size as check_batch_size
 from elastic_jax.data.splits import partition as partition
 from elastic_jax.data.splits import shard as shard
+from elastic_jax.data.splits import without_padding as without_padding
 from elastic_jax.data.subwords import Subwords as Subwords
 from elastic_jax.data.text import Text as Text
 from elastic_jax.data.text import from_tokens as from_tokens

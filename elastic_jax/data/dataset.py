@@ -138,7 +138,7 @@ def find_file(
         return find_folder(own, root, [own], lambda folder: (folder / file).is_file()) / file
     for path in (files.expanded(name, "name"), root / name):
         if is_found(path):
-            return path
+            return files.as_input(path)
     raise FileNotFoundError(
         f"there is no file {name} here or in {root}; pass {kinds}, or {own!r}: {fetch_hint(own, root)}"
     )

@@ -251,6 +251,15 @@ class Batches(Iterator[PyTree]):
         self._next += 1
         return jax.tree.map(operator.itemgetter(self._order[self._firsts + drawn]), self._examples)
 
+    def source(self) -> tuple[Any, ...]:
+        """Return all that decides the batches: the examples, their split, the batch size and the seed."""
+        return (
+            self._examples,
+            self._order,
+            self._sizes,
+            np.frombuffer(f"{self._batch_size} {self._seed}".encode(), "u1"),
+        )
+
     def rows(self, first: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
         """Read some rows of the batches `first`, ..., `first` + s - 1; the position of the iterator stays.
 

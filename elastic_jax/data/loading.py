@@ -65,7 +65,7 @@ def _load(name: str | os.PathLike[str], folder: Path, regression: bool | None, w
         for path in (files.expanded(name, "name"), folder / name):
             if path.is_file():
                 load_path = archives.load_path if archives.is_archive(path) else libsvm.load_path
-                return load_path(path, regression=regression, test_every=5 if with_test else None)
+                return load_path(files.as_input(path), regression=regression, test_every=5 if with_test else None)
         if os.sep in str(name):
             raise FileNotFoundError(
                 f"there is no file {name} here or in {folder}; pass a file of numpy.savez or in LIBSVM format, or one "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
@@ -15,7 +16,7 @@ from elastic_jax.base import PyTree, Shards
 
 SPLITS = ("iid", "by_label", "dirichlet", "in_order")
 MOST_PADDING = 1 / 3
-"""Padding, as a fraction of the examples, above which shards are stored without it."""
+"""Padding, as a fraction of the examples, above which `without_padding` applies."""
 FEW_WORKERS = 16
 SMALL_PADDING_BYTES = 2**26
 """The shards of up to `FEW_WORKERS` workers are also padded if that takes at most so many bytes."""
@@ -43,10 +44,8 @@ def shard(
         min_size: see `partition`.
 
     Returns:
-        A `Shards` whose `examples` are [n, longest, ...], padded by repeating each shard from its start. If padding
-        would add more than a third, as in most Dirichlet splits, it is not stored, unless n <= 16 and it takes at most
-        64 MiB. Oracles and objectives then read the m examples alone, and the padded ones are made when you ask for
-        `examples`, select workers or `jax.vmap` over them.
+        A `Shards` whose `examples` are [n, longest, ...], padded by repeating each shard from its start. For very
+        unequal shards, see `without_padding`.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -79,12 +78,33 @@ def shard(
 
     padding = n * longest / num_examples - 1
     padding_bytes = padding * sum(leaf.nbytes for leaf in jax.tree.leaves(examples))
-    if padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES):
+    is_little = padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES)
+    if is_little or not packing.is_requested.get():
         return Shards(on_device(np.stack([np.resize(part, longest) for part in parts])), jax.device_put(sizes))
     firsts, owners = np.cumsum(sizes, dtype=np.int32) - sizes, np.repeat(np.arange(n, dtype=np.int32), sizes)
-    owners, rows = (np.resize(each, (n, -(-num_examples // n))) for each in (owners, np.concatenate(parts)))
-    sizes, firsts, owners = jax.device_put((sizes, firsts, owners))
-    return packing.Packed(sizes, firsts, owners, on_device(rows), (n, num_examples, longest))
+    leaves = (*jax.device_put((sizes, firsts, owners)), on_device(np.concatenate(parts)))
+    return packing.Packed((n, num_examples, longest), leaves)
+
+
+def without_padding() -> AbstractContextManager[None]:
+    """Within this context, `shard` and the problems store very unequal shards one after the other.
+
+    Padding makes a Dirichlet split over hundreds of workers 3 to 13 times as large. Without it, oracles and objectives
+    read the m examples alone, and give the same results. `shards.examples` pads them on demand. The leaves of such
+    shards are [m, ...], so map over `base.Shards(*shards)` to select or change the examples of single workers.
+
+    Padding is kept if it adds at most a third, or if n <= 16 and it takes at most 64 MiB.
+
+    Example:
+        >>> import jax, numpy as np
+        >>> from elastic_jax import data
+        >>> labels = np.arange(1000) % 10
+        >>> with data.without_padding():
+        ...     shards = data.shard(labels, num_workers=50, split="dirichlet", labels=labels, alpha=0.1)
+        >>> jax.tree.leaves(shards)[-1].shape
+        (1000,)
+    """
+    return packing.requested()
 
 
 def partition(

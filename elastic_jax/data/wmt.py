@@ -17,6 +17,7 @@ from typing import NamedTuple
 from xml.etree import ElementTree
 
 from elastic_jax._core import files, texts
+from elastic_jax._core.files import as_input
 from elastic_jax.data.help_pages import Pair
 from elastic_jax.data.pairs import Split
 
@@ -128,8 +129,8 @@ def _is_for_training(files: Files, folder: Path) -> bool:
 def _pairs(files: Files) -> list[Pair]:
     """Return the sentences in the same position of two files, or the sentences of one file with their references."""
     if files.source == files.target:
-        return [Pair(files.name, *sides) for sides in _referenced(files.source) if all(sides)]
-    sources, targets = (_sentences(path) for path in (files.source, files.target))
+        return [Pair(files.name, *sides) for sides in _referenced(as_input(files.source)) if all(sides)]
+    sources, targets = (_sentences(as_input(path)) for path in (files.source, files.target))
     if len(sources) != len(targets):
         raise ValueError(
             f"{files.source} has {len(sources)} sentences and {files.target} {len(targets)}; they must have the same "

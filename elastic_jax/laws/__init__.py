@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import jax
 import jax.numpy as jnp
@@ -26,6 +27,7 @@ from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
 from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._core.tracing import REFUSALS, usual_keys
 from elastic_jax._methods import cuts, view_gaps
 from elastic_jax.laws import cost, dependence, quick_keys, runs, settings, traffic
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module
@@ -87,12 +89,29 @@ def findings(
             yield _finding(law_sgd_limit, case)
 
 
+_NEED_USUAL_KEYS: WeakSet[Case] = WeakSet()
+
+
+def _judge(law: Callable[[Case], Any], case: Case) -> None:
+    """Apply a law. Once a case has refused quick keys, all its laws get JAX's own, since they share its run."""
+    if case not in _NEED_USUAL_KEYS:
+        try:
+            law(case)
+            return
+        except REFUSALS as error:
+            if "quick" not in str(error):
+                raise
+        _NEED_USUAL_KEYS.add(case)
+    with usual_keys(True):
+        law(case)
+
+
 def _finding(law: Callable[[Case], Any], case: Case, refusal: str | None = None) -> Finding:
     verdict, reason = HOLDS, ""
     try:
         if refusal is not None:
             raise DoesNotApply(refusal)
-        law(case)
+        _judge(law, case)
     except DoesNotApply as error:
         verdict, reason = UNMET, str(error)
     except AssertionError as error:
@@ -278,12 +297,12 @@ def law_bytes(case: Case) -> None:
 
 def law_sgd_limit(case: Case) -> None:
     """At its limit, the variant equals synchronous SGD, step by step, in all settings."""
-    expected = _synchronous_sgd(case.num_workers)
+    expected = _synchronous_sgd(case.num_workers, usual_keys.value)
     runs.agree(runs.run(case).params[:, 1:], expected, "the limit is not synchronous SGD", axes="setting step")
 
 
 @functools.cache
-def _synchronous_sgd(num_workers: int) -> np.ndarray:
+def _synchronous_sgd(num_workers: int, _kind_of_keys: bool) -> np.ndarray:
     """Return x_1, ..., x_T of an independent synchronous SGD: [b, T, d] for the batch of `run`."""
     keys, data = runs.batch_of(num_workers)
     workers = jnp.arange(num_workers, dtype=jnp.int32)

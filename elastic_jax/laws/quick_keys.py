@@ -13,11 +13,12 @@ import jax
 import jax.numpy as jnp
 
 from elastic_jax._core.jax_internals import define_prng_impl
+from elastic_jax._core.tracing import usual_keys
 
 
 def quick_key(seed: Any) -> jax.Array:
-    """Return `jax.random.key(seed)` for this generator."""
-    return jax.random.key(seed, impl=quick_keys())
+    """Return `jax.random.key(seed)` for this generator; for JAX's own if the code that is checked needs that."""
+    return jax.random.key(seed, impl="threefry2x32" if usual_keys.value else quick_keys())
 
 
 @functools.cache

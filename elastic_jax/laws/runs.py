@@ -13,6 +13,7 @@ from jax import lax
 
 from elastic_jax import base
 from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._core.tracing import usual_keys
 from elastic_jax.laws import settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.quick_keys import quick_key
@@ -63,9 +64,13 @@ def _step(algorithm: base.Algorithm, state: Any, t: jax.Array, keys: jax.Array, 
     return state, (settings.flatten(algorithm.global_params(state)), info)
 
 
-@functools.cache
 def batch_of(num_workers: int) -> tuple[jax.Array, settings.Setting]:
     """Return the keys key[b, 2] and data [b, n, ...] of the batch."""
+    return _batch_of(num_workers, usual_keys.value)
+
+
+@functools.cache
+def _batch_of(num_workers: int, _kind_of_keys: bool) -> tuple[jax.Array, settings.Setting]:
     quadratics = settings.quadratics(num_workers)
     bounded = [setting for _, setting, _ in settings.bounded(num_workers) for _ in range(NUM_SEEDS)]
     batch = [settings.roll_call(num_workers), quadratics, quadratics, *bounded]

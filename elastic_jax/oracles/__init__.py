@@ -226,6 +226,18 @@ def _traced(oracle: Any, params: Params, data: PyTree) -> forward_pass.Pass | No
     return forward_pass.trace(loss, params, _batch(oracle, data), takes_key=oracle.keywords["takes_key"])
 
 
+def _users_loss(oracle: Any, params: Params, data: PyTree) -> Any:
+    """Return the jaxpr of the user's loss in an oracle from `from_loss`; None if there is none, or it fails."""
+    of_loss = _of_loss(oracle)
+    if of_loss is None or descriptions.is_ours(loss := of_loss.keywords["loss"]):
+        return None
+    key = [jax.eval_shape(jax.random.key, 0)] * oracle.keywords["takes_key"]
+    try:
+        return jax.make_jaxpr(loss)(params, _batch(oracle, data), *key)
+    except Exception:  # a wrapped step may give it other data
+        return None
+
+
 def batch_size(oracle: Oracle) -> int | None:
     """Return the number of examples in a worker's mini-batch; None if the oracle does not draw any."""
     return oracle.keywords["batch_size"] if _is_ours(oracle) else None

@@ -6,6 +6,9 @@ no data are moved.
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -36,7 +39,9 @@ def draw(
         workers = None
     if batch_size is None:
         data = packing.padded(data) if workers is None else data
-        batches = data if workers is None else jax.tree.map(lambda leaf: _rows(leaf, workers), data)
+        batches = (
+            data if workers is None else jax.tree.map(partial(_rows, workers=workers), data, is_leaf=packing.is_packed)
+        )
         return (batches, keys) if takes_key else (batches,)
     shards = _check_shards(data, batch_size)
     key_pairs = jax.vmap(jax.random.split)(keys) if takes_key else None
@@ -46,11 +51,11 @@ def draw(
         keys_batch, sizes
     )
     if isinstance(shards, packing.Packed):
-        firsts, (n, c) = shards.firsts, shards.folded_owners.shape
+        firsts = shards.firsts
         if workers is not None:  # one that is out of range begins after the end
-            firsts = jnp.asarray(firsts).at[workers].get(mode="fill", fill_value=n * c)
-        places = divmod(firsts[:, None] + chosen, c)
-        batches = jax.tree.map(lambda leaf: jnp.asarray(leaf).at[places].get(mode="fill"), shards.folded)
+            firsts = jnp.asarray(firsts).at[workers].get(mode="fill", fill_value=shards.shape[1])
+        places = firsts[:, None] + chosen
+        batches = jax.tree.map(lambda leaf: jnp.asarray(leaf).at[places].get(mode="fill"), shards.pool)
     else:
         batches = jax.tree.map(lambda leaf: _examples(leaf, workers, chosen), shards.examples)
     return (batches,) if key_pairs is None else (batches, key_pairs[:, 1])
@@ -84,8 +89,10 @@ def count_workers(data: PyTree) -> int | None:
     return rows.pop()[0] if rows else None
 
 
-def _rows(leaf: Array, workers: Array) -> Array:
+def _rows(leaf: Any, workers: Array) -> Any:
     """Return leaf[workers]; a worker that is out of range reads NaN."""
+    if isinstance(leaf, packing.Packed):
+        return leaf.select(_rows(leaf.firsts, workers), _rows(leaf.sizes, workers))
     return leaf.at[workers].get(mode="fill")
 
 

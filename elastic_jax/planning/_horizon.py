@@ -47,7 +47,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
         ValueError: it is past a limit of this module.
     """
     n, how = algorithm.num_workers, algorithm.communication
-    numbers = list(_numbers({**base.hyper_parameters(algorithm), **call_of(algorithm.step)}))
+    numbers = list(_numbers({**base.hyper_parameters(algorithm), **algorithm.asked}))
     check_workers(name, algorithm, n)
     periods = {label: value for label, own, value in numbers if own.endswith("period") and isinstance(value, int)}
     traces = {label: len(value) for label, own, value in numbers if own == "recorded"}

@@ -18,6 +18,7 @@ from jax import Array, lax
 
 from elastic_jax import base, keys, metrics
 from elastic_jax._core import jax_internals
+from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._methods import timing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.clocks import Clock
@@ -178,6 +179,7 @@ def _cpu() -> Any:
         return None
 
 
+@or_usual_keys
 def _compiled(
     name: str, algorithm: Algorithm, cases: Sequence[Case], shapes: Params
 ) -> tuple[Callable[[int], _Sums], bool]:

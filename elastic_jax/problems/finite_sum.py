@@ -74,7 +74,7 @@ def moments(problem: Problem, params: Params) -> Moments:
     """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
     batch_size = oracles.batch_size(problem.oracle) or math.inf  # full gradients have no variance
     if isinstance(problem.data, Packed):
-        grads = _grads(problem, params, problem.data.unfolded(problem.data.folded))
+        grads = _grads(problem, params, problem.data.pool)
         return _moments_of_pool(grads, problem.data, batch_size)
     grads, sizes = enumerate_grads(problem, params), problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
@@ -109,7 +109,7 @@ def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
         return loss(params, jax.tree.map(lambda leaf: leaf[None], example))
 
     if isinstance(shards, Packed):
-        return _means.of_workers(shards.unfolded(jax.vmap(jax.vmap(of_example))(shards.folded)), shards)
+        return _means.of_workers(jax.vmap(of_example)(shards.pool), shards)
     losses = jax.vmap(jax.vmap(of_example))(shards.examples)
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
@@ -252,7 +252,7 @@ def with_ones(found: Examples) -> Examples:
 def shard_features(shards: Shards) -> list[np.ndarray]:
     """Return the features of every worker without padding, float64[m_i, d]; they are the first leaf of the examples."""
     if isinstance(shards, Packed):
-        pool = shards.unfolded(np.asarray(jax.tree.leaves(shards.folded)[0], np.float64))
+        pool = np.asarray(jax.tree.leaves(shards.pool)[0], np.float64)
         return np.split(pool, np.asarray(shards.firsts)[1:])
     features = np.asarray(jax.tree.leaves(shards.examples)[0], np.float64)
     return [rows[:size] for rows, size in zip(features, np.asarray(shards.sizes), strict=True)]

@@ -16,9 +16,11 @@ from jax import Array
 from elastic_jax import keys, stacked
 from elastic_jax._core import limits
 from elastic_jax._core.jax_internals import Tracer
+from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax.base import Params, PyTree
 
 
+@or_usual_keys
 def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> Params:
     """Return the initial parameters of `module`, for inputs of these shapes and dtypes."""
     key = keys.unrolled(key, for_init=True)

@@ -28,6 +28,7 @@ from flax import linen as nn
 from jax import Array, lax
 
 from elastic_jax import keys, stacked
+from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import forward_pass
 from elastic_jax.problems import flax_modules
@@ -130,6 +131,7 @@ def _traced(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list
     return _trace_once(module, inputs)
 
 
+@or_usual_keys
 def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
     wrong_settings = []
 

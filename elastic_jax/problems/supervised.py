@@ -367,10 +367,12 @@ def _objective(
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
     measure = partial(_differentiable, measure=measure)
-    examples = shards.folded if isinstance(shards, packing.Packed) else shards.examples
+    examples = (
+        jax.tree.map(lambda leaf: leaf[None], shards.pool) if isinstance(shards, packing.Packed) else shards.examples
+    )
     losses = _values(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)["loss"]
     if isinstance(shards, packing.Packed):
-        return _means.of_workers(shards.unfolded(losses), shards)
+        return _means.of_workers(jax.tree.map(lambda leaf: leaf[0], losses), shards)
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
         of_workers = _means.of_values(losses, is_real)

@@ -80,7 +80,7 @@ def plan(
     if strategy == "vmap":
         whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
     held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
-    name, on_mesh = base.module_of(described or program.algorithm).__name__.rpartition(".")[2], None
+    name, on_mesh = (described or program.algorithm).name, None
     if (mesh := program.mesh) is not None:
         alike = name, mesh, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
         if alike not in recorder.known:

@@ -1,7 +1,8 @@
 """The folder of a run: its recorded configuration, and the check that a restart uses the same one.
 
 RUN_DIR/config.json     "format"; the settings that determine the results ("run"); the versions and machine they were
-                        computed with ("environment", and "earlier_environments" if the run was resumed elsewhere)
+                        computed with ("environment", and "earlier_environments" if the run was resumed elsewhere);
+                        "checksums" of its functions, see `_changes`
 RUN_DIR/metrics.csv     the measurements, see `_history`
 RUN_DIR/checkpoints/    see `_checkpoints`
 RUN_DIR/lock            held by the process that writes to the folder
@@ -24,10 +25,9 @@ import re
 import sys
 import tempfile
 import warnings
-import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -39,13 +39,15 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, processes
-from elastic_jax._core import captured, checksums, descriptions, moved
-from elastic_jax._core.descriptions import as_record, checksum
-from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal, jit_fast_compile
+from elastic_jax._core import captured, checksums, descriptions, files, moved
+from elastic_jax._core.descriptions import as_record
+from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._methods import packing
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric
+from elastic_jax.run import _changes
+from elastic_jax.run._changes import are_comparable, of_function
 
 FORMAT = 2
 CONFIG = "config.json"
@@ -198,12 +200,15 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     records = config if isinstance(config, Records) else Plain(config)
     path = folder / CONFIG
     environment = {"commit": provenance.commit(), "machine": provenance.machine(), "versions": provenance.versions()}
-    if files := _users_files(records.config):
-        environment["files"] = files
+    if own := _users_files(records.config):
+        environment["files"] = own
     record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
-    stored = read_config(path)
+    stored, sums = read_config(path), records.checksums if isinstance(records, Records) else {}
+    old_sums = {} if stored is None else stored.get("checksums", {})
+    record["checksums"] = _changes.kept(old_sums, sums)
     if stored is not None:
         _check_same(folder, stored, record, records)
+        _check_unchanged(folder, _changes.between(old_sums, sums), stored["environment"], environment)
         earlier = stored.get("earlier_environments", [])
         if stored["environment"] != environment:
             earlier = [*earlier, stored["environment"]]
@@ -218,17 +223,28 @@ def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
     given = [str(config.get(flag)) for flag in ("algorithm", "problem")]
     modules = [sys.modules.get(Path(name).stem if name.endswith(".py") else name) for name in given if "." in name]
     paths = [Path(file) for module in modules if (file := getattr(module, "__file__", None))]
-    return {path.name: f"crc32 {zlib.crc32(path.read_bytes()):08x}" for path in paths if path.is_file()}
+    return {path.name: files.checksum(path) for path in paths if path.is_file()}
+
+
+def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Records | Plain) -> list[str]:
+    """Return the differences between a stored configuration and `run`, which is the record of `records`."""
+    old, new, number = stored["run"], _plain(run), stored.get("format", 1)
+    if isinstance(records, Records):
+        old, new = map(_compared, (old, new)) if "asked" in old else _of_earlier_versions(old, new, number, records)
+    old, new = (_stripped(_without(each, MAY_CHANGE), {"mesh"}) for each in (old, new))
+    if not list(differences(old, new)):
+        return []
+    return _first_of_each(differences(old, new, defaults=_plain(records.defaults(number))))
 
 
 def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain) -> None:
-    old, new, number = stored["run"], _plain(record["run"]), stored.get("format", 1)
-    if isinstance(records, Records):
-        old, new = map(_compared, (old, new)) if "asked" in old else _of_earlier_versions(old, new, number, records)
-    old, new = (_stripped(_without(run, MAY_CHANGE), {"mesh"}) for run in (old, new))
-    if not list(differences(old, new)):
-        return
-    listed = _first_of_each(differences(old, new, defaults=_plain(records.defaults(number))))
+    listed = _differences(stored, record["run"], records)
+    if listed and "checksums" not in stored and isinstance(records, Records):
+        # earlier versions knew an algorithm only by its functions, which the user may have wrapped
+        bare = records.algorithm._replace(variant=None, arguments=descriptions.Arguments())
+        for algorithm in (bare._replace(asked=descriptions.Arguments()), bare):
+            earlier = records._replace(algorithm=algorithm)
+            listed = min(listed, _differences(stored, earlier.whole(FORMAT), earlier), key=len)
     if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, listed)):
         if listed:
             raise ConfigMismatch(
@@ -239,6 +255,23 @@ def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, An
         warnings.warn(
             f"{folder} was started on another machine or with other versions, and these arrays are not bit for bit the "
             "same as then; make sure that only rounding differs:\n  " + "\n  ".join(listed),
+            UserWarning,
+            stacklevel=3,
+        )
+
+
+def _check_unchanged(folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
+    """Refuse other data. Warn of other functions, since they may compute the same in another way."""
+    if _changes.BATCHES in changed and _rounds_alike(old, new):
+        raise ConfigMismatch(
+            f"{folder} holds a run with other data: {_changes.BATCHES} differ; use another folder, or the old data"
+        )
+    if changed:
+        is_same = all(old.get(name) == new[name] for name in ("commit", "machine", "versions"))
+        warnings.warn(
+            f"these have changed since the run in {folder} began: {'; '.join(changed)}. Its results are kept; if it "
+            "now computes something else, delete that folder or use another one"
+            + ("" if is_same else ". The cause may also be the other machine, or other versions"),
             UserWarning,
             stacklevel=3,
         )
@@ -315,9 +348,9 @@ def _plain(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
     """Warn if a run resumes with edited files; or with other package versions or devices, since rounding may differ."""
-    files = old["environment"].get("files", {})
+    own = old["environment"].get("files", {})
     for name, text in new["environment"].get("files", {}).items():
-        if files.get(name, text) != text:
+        if own.get(name, text) != text:
             warnings.warn(
                 f"{name} has been edited since it was used for {folder}, whose results are kept; if it computes "
                 "something else, delete that folder or give another --run-dir",
@@ -333,7 +366,7 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
     if changed:
         warnings.warn(
             f"{folder} continues with other versions or devices than before, so that rounding may differ: "
-            f"{', '.join(changed)}",
+            f"{', '.join(changed)}. So a change inside one of your functions may go unnoticed",
             UserWarning,
             stacklevel=3,
         )
@@ -374,6 +407,8 @@ class Records(NamedTuple):
     """Default values for keys of `config` that earlier records may not have."""
     settings: Mapping[str, Any]
     """All other settings that determine the results; the same in all formats."""
+    checksums: Mapping[str, str]
+    """Of what the settings cannot show, see `_changes`."""
 
     def compared(self, number: int) -> dict[str, Any]:
         """Return, in the given format, the settings that must not change when a run is resumed."""
@@ -428,10 +463,11 @@ def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
 
 def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
     """Do the same; for a user's variant, whose `build` can be edited, all that is bound counts as an argument."""
-    _, asked = getattr(algorithm.step, "made_by", ("", {}))
-    known = {"num_workers": algorithm.num_workers, **base.hyper_parameters(algorithm), **asked}
+    bound, told = base.hyper_parameters(algorithm), algorithm.arguments
+    later = {name: value for name, value in bound.items() if told and (name not in told or value is not told[name])}
+    known = {"num_workers": algorithm.num_workers, **bound, **algorithm.asked, **later}
     if (names := _names_in_build(algorithm)) and names <= known.keys():
-        known = {name: value for name, value in known.items() if name in names}
+        known = {name: value for name, value in known.items() if name in names or name in later}
     return _arguments(algorithm, known, partial(_by_call, responses=responses))
 
 
@@ -445,7 +481,7 @@ def _names_in_build(algorithm: Algorithm) -> set[str]:
 def _arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
     is_plain_sgd = isinstance(values.get("step_size"), float)
     kept = {name: value for name, value in values.items() if not (is_plain_sgd and name == "optimizer")}
-    return {"variant": base.module_of(algorithm).__name__.rpartition(".")[2], **as_record(kept, describe)}
+    return {"variant": algorithm.name, **as_record(kept, describe)}
 
 
 def _by_call(value: Any, *, responses: Describe | None) -> Any:
@@ -726,76 +762,3 @@ def _defaults_of(part: Any) -> dict[str, Any]:
 
 def _shown(values: Mapping[str, Any], name: str) -> str:
     return json.dumps(values[name]) if name in values else "(absent)"
-
-
-# Checksums of what a function computes, which distinguish functions of the same name.
-#
-# They cover the operations that JAX traces, with all constants, so a changed number is noticed wherever it is used.
-# They also change if the same mathematics is written differently, or traced by another version of JAX or optax.
-
-IGNORED = re.compile("mesh|sharding|layout|^name$")
-"""Parameters of operations that do not affect the values: where something is computed, or how a function is called."""
-VERSIONS = ("jax", "optax")
-"""Packages that decide which operations are traced."""
-SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
-"""Files of this library that decide which operations are traced."""
-
-
-def of_function(function: Callable[..., Any], *arguments: Any) -> str:
-    """Return the CRC-32 of a function's operations, and the versions within which it can be compared.
-
-    Args:
-        function: only traced, not run.
-        *arguments: of the function; `jax.ShapeDtypeStruct`s are enough.
-    """
-    with jax.disable_jit(False):  # also while the user debugs with JIT disabled
-        text = "\n".join(_lines(jax.make_jaxpr(function)(*arguments)))
-    versions = {name: provenance.versions()[name] for name in VERSIONS} | {"elastic_jax.optimizers": _own_checksum()}
-    compatible_with = ", ".join(f"{name} {version}" for name, version in versions.items())
-    return f"crc32 {zlib.crc32(text.encode()):08x} with {compatible_with}"
-
-
-@cache
-def _own_checksum() -> str:
-    """Return the CRC-32 of `SOURCES`, which may change between two commits of the same version."""
-    folder = Path(__file__).parents[1]
-    return f"{zlib.crc32(b''.join((folder / name).read_bytes() for name in SOURCES)):08x}"
-
-
-def are_comparable(old: str, new: str) -> bool:
-    """Return whether two checksums of `of_function` were made with the same versions."""
-    return old.partition(" with ")[2] == new.partition(" with ")[2]
-
-
-def _lines(program: Any) -> Iterator[str]:
-    """Yield the operations of a program in order, nested ones included; variables are numbered by first use."""
-    jaxpr, constants = (program.jaxpr, program.consts) if isinstance(program, ClosedJaxpr) else (program, ())
-    numbers: dict[Any, int] = {}
-
-    def name(value: Any) -> str:
-        return _value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
-
-    yield f"{[name(value) for value in jaxpr.invars]} {[name(value) for value in jaxpr.constvars]}"
-    yield from map(_value, constants)
-    for equation in jaxpr.eqns:
-        yield f"{equation.primitive} {[name(value) for value in equation.invars]}"
-        for key, value in sorted(equation.params.items()):
-            if not IGNORED.search(key):
-                yield key
-                yield from _parameter(value)
-        yield str([f"{name(value)} {value.aval}" for value in equation.outvars])
-    yield str([name(value) for value in jaxpr.outvars])
-
-
-def _parameter(value: Any) -> Iterator[str]:
-    if isinstance(value, ClosedJaxpr | Jaxpr):
-        yield from _lines(value)
-    elif isinstance(value, tuple | list):
-        for item in value:
-            yield from _parameter(item)
-    else:
-        yield re.sub(" at 0x[0-9a-f]+", "", _value(value))
-
-
-def _value(value: Any) -> str:
-    return checksum(value) if isinstance(value, np.ndarray | np.generic | jax.Array) else repr(value)

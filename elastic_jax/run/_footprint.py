@@ -14,6 +14,7 @@ from jax.stages import Compiled
 from elastic_jax import base, devices, keys, oracles, stacked
 from elastic_jax._core import arguments, collectives, layouts, units
 from elastic_jax._core.jax_internals import for_large_arrays
+from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._methods import packing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -85,7 +86,7 @@ def footprint(
         devices.check_divisible("num_workers", algorithm.num_workers, devices.check_mesh("mesh", mesh))
     data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
-    state = jax.eval_shape(algorithm.init, keys.unrolled(jax.random.key(0)), params)
+    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
     options = for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state)))
     loop = compile_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics), options=options)
     text, buffers = loop.as_text(), loop.memory_analysis()
@@ -103,6 +104,7 @@ def footprint(
     )
 
 
+@or_usual_keys
 def compile_loop(
     algorithm: Algorithm,
     params: Params,

@@ -19,9 +19,10 @@ from jax.sharding import Mesh
 
 from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
+from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax.base import Algorithm, Params, PyTree
-from elastic_jax.metrics import Metric
-from elastic_jax.run import _dry_runs, _folder, _gathering, _old_rules, _program, _reading, _seeds
+from elastic_jax.metrics import Metric, Running
+from elastic_jax.run import _changes, _dry_runs, _folder, _gathering, _old_rules, _program, _reading, _seeds
 from elastic_jax.run._checkpoints import Checkpoints
 from elastic_jax.run._folder import Records
 from elastic_jax.run._footprint import share
@@ -125,7 +126,7 @@ def launch(
         sizes |= {"described": described, "point": points[0] if points else None}
         sizes["keeps_params"] = not options.donate_params
         return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
-    with _opened(layout, described or ruled, params, options, rules) as checkpoints:
+    with _opened(layout, described or ruled, params, points, options, rules) as checkpoints:
         loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
@@ -187,9 +188,9 @@ def _lay_out(
     check_memory: Callable[..., None],
 ) -> Layout:
     """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
-    key, mesh, folder, check = keys.unrolled(options.key), options.mesh, options.run_dir, options.check
+    mesh, folder, check = options.mesh, options.run_dir, options.check
     start = (points[0], params) if points else params
-    state = jax.eval_shape(algorithm.init, _init_key(key), start)
+    key, state = _first_state(algorithm, options.key, start)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
     if mesh is None and options.seed_strategy != "vmap" and not is_small:  # small steps cost less than communication
         mesh = processes.get_default_mesh(algorithm.num_workers)
@@ -209,6 +210,11 @@ def _lay_out(
     lanes = num_lanes or 1
     state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
     check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
+    is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
+    measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
+    program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
+    key, state, given = _first_step(program, options.key, start, feed.data)
+
     strategy, shared = None if num_lanes is None else options.seed_strategy, None
     if strategy == "auto":  # checkpoints of the two strategies differ
         strategy = "loop" if mesh is not None else _stored_strategy(folder) or "auto"
@@ -216,11 +222,6 @@ def _lay_out(
         sizes: dict[str, Any] = {"seeds": options.seeds, "share_schedule": options.share_schedule}
         best, shared = _seeds.plan(algorithm, key, start, feed.data, num_points=len(points), **sizes)
         strategy = best if strategy == "auto" else strategy
-
-    is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
-    measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
-    program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
-    given = _dry_runs.shapes(program, key, state, feed.data)
     gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
     num_devices = 1 if mesh is None else mesh.size
     check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
@@ -228,6 +229,25 @@ def _lay_out(
         buffers = jax.eval_shape(partial(_program.make, program.metrics, given.values))
         check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
     return Layout(program, feed, key, state, given, num_lanes, strategy, folder, shared if strategy == "vmap" else None)
+
+
+@or_usual_keys
+def _first_state(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array, PyTree]:
+    """Return the key in the fastest form that `init` takes, and the shapes of the state."""
+    key = keys.unrolled(key)
+    return key, jax.eval_shape(algorithm.init, _init_key(key), start)
+
+
+@or_usual_keys
+def _first_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
+    """Return the same for `init`, the step and all metrics, and the shapes of what the step gives."""
+    key = keys.unrolled(key)
+    state = jax.eval_shape(program.algorithm.init, _init_key(key), start)
+    given = _dry_runs.shapes(program, key, state, data)
+    for _, metric in program.metrics:
+        if isinstance(metric.measure, Running) and not descriptions.is_plain_call(metric):
+            _program.traced_value(program, metric, key, state, data)
+    return key, state, given
 
 
 def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
@@ -257,8 +277,8 @@ def _check_memory(
 
 def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
     """Return the number of workers, and the larger integers among the arguments of `build`, its parts and problem."""
-    asked: dict[str, Any] = getattr(algorithm.step, "made_by", ("", {}))[1]
-    given = {name: value for name, value in (asked | base.hyper_parameters(algorithm)).items() if name != "oracle"}
+    given = {**algorithm.asked, **base.hyper_parameters(algorithm)}
+    given.pop("oracle", None)
     of_problem: dict[str, Any] = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
     given |= {name: value for name, value in of_problem.items() if name not in (*given, "seed")}
     names: dict[int, str] = {}  # a value is passed on under several names, of which the first is the user's
@@ -271,7 +291,12 @@ def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
 
 @contextmanager
 def _opened(
-    layout: Layout, described: Algorithm, params: Params, options: Options, rules: Mapping[str, Any]
+    layout: Layout,
+    described: Algorithm,
+    params: Params,
+    points: Sequence[PyTree],
+    options: Options,
+    rules: Mapping[str, Any],
 ) -> Iterator[Checkpoints | None]:
     """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
     folder, program, feed, mesh = layout.folder, layout.program, layout.feed, layout.program.mesh
@@ -294,7 +319,11 @@ def _opened(
         "num_steps": options.num_steps,
         **({_folder.OLD_RULES: rules} if rules else {}),
     }
-    records = Records(described, program.metrics, params, options.config, options.config_defaults, settings)
+    sums = _changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
+    if processes.writes(mesh):
+        start = (points[0], params) if points else params
+        sums |= _changes.of_functions(program, described, (_init_key(layout.key), start), layout.key, params, feed.data)
+    records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, sums)
     with (
         together(mesh, folder),
         _folder.opened(folder, records, mesh),

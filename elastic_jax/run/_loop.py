@@ -56,11 +56,11 @@ class Feed:
         """
         self._mesh = mesh
         self.is_host_fed = is_host_fed(data)
-        self._batches: Iterator[PyTree] = iter(data) if self.is_host_fed else iter(())
+        self.batches: Iterator[PyTree] = iter(data) if self.is_host_fed else iter(())
         self._num_given = 0
-        has_state = all(callable(getattr(self._batches, name, None)) for name in ("get_state", "set_state"))
-        self._stateful: Any = self._batches if has_state else None
-        self.has_rows = type(self._batches) is Batches
+        has_state = all(callable(getattr(self.batches, name, None)) for name in ("get_state", "set_state"))
+        self._stateful: Any = self.batches if has_state else None
+        self.has_rows = type(self.batches) is Batches
         """True if single rows of any batch can be read."""
         self._state_before: Any = None
         """State of the iterator before it returned the batch in `data`."""
@@ -83,7 +83,7 @@ class Feed:
             if self._stateful is not None:
                 self._state_before = self._stateful.get_state()
             try:
-                batch = next(self._batches)
+                batch = next(self.batches)
             except StopIteration:
                 raise ValueError(
                     f"data ended after {self._num_given} batches; it must have one for each step"

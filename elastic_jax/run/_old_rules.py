@@ -18,7 +18,7 @@ from jax import Array
 from elastic_jax import base
 from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params
-from elastic_jax.run import _folder
+from elastic_jax.run import _changes, _folder
 
 
 def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
@@ -27,7 +27,7 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
         return {}
     corrected = getattr(base.module_of(algorithm), "CORRECTED", {})
     stored = _folder.read_config(folder / _folder.CONFIG) if corrected else None
-    if stored is None:
+    if stored is None or stored["run"].get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
         return {}
     record, kept = stored["run"], stored["run"].get(_folder.OLD_RULES, {})
     arguments = {*record.get("arguments", {}), *record.get("asked", {}).get("arguments", {})}
@@ -36,12 +36,14 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
 
 def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     """Return the algorithm with these arguments, wherever its functions have them bound."""
-    if not rules:
+    if not rules or not isinstance(algorithm.step, partial):  # the stored run is then refused
         return algorithm
     init, step, bound = (_bound(each, rules) for each in (algorithm.init, algorithm.step, algorithm.consistency_bound))
-    if call := getattr(algorithm.step, "made_by", None):
-        step = descriptions.remember(step, call[0], {name: rules.get(name, old) for name, old in call[1].items()})
-    return algorithm._replace(init=init, step=step, consistency_bound=bound)
+    ruled = algorithm._replace(init=init, step=step, consistency_bound=bound)
+    return ruled._replace(
+        arguments=descriptions.Arguments(base.hyper_parameters(ruled)),
+        asked=descriptions.Arguments({name: rules.get(name, old) for name, old in algorithm.asked.items()}),
+    )
 
 
 def _bound(function: Any, rules: Mapping[str, Any]) -> Any:
@@ -56,7 +58,7 @@ def _bound(function: Any, rules: Mapping[str, Any]) -> Any:
 
 def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any) -> None:
     """Warn if the rules of the stored run are not those of `algorithm`, unless both give the same program."""
-    bound = base.hyper_parameters(algorithm) | getattr(algorithm.step, "made_by", ("", {}))[1]
+    bound = base.hyper_parameters(algorithm) | dict(algorithm.asked)
     for name, value in rules.items():
         if bound[name] != value and not _are_same(algorithm, applied(algorithm, {name: value}), params, data):
             warnings.warn(
@@ -73,7 +75,7 @@ def _are_same(one: Algorithm, other: Algorithm, params: Params, data: Any) -> bo
 
     try:
         programs = {
-            _folder.of_function(partial(first_step, each), jax.random.key(0), params, data) for each in (one, other)
+            _changes.of_function(partial(first_step, each), jax.random.key(0), params, data) for each in (one, other)
         }
     except (TypeError, ValueError):  # such as the data of a loader, which cannot be traced
         return False

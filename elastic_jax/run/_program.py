@@ -269,6 +269,13 @@ def measured_step(program: Program, keys: Array, state: PyTree, data: PyTree) ->
     return Shapes(info.losses, info.workers, values)
 
 
+def traced_value(program: Program, metric: Metric, keys: Array, state: PyTree, data: PyTree) -> Any:
+    """Return the jaxpr of what a metric of one run measures or carries after the first step."""
+    t = jax.ShapeDtypeStruct((), jnp.int32)
+    new_state, info = jax.eval_shape(traced_once(program.algorithm), keys, state, data)
+    return jax.make_jaxpr(partial(_value_of_one, program.algorithm, metric))(t, data, keys, state, new_state, info)
+
+
 def _value(
     program: Program,
     metric: Metric,

@@ -19,6 +19,7 @@ from jax import Array, lax
 from elastic_jax import clocks, keys, stacked
 from elastic_jax._core import arguments, descriptions, layouts, limits, traces
 from elastic_jax._core.arrays import native
+from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax.base import PyTree, Stacked
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -792,6 +793,7 @@ COLUMNS = ("seconds", "worker")
 READ = "read"
 
 
+@or_usual_keys
 def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: float = 0.0) -> Round:
     """Record the rounds of a schedule as a table: leaves [T, ...], NumPy arrays. This needs no parameters.
 

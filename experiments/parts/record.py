@@ -7,10 +7,12 @@ piece. A piece is written completely or not at all.
 from __future__ import annotations
 
 import json
+import os
 import time
 import warnings
 import zipfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, fields, replace
 from functools import partial
 from pathlib import Path
@@ -23,6 +25,7 @@ from elastic_jax._core import files
 from elastic_jax.run._folder import write_atomically
 
 CONFIG = "config.json"
+INPUTS = "inputs.json"
 PIECES = "pieces"
 SECONDS = "_seconds"
 FORMERLY = "formerly"
@@ -75,6 +78,34 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
     (run_dir / PIECES).mkdir(parents=True, exist_ok=True)
     write_atomically(path, json.dumps(described, indent=2) + "\n")
     return config
+
+
+@contextmanager
+def watching_inputs(run_dir: Path) -> Iterator[None]:
+    """Warn if a file that an earlier start has read has changed; record the user's files that are read within."""
+    path = run_dir / INPUTS
+    try:
+        sums: dict[str, str] = dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
+    except (ValueError, TypeError) as error:
+        raise ValueError(f"{path} is damaged ({error}); remove it, and it is written again") from error
+    for name, old in sums.items():
+        if os.path.isfile(name) and files.checksum(Path(name)) != old:
+            warnings.warn(
+                f"{name} has changed since it was used for {run_dir}, whose results are kept; for those of the new "
+                "content, give another --run-dir",
+                stacklevel=3,
+            )
+
+    def note(read: Path) -> None:
+        if str(read) not in sums:
+            sums[str(read)] = files.checksum(read)
+            write_atomically(path, json.dumps(sums, indent=2) + "\n")
+
+    token = files.on_input.set(note)
+    try:
+        yield
+    finally:
+        files.on_input.reset(token)
 
 
 def _described(config: Any, size: str) -> Any:

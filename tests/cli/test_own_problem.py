@@ -8,6 +8,10 @@ import numpy as np
 import pytest
 from commands import exit_status
 
+from elastic_jax._core import registry
+from elastic_jax.cli import _runs
+from elastic_jax.cli.train import Train
+
 LINE = """
 import numpy as np
 from numpy import load  # not a loader for --data
@@ -144,3 +148,61 @@ def test_a_problem_is_not_taken_for_a_variant(capsys):
     assert "if it makes a problem, give it to `train --problem`" in capsys.readouterr().err
     for other in (["--statement"], ["--like", "local"]):
         assert exit_status("new", "other", "--problem", *other) == 2
+
+
+IN_KILOGRAMS = """
+import functools
+from elastic_jax import data
+
+def read(name, root, *, unit=1000):
+    grams = data.load(name, root, regression=True)
+    return grams._replace(train_targets=grams.train_targets / unit)
+"""
+MEAN = """
+import jax.numpy as jnp
+from elastic_jax.problems import supervised
+
+def build(*, num_workers, dataset):
+    loss = lambda x, batch: jnp.mean((x - batch[1]) ** 2)
+    return supervised.build(init=lambda _: jnp.zeros(()), loss=loss, dataset=dataset, num_workers=num_workers)
+"""
+LOADS = {
+    "cached": "load = functools.cache(read)",
+    "imported": "from parcels import read as load",
+    "partial": "load = functools.partial(read, unit=1000)",
+    "wrapped": "load = (lambda function: lambda *given, **named: function(*given, **named))(read)",
+    "a method": "class Reader:\n    def load(self, name, root): return read(name, root)\nload = Reader().load",
+    "root by name": "def load(name, *, root): return read(name, root)",
+}
+
+
+def targets(load, *assignments):
+    """Return the targets of a problem with this `load`, on a file of 1,500 grams."""
+    np.savez("parcels.npz", x=np.ones((100, 1)), y=np.full(100, 1500.0))
+    Path("parcels.py").write_text(IN_KILOGRAMS)
+    write(f"{IN_KILOGRAMS}\n{load}\n{MEAN}")
+    flags = Train(algorithm="local_sgd", problem="./line.py", data="parcels.npz", problem_set=assignments)
+    return np.unique(_runs.problem_of(flags, 2, None, []).data.examples[1]).tolist()
+
+
+@pytest.mark.parametrize("name", LOADS)
+def test_a_load_is_used_however_it_was_defined(name):
+    assert targets(LOADS[name]) == [1.5]
+    if name in ("cached", "imported", "partial"):
+        assert targets(LOADS[name], "unit=500") == [3.0]
+
+
+def test_a_load_with_other_arguments_is_mentioned():
+    with pytest.warns(UserWarning, match=r"`load` of line is not used"):
+        assert targets("def load(path): return read(path, None)") == [1500]
+
+
+def test_a_file_imports_the_modules_next_to_it(tmp_path):
+    """Not those of the same name that come earlier in the search path, or belong to another file of the user."""
+    for name in ("installed", "first", "second"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "helpers.py").write_text(f"PLACE = {name!r}")
+        (tmp_path / name / f"in_{name}.py").write_text("from helpers import PLACE")
+    sys.path.insert(0, str(tmp_path / "installed"))
+    assert [registry.from_user(f"./{name}/in_{name}.py").PLACE for name in ("first", "second")] == ["first", "second"]
+    assert sys.path[0] == str(tmp_path / "installed")

@@ -98,6 +98,27 @@ def test_xla_accepts_the_flags_in_the_documentation():
     assert jax_internals.known_options(options) == options
 
 
+ORDERED, SMALL_LOOPS = "xla_cpu_copy_insertion_use_region_analysis", "small-while-loop-hoisting"
+WITH_FLAGS = {
+    "--xla_disable_hlo_passes=cse,dce": {ORDERED: True, "xla_disable_hlo_passes": f"cse,dce,{SMALL_LOOPS}"},
+    "--xla_disable_hlo_passes='cse' --xla_disable_hlo_passes=dce": {
+        ORDERED: True,
+        "xla_disable_hlo_passes": f"cse,dce,{SMALL_LOOPS}",
+    },
+    f"--{ORDERED}=false": {"xla_disable_hlo_passes": SMALL_LOOPS},
+    "--xla_enable_hlo_passes_only=cse": {},
+}
+
+
+@pytest.mark.parametrize("is_in_a_file", [False, True])
+@pytest.mark.parametrize("flags", WITH_FLAGS)
+def test_options_do_not_override_the_users_flags(flags, is_in_a_file, tmp_path, monkeypatch):
+    assert in_place(), "XLA has read its flags before they are changed"
+    (tmp_path / "flags").write_text(flags)
+    monkeypatch.setenv("XLA_FLAGS", str(tmp_path / "flags") if is_in_a_file else flags)
+    assert in_place() == WITH_FLAGS[flags]
+
+
 FROM_THE_CACHE = """
 import sys
 import jax

@@ -14,7 +14,8 @@ from trees import assert_close, assert_same
 from elastic_jax import base, costs, data, devices, metrics, oracles, problems, run, stacked
 from elastic_jax._methods.packing import Packed
 from elastic_jax.algorithms import federated_averaging_sgd, synchronous_sgd
-from elastic_jax.data import splits
+from elastic_jax.cli import _runs
+from elastic_jax.cli.train import Train
 from elastic_jax.problems import finite_sum, supervised
 from elastic_jax.run import _folder
 
@@ -40,16 +41,15 @@ def build(loss=loss, **more):
     return supervised.build(init=lambda _: X, loss=loss, examples=EXAMPLES, batch_size=2, **SPLIT, **more)
 
 
-def with_padding(make):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(splits, "MOST_PADDING", np.inf)
+def without_padding(make):
+    with data.without_padding():
         return make()
 
 
 @pytest.fixture(scope="module")
 def pair():
     """The same problem without and with padding."""
-    packed, padded = build(), with_padding(build)
+    packed, padded = without_padding(build), build()
     assert (type(packed.data), type(padded.data)) == (Packed, base.Shards)
     return packed, padded
 
@@ -58,7 +58,8 @@ def pair():
 def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha):
     examples, labels = np.ones((5000, 500), np.float32), np.arange(5000) % 10
     tracemalloc.start()
-    shards = data.shard(examples, num_workers=500, split="dirichlet", labels=labels, alpha=alpha)
+    with data.without_padding():
+        shards = data.shard(examples, num_workers=500, split="dirichlet", labels=labels, alpha=alpha)
     _folder.fingerprint(shards)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
@@ -73,7 +74,7 @@ def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name,
     dataset = (digits.train_inputs, digits.train_targets % 2) if name == "nonconvex_logistic" else digits
     make = partial(problems.problem(name).build, num_workers=100, batch_size=2, dataset=dataset)
     unequal = partial(make, split="dirichlet", alpha=0.05)
-    equal, packed, padded = make(), unequal(), with_padding(unequal)
+    equal, packed, padded = make(), without_padding(unequal), unequal()
     shapes = jax.eval_shape(equal.init, KEY)
 
     def flops(problem):
@@ -85,7 +86,7 @@ def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name,
 
 @pytest.mark.parametrize("own", [loss, masked_loss])
 def test_the_objective_and_its_gradient_are_those_of_padded_shards(own):
-    both = build(own), with_padding(partial(build, own))
+    both = without_padding(partial(build, own)), build(own)
     assert_close(*(jax.value_and_grad(problem.objective)(X, problem.data) for problem in both), rtol=1e-12)
 
 
@@ -122,41 +123,52 @@ USES = {
     "examples": lambda shards: shards.examples["x"][3, : shards.sizes[3]],
     "unpacked": lambda shards: (*shards, shards[0], shards[-1], shards._asdict()),
     "replaced": lambda shards: shards._replace(sizes=shards.sizes - 1),
-    "one worker": lambda shards: jax.tree.map(lambda leaf: leaf[5], shards),
-    "some workers": lambda shards: jax.tree.map(lambda leaf: leaf[2:5], shards),
-    "shuffled": lambda shards: jax.tree.map(lambda leaf: leaf[np.arange(N)[::-1]], shards),
-    "traced worker": lambda shards: jax.jit(lambda own, i: jax.tree.map(lambda leaf: leaf[i], own))(shards, 4),
-    "drawn again": lambda shards: jax.tree.map(lambda leaf: leaf[np.arange(N) // 2], shards),
-    "traced workers": lambda shards: [tuple(selected(shards, rows)) for rows in (np.arange(N), np.arange(N) // 2)],
-    "mapped": lambda shards: jax.vmap(first_examples)(shards),
-    "mapped in jit": lambda shards: jax.jit(jax.vmap(first_examples))(shards),
-    "one by one": lambda shards: jax.lax.map(first_examples, shards),
-    "by devices": lambda shards: jax.tree.map(lambda leaf: leaf.reshape(4, -1, *leaf.shape[1:]), shards),
     "converted in jit": lambda shards: jax.jit(lambda own: jax.tree.map(lambda leaf: leaf * 1, own).examples)(shards),
     "converted": lambda shards: jax.tree.map(lambda leaf: leaf * 2 if leaf.dtype == float else leaf, shards).examples,
-    "stacked": lambda shards: jax.tree.map(lambda *leaves: jnp.stack(leaves), shards, shards).examples,
     "as an argument": lambda shards: jax.jit(lambda own: own.examples)(shards),
     "as a constant": lambda shards: (jax.jit(lambda: shards.examples)(), shards.examples),
     "on the host": lambda shards: jax.device_get(shards).examples,
     "pickled": lambda shards: tuple(pickle.loads(pickle.dumps(shards))),
     "placed": lambda shards: devices.place_data(shards, devices.make_mesh(4)),
 }
+BY_WORKER = {
+    "one worker": lambda shards: jax.tree.map(lambda leaf: leaf[5], shards).examples,
+    "some workers": lambda shards: jax.tree.map(lambda leaf: leaf[2:5], shards).examples,
+    "shuffled": lambda shards: jax.tree.map(lambda leaf: leaf[np.arange(N)[::-1]], shards).examples,
+    "traced workers": lambda shards: selected(shards, np.arange(N) // 2).examples,
+    "stacked": lambda shards: jax.tree.map(lambda *leaves: jnp.stack(leaves), shards, shards).examples,
+    "mapped": lambda shards: jax.vmap(first_examples)(shards),
+    "one by one": lambda shards: jax.lax.map(first_examples, shards),
+}
 
 
 @pytest.mark.parametrize("use", USES)
 def test_programs_see_padded_shards(use):
     make = partial(data.shard, EXAMPLES, **SPLIT)
-    assert isinstance(make(), Packed)
-    assert_same(USES[use](make()), USES[use](with_padding(make)))
+    assert isinstance(without_padding(make), Packed)
+    assert_same(USES[use](without_padding(make)), USES[use](make()))
 
 
-def test_a_loop_over_workers_that_jax_has_traced_before_reads_the_given_shards():
-    def add(total, shard):
-        return total + shard.examples["x"][0, 0], None
+@pytest.mark.parametrize("use", BY_WORKER)
+def test_a_map_over_the_workers_of_shards_without_padding_is_refused(use):
+    make = partial(data.shard, EXAMPLES, **SPLIT)
+    with pytest.raises(ValueError, match=r"map over the padded ones|inconsistent sizes|different leading axis sizes"):
+        BY_WORKER[use](without_padding(make))
+    assert_same(BY_WORKER[use](base.Shards(*without_padding(make))), BY_WORKER[use](make()))
 
-    for factor in (1, 2):
-        shards = data.shard({**EXAMPLES, "x": factor * EXAMPLES["x"]}, **SPLIT)
-        assert_close(jax.lax.scan(add, 0.0, shards)[0], shards.examples["x"][:, 0, 0].sum(), rtol=1e-12)
+
+def test_shards_are_a_plain_named_tuple_unless_they_are_asked_for_without_padding():
+    for shards in (data.shard(EXAMPLES, **SPLIT), build().data):
+        assert type(shards) is base.Shards
+        assert {len(leaf) for leaf in jax.tree.leaves(shards)} == {N}
+
+
+@pytest.mark.usefixtures("as_users_run")
+@pytest.mark.parametrize(("variant", "kind"), [("DiLoCo", Packed), ("laws.majority_vote_sgd", base.Shards)])
+def test_commands_leave_out_the_padding_unless_a_users_code_gets_the_data(variant, kind):
+    given = ("num_examples=400", "split=dirichlet", "alpha=0.1", "batch_size=2")
+    flags = Train(algorithm=variant, problem="logistic", problem_set=given)
+    assert type(_runs.problem_of(flags, N, None, [variant]).data) is kind
 
 
 def mapped_oracle(keys, views, shards, workers):
@@ -167,7 +179,11 @@ def indexing_oracle(keys, views, shards, workers):
     return jax.vmap(jax.value_and_grad(loss))(views, jax.tree.map(lambda leaf: leaf[workers, :2], shards.examples))
 
 
-@pytest.mark.parametrize("oracle", [mapped_oracle, indexing_oracle, None])
+def selecting_oracle(keys, views, shards, workers):
+    return mapped_oracle(keys, views, jax.tree.map(lambda leaf: leaf[workers[::-1]], shards), workers)
+
+
+@pytest.mark.parametrize("oracle", [mapped_oracle, indexing_oracle, selecting_oracle, None])
 def test_a_run_pads_shards_once_if_an_oracle_reads_them_so(pair, oracle):
     """Otherwise every step would pad them, or fail."""
     measured = {"is_packed": metrics.metric(lambda moment: isinstance(moment.data, Packed), 1)}
@@ -180,7 +196,7 @@ def test_a_run_pads_shards_once_if_an_oracle_reads_them_so(pair, oracle):
 
 @pytest.mark.ci
 def test_a_run_resumes_with_or_without_padding_and_a_mesh(pair, tmp_path):
-    packed, padded = build(), pair[1]
+    packed, padded = without_padding(build), pair[1]
 
     def start(problem, num_steps, **more):
         algorithm = federated_averaging_sgd.build(problem.oracle, num_workers=N, num_sampled=4, period=2)

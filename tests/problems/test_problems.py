@@ -414,7 +414,8 @@ OF_FULL_GRADIENTS = {
 def test_a_full_gradient_is_the_mean_over_the_workers_examples(name):
     """Shards differ in size, so padding must not count."""
     build, given = OF_FULL_GRADIENTS[name]
-    full, sampled = build(**given, batch_size=None), build(**given)
+    with data.without_padding():
+        full, sampled = build(**given, batch_size=None), build(**given)
     assert isinstance(full.data, Packed) == (given is PACKED)
     params = full.init(jax.random.key(0)) + 0.3
     expected, found = (jit_fast_compile(lambda x, p=each: finite_sum.moments(p, x))(params) for each in (sampled, full))

@@ -1,0 +1,172 @@
+"""Checksums that notice the changes of a run that its record cannot show: inside functions, and in a loader's data.
+
+Those of a function cover the operations that JAX traces, with all constants, so a changed number is noticed wherever it
+is used. They also change if the same mathematics is written differently, or traced by another version of JAX.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+from jax import Array
+from jax.sharding import Mesh
+
+from elastic_jax import base, oracles, processes
+from elastic_jax._core import checksums, descriptions, layouts
+from elastic_jax._core.descriptions import checksum
+from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal
+from elastic_jax._core.tracing import traced_once
+from elastic_jax._methods import packing
+from elastic_jax._reports import provenance
+from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.data.feeding import Batches
+from elastic_jax.run import _program
+from elastic_jax.run._program import Program
+
+IGNORED = re.compile("mesh|sharding|layout|^name$")
+"""Parameters of operations that do not affect the values: where something is computed, or how a function is called."""
+VERSIONS = ("jax", "optax")
+"""Packages that decide which operations are traced."""
+SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
+"""Files of this library that decide which operations are traced."""
+BATCHES = "the examples, split, batch size or seed of data.batches"
+MOST_BYTES = 2**30
+"""Of a larger array of examples on the host, only so many bytes are read: rows at equal distances."""
+
+
+def of_functions(
+    program: Program, described: Algorithm, start: tuple[Array, PyTree], key: Array, params: Params, data: PyTree
+) -> dict[str, str]:
+    """Return {what: checksum} of the loss, the algorithm's functions, and the metrics whose record does not say all.
+
+    Args:
+        program: of one run.
+        described: the algorithm that has the oracle.
+        start: the arguments of `init`.
+        key: of the run.
+        params: [...]; as of the other arrays, only their shapes matter.
+        data: the data that a step gets.
+    """
+    algorithm, data, of_jax = program.algorithm, packing.shapes(data), f"jax {jax.__version__}"
+    with jax.disable_jit(False):
+        traced, state = jax.make_jaxpr(algorithm.init, return_shape=True)(*start)
+        programs = {
+            "the first state": traced,
+            "the step with its oracle and parts": traced_once(algorithm).trace(key, state, data).jaxpr,
+            "the global parameters": jax.make_jaxpr(algorithm.global_params)(state),
+        }
+        for name, metric in program.metrics:
+            if not descriptions.is_plain_call(metric):
+                programs[f"the metric {name!r}"] = _program.traced_value(program, metric, key, state, data)
+        loss = oracles._users_loss(base.hyper_parameters(described).get("oracle"), params, data)
+    sums = {what: _summed(_lines(each), f"{of_jax}, {_devices(program.mesh)}") for what, each in programs.items()}
+    return sums if loss is None else {"the loss": _summed(_lines(loss), of_jax), **sums}
+
+
+def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
+    """Return {what: checksum} of data that come batch by batch; all processes must call this.
+
+    Args:
+        batches: has given one batch.
+        first: that batch, on the devices.
+        mesh: of the run.
+    """
+    position = batches.get_state() if callable(getattr(batches, "get_state", None)) else {"next_index": 1}
+    position = position.get("next_index", position) if isinstance(position, dict) else position
+    leaves = [text for leaf in jax.tree.leaves(first) for text in checksums.of_copies(leaf)[:1]]
+    sums = {"the first batch of the data": _summed(leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}")}
+    if isinstance(batches, Batches):
+        is_alone = mesh is None or processes.num_in(mesh) == 1  # else the layout decides whose examples these are
+        layout = "one process" if is_alone else f"{processes.num_in(mesh)} processes, {_devices(mesh)}"
+        sums[BATCHES] = _summed(map(_of_examples, jax.tree.leaves(batches.source())), layout)
+    return sums
+
+
+def _of_examples(leaf: np.ndarray) -> str:
+    return f"{len(leaf)} {checksum(leaf[:: 1 + leaf.nbytes // MOST_BYTES])}"
+
+
+def _devices(mesh: Mesh | None) -> str:
+    return "1 device" if mesh is None else f"{mesh.size} devices, {layouts.devices_per_worker(mesh)} per worker"
+
+
+def between(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    """Return what has changed between two sets of checksums, as far as they can be compared."""
+    return [what for what in new if what in old and are_comparable(old[what], new[what]) and old[what] != new[what]]
+
+
+def kept(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+    """Return the checksums to store: the first ones stay while they can be compared, as the first results do."""
+    return {**old, **{what: text for what, text in new.items() if not are_comparable(old.get(what, ""), text)}}
+
+
+def of_function(function: Callable[..., Any], *arguments: Any) -> str:
+    """Return the CRC-32 of a function's operations, and the versions within which it can be compared.
+
+    Args:
+        function: only traced, not run.
+        *arguments: of the function; `jax.ShapeDtypeStruct`s are enough.
+    """
+    with jax.disable_jit(False):  # also while the user debugs with JIT disabled
+        program = jax.make_jaxpr(function)(*arguments)
+    versions = {name: provenance.versions()[name] for name in VERSIONS} | {"elastic_jax.optimizers": _own_checksum()}
+    return _summed(_lines(program), ", ".join(f"{name} {version}" for name, version in versions.items()))
+
+
+def _summed(lines: Iterable[str], condition: str) -> str:
+    """Return the CRC-32 of lines, and the condition under which it can be compared."""
+    text = "\n".join(lines)
+    return f"crc32 {zlib.crc32(text.encode()):08x} with {condition}"
+
+
+@cache
+def _own_checksum() -> str:
+    """Return the CRC-32 of `SOURCES`, which may change between two commits of the same version."""
+    folder = Path(__file__).parents[1]
+    return f"{zlib.crc32(b''.join((folder / name).read_bytes() for name in SOURCES)):08x}"
+
+
+def are_comparable(old: str, new: str) -> bool:
+    """Return whether two checksums of this module were made under the same condition."""
+    return old.partition(" with ")[2] == new.partition(" with ")[2]
+
+
+def _lines(program: Any) -> Iterator[str]:
+    """Yield the operations of a program in order, nested ones included; variables are numbered by first use."""
+    jaxpr, constants = (program.jaxpr, program.consts) if isinstance(program, ClosedJaxpr) else (program, ())
+    numbers: dict[Any, int] = {}
+
+    def name(value: Any) -> str:
+        return _value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
+
+    yield f"{[name(value) for value in jaxpr.invars]} {[name(value) for value in jaxpr.constvars]}"
+    yield from map(_value, constants)
+    for equation in jaxpr.eqns:
+        yield f"{equation.primitive} {[name(value) for value in equation.invars]}"
+        for key, value in sorted(equation.params.items()):
+            if not IGNORED.search(key):
+                yield key
+                yield from _parameter(value)
+        yield str([f"{name(value)} {value.aval}" for value in equation.outvars])
+    yield str([name(value) for value in jaxpr.outvars])
+
+
+def _parameter(value: Any) -> Iterator[str]:
+    if isinstance(value, ClosedJaxpr | Jaxpr):
+        yield from _lines(value)
+    elif isinstance(value, tuple | list):
+        for item in value:
+            yield from _parameter(item)
+    else:
+        yield re.sub(" at 0x[0-9a-f]+", "", _value(value))
+
+
+def _value(value: Any) -> str:
+    return checksum(value) if isinstance(value, np.ndarray | np.generic | jax.Array) else repr(value)

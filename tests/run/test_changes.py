@@ -1,0 +1,241 @@
+"""When a run or an experiment is resumed, no change of what determines its numbers goes unmentioned."""
+
+import dataclasses
+import json
+import os
+import subprocess
+import sys
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from elastic_jax import algorithms, base, clocks, compressors, data, devices, metrics, oracles, run
+from elastic_jax.algorithms import ef21_sgd, k_async_sgd, local_sgd, synchronous_sgd
+from elastic_jax.run import _changes
+from experiments.parts import record
+
+N, KEY, START = 2, jax.random.key(0), jnp.zeros(4)
+DATA = np.arange(8.0).reshape(N, 4)
+ORACLE = oracles.from_loss(lambda x, batch: jnp.sum((x - batch) ** 2))
+ON_ROWS = oracles.from_loss(lambda x, batch: jnp.sum((x - batch.mean(0)) ** 2))
+EXAMPLES = np.arange(400.0).reshape(100, 4)
+
+
+def start(folder, num_steps, algorithm=None, data=DATA, **options):
+    algorithm = algorithm or synchronous_sgd.build(ORACLE, num_workers=N)
+    return run.run(algorithm, START, data, num_steps=num_steps, key=KEY, run_dir=folder, progress=False, **options)
+
+
+def ef21(fraction):
+    return ef21_sgd.build(ORACLE, num_workers=N, compressor=compressors.top_k(fraction))
+
+
+def in_a_closure(function):
+    return lambda *given: function(*given)
+
+
+WRAPPERS = {
+    "jit": lambda own: own._replace(step=jax.jit(own.step)),
+    "closure": lambda own: own._replace(step=in_a_closure(own.step)),
+    "init": lambda own: own._replace(init=in_a_closure(own.init)),
+    "all": lambda own: own._replace(
+        **{name: in_a_closure(getattr(own, name)) for name in ("init", "step", "global_params", "consistency_bound")}
+    ),
+}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
+def test_a_wrapped_algorithm_keeps_its_variant_and_arguments(wrap, tmp_path):
+    start(tmp_path, 2, wrap(ef21(0.25)))
+    assert json.loads((tmp_path / "config.json").read_text())["run"]["asked"]["arguments"]["variant"] == "ef21_sgd"
+    assert repr(wrap(ef21(0.25))) == repr(ef21(0.25))
+    with pytest.raises(run.ConfigMismatch, match=r"fraction: 0.25 -> 0.75"):
+        start(tmp_path, 4, wrap(ef21(0.75)))
+    np.testing.assert_array_equal(start(tmp_path, 4, wrap(ef21(0.25))).params, start(None, 4, ef21(0.25)).params)
+
+
+def test_an_argument_that_is_bound_later_is_compared(tmp_path):
+    def scaled(key, state, data, *, step, factor):
+        return step(key, state, factor * data)
+
+    plain = local_sgd.build(ORACLE, num_workers=N, period=2)
+    for name, step in (("period", plain.step), ("factor", partial(scaled, step=plain.step))):
+        start(tmp_path / name, 2, plain._replace(step=partial(step, **{name: 3})))
+        with pytest.raises(run.ConfigMismatch, match=f"{name}: 3 -> 4"):
+            start(tmp_path / name, 4, plain._replace(step=partial(step, **{name: 4})))
+
+
+def penalised(value):
+    return lambda x, batch: jnp.sum((x - batch) ** 2) + jnp.sum(jnp.sum(jnp.asarray(value)) * x**2)
+
+
+def with_oracle(oracle):
+    return {"algorithm": synchronous_sgd.build(oracle, num_workers=N)}
+
+
+def one_changed(value):
+    """Return an array whose text does not show `value`."""
+    return np.where(np.arange(5000) == 2500, value / 100, 0.0)
+
+
+def with_backward_pass(value):
+    scale = jax.custom_vjp(lambda x: x)
+    scale.defvjp(lambda x: (x, None), lambda _, cotangent: (value * cotangent,))
+    return with_oracle(oracles.from_loss(lambda x, batch: jnp.sum((scale(x) - batch) ** 2)))
+
+
+def without_bind(value):
+    own = synchronous_sgd.build(ORACLE, num_workers=N, step_size=value / 10)
+    return {"algorithm": base.Algorithm(*map(in_a_closure, own[:4]), N)}
+
+
+def with_step(value):
+    own = ef21(0.5)
+    return {"algorithm": own._replace(step=lambda key, state, data: own.step(key, state, value * data))}
+
+
+def with_init(value):
+    own = ef21(0.5)
+    return {"algorithm": own._replace(init=lambda key, params: own.init(key, params + value))}
+
+
+HIDDEN = {
+    "a number": ("the loss", lambda value: with_oracle(oracles.from_loss(penalised(value)))),
+    "a large array": ("the loss", lambda value: with_oracle(oracles.from_loss(penalised(one_changed(value))))),
+    "under jit": ("the loss", lambda value: with_oracle(oracles.from_loss(jax.jit(penalised(one_changed(value)))))),
+    "a gradient": ("the step", lambda value: with_oracle(oracles.from_grad(jax.grad(penalised(value))))),
+    "a backward pass": ("the step", with_backward_pass),
+    "no bind": ("the step", without_bind),
+    "a step": ("the step", with_step),
+    "an init": ("the first state", with_init),
+    "a metric": ("the metric 'x'", lambda value: {"metrics": {"x": metrics.metric(lambda at: value * at.params, 1)}}),
+    "a generator": ("the first batch", lambda value: {"data": (value * DATA for _ in range(9))}),
+}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", HIDDEN)
+def test_a_change_that_the_record_cannot_show_gives_a_warning(name, tmp_path):
+    """Other warnings are errors. It comes at each start, since the results of the first one are still there."""
+    what, make = HIDDEN[name]
+    start(tmp_path, 1, **make(1.0))
+    start(tmp_path, 2, **make(1.0))
+    for _ in range(2):
+        with pytest.warns(UserWarning, match=f"these have changed .* began: .*{what}"):
+            start(tmp_path, 2, **make(2.0))
+    start(tmp_path, 2, **make(1.0))
+
+
+def test_a_loss_is_compared_on_another_mesh(tmp_path):
+    start(tmp_path, 1, **HIDDEN["a number"][1](1.0))
+    with pytest.warns(UserWarning, match="1 -> 2 devices"), pytest.warns(UserWarning, match=r"began: the loss\. "):
+        start(tmp_path, 2, **HIDDEN["a number"][1](2.0), mesh=devices.make_mesh(2))
+
+
+def test_the_loss_of_a_sweep_is_compared(tmp_path):
+    def sweep(value):
+        build = partial(synchronous_sgd.build, oracles.from_loss(penalised(value)), num_workers=N)
+        run.sweep(build, START, DATA, over={"step_size": [0.1, 0.2]}, num_steps=2, key=KEY, run_dir=tmp_path)
+
+    sweep(1.0)
+    sweep(1.0)
+    with pytest.warns(UserWarning, match="began: the loss"):
+        sweep(2.0)
+
+
+def test_the_content_of_a_file_that_a_part_has_read_is_compared(tmp_path):
+    def replayed(seconds):
+        (tmp_path / "times.csv").write_text(f"worker,seconds\n0,1\n1,2\n0,{seconds}\n1,2\n")
+        return k_async_sgd.build(ORACLE, num_workers=N, num_awaited=1, clock=clocks.trace(tmp_path / "times.csv"))
+
+    start(tmp_path / "run", 2, replayed(1))
+    with pytest.raises((run.ConfigMismatch, UserWarning), match=r"clock|the step"):
+        start(tmp_path / "run", 4, replayed(5))
+
+
+OTHER_BATCHES = {
+    "one example": {"examples": np.where(EXAMPLES == 399, 0, EXAMPLES)},
+    "seed": {"seed": 1},
+    "split": {"split": "in_order"},
+    "batch size": {"batch_size": 3},
+}
+
+
+@pytest.mark.parametrize("name", OTHER_BATCHES)
+def test_other_batches_are_refused(name, tmp_path):
+    def train(num_steps, examples=EXAMPLES, **given):
+        batches = data.batches(examples, **{"num_workers": N, "batch_size": 2, **given})
+        return start(tmp_path, num_steps, data=batches, **with_oracle(ON_ROWS))
+
+    train(2)
+    with pytest.raises(run.ConfigMismatch, match="holds a run with other data"):
+        train(4, **OTHER_BATCHES[name])
+    train(4, start=2)
+
+
+def test_of_large_examples_only_some_rows_are_read(monkeypatch):
+    monkeypatch.setattr(_changes, "MOST_BYTES", EXAMPLES.nbytes // 3)
+    sums = [_changes._of_examples(np.where(row == EXAMPLES // 4, -1, EXAMPLES)) for row in (1, 2, 4)]
+    assert sums[0] == sums[1] != sums[2]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
+def test_a_folder_that_knows_only_the_wrapped_functions_resumes(wrap, tmp_path):
+    """An algorithm without the fields is recorded as 0.2.0 did: with `jit` as the variant "functools"."""
+    start(tmp_path, 2, base.Algorithm(*wrap(ef21(0.25))[:10]))
+    stored = json.loads((tmp_path / "config.json").read_text())
+    del stored["checksums"]
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    np.testing.assert_array_equal(start(tmp_path, 4, wrap(ef21(0.25))).params, start(None, 4, ef21(0.25)).params)
+    with pytest.raises(run.ConfigMismatch):
+        start(tmp_path, 6, wrap(ef21(0.75)))
+
+
+SUMS = """
+import json, sys, jax
+from elastic_jax import algorithms, metrics, problems
+from elastic_jax.run import _changes, _program
+
+sums, key = {}, jax.random.key(0)
+for kind, names in (("logistic", sys.argv[1:]), ("cnn", ["local_sgd"]), ("transformer", ["local_sgd"])):
+    problem = problems.problem(kind).build(num_workers=4)
+    params = jax.eval_shape(problem.init, key)
+    for name in names:
+        algorithm = algorithms.variant(name).build(problem.oracle, num_workers=4)
+        program = _program.Program(algorithm, (("f", metrics.objective(problem, 1)),), False, True, None)
+        sums[f"{kind} {name}"] = _changes.of_functions(program, algorithm, (key, params), key, params, problem.data)
+print(json.dumps(sums))
+"""
+
+
+def test_checksums_are_the_same_in_every_process():
+    """With other hashes of strings, and whatever was traced before."""
+    names, found = list(algorithms.variants()), []
+    for seed, order in enumerate((names, names[::-1])):
+        environment = os.environ | {"PYTHONHASHSEED": str(seed)}
+        found.append(json.loads(subprocess.check_output([sys.executable, "-c", SUMS, *order], env=environment)))
+    assert found[0] == found[1]
+
+
+@dataclasses.dataclass
+class Config:
+    seed: int = 0
+
+
+def test_an_experiment_warns_of_a_file_that_has_changed(tmp_path):
+    def measure(value, is_read=True):
+        np.savez(tmp_path / "own.npz", x=np.full((10, 1), value), y=np.arange(10) % 2)
+        record.open_folder(tmp_path / "run", Config(), size="smoke")
+        with record.watching_inputs(tmp_path / "run"):
+            return data.load(tmp_path / "own.npz") if is_read else None
+
+    measure(1.0)
+    with record.watching_inputs(tmp_path / "run"):
+        data.load(tmp_path / "own.npz")
+    with pytest.warns(UserWarning, match=r"own\.npz has changed"):
+        measure(2.0, is_read=False)  # all pieces are finished
