@@ -147,7 +147,7 @@ test-data: install  ## tests on the fetched data sets
 	ELASTIC_JAX_DATA=$(DATA_ROOT) $(BIN)/python -m pytest -q -m realdata $(call marked,realdata) $(ARGS)
 
 accelerator:  ## ten minutes on a GPU or TPU, installing nothing: make accelerator PYTHON=python3 OUT=folder
-	PYTHONPATH="$(CURDIR)" $(PYTHON) -m elastic_jax.benchmarks._accelerator "$(OUT)" $(ARGS)
+	PYTHONPATH="$(CURDIR)" $(PYTHON) -m tools.accelerator "$(OUT)" $(ARGS)
 
 docs: install  ## write the generated tables of README.md and docs/ anew
 	$(BIN)/elastic-jax list --write-tables

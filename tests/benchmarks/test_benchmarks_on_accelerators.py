@@ -14,8 +14,10 @@ import numpy as np
 import pytest
 
 from elastic_jax import devices
-from elastic_jax.benchmarks._accelerator import __main__ as program
-from elastic_jax.benchmarks._accelerator import (
+from elastic_jax.benchmarks.relaxed import CASES
+from elastic_jax.oracles import on_mesh
+from tools.accelerator import __main__ as program
+from tools.accelerator import (
     agreement,
     estimates,
     findings,
@@ -24,14 +26,12 @@ from elastic_jax.benchmarks._accelerator import (
     report,
     trajectories,
 )
-from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
-from elastic_jax.benchmarks._accelerator.parts import Part
-from elastic_jax.benchmarks.relaxed import CASES
-from elastic_jax.oracles import on_mesh
+from tools.accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
+from tools.accelerator.parts import Part
 
 PLANTED = """
 import os, subprocess, sys, time
-from elastic_jax.benchmarks._accelerator.findings import Finding
+from tools.accelerator.findings import Finding
 
 def device(platform):
     yield Finding("device", details={"platform": platform, "machine": "a machine", "commit": "abc", "versions": {}})

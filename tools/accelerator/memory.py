@@ -10,8 +10,8 @@ import jax
 
 from elastic_jax import algorithms, metrics, stacked
 from elastic_jax.benchmarks import relaxed
-from elastic_jax.benchmarks._accelerator.findings import Finding, attempt
 from elastic_jax.problems import quadratic
+from tools.accelerator.findings import Finding, attempt
 
 DIM = {"small": 10_000, "full": 1_000_000}
 CASES = ("top 1 %, memory", "messages late", "whole views late", "an outer optimiser")

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from elastic_jax.benchmarks import grid, peers
-from elastic_jax.benchmarks._accelerator.findings import Finding, attempt
+from tools.accelerator.findings import Finding, attempt
 
 ALGORITHM = "local_sgd"
 WORKLOADS = {

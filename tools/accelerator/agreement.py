@@ -22,9 +22,9 @@ from functools import partial
 
 import numpy as np
 
-from elastic_jax.benchmarks._accelerator import sides
-from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, DEFAULT, EXACT, VARIANTS, Trajectory, of_model
-from elastic_jax.benchmarks._accelerator.findings import Finding, attempt
+from tools.accelerator import sides
+from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, VARIANTS, Trajectory, of_model
+from tools.accelerator.findings import Finding, attempt
 
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
 VARIANT_LIMIT = 1e-5

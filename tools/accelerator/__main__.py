@@ -11,9 +11,9 @@ from contextlib import closing
 from pathlib import Path
 
 from elastic_jax._core import texts
-from elastic_jax.benchmarks._accelerator import parts
-from elastic_jax.benchmarks._accelerator.findings import Finding
-from elastic_jax.benchmarks._accelerator.report import NO_ACCELERATOR, Report, measured
+from tools.accelerator import parts
+from tools.accelerator.findings import Finding
+from tools.accelerator.report import NO_ACCELERATOR, Report, measured
 
 MINUTES = 9.0
 SECONDS_TO_END = 20.0
@@ -22,7 +22,7 @@ SECONDS_TO_END = 20.0
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure everything; return 0 if all was measured and is within its limits, else 1."""
-    parser = argparse.ArgumentParser(prog="python -m elastic_jax.benchmarks._accelerator", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tools.accelerator", description=__doc__)
     parser.add_argument("folder", type=Path, help="where accelerator.json and accelerator.md are written")
     parser.add_argument(
         "--minutes", type=float, default=MINUTES, help="time limit for everything (default: %(default)g)"

@@ -16,9 +16,9 @@ import optax
 from jax.sharding import Mesh
 
 from elastic_jax import algorithms, base, devices, run
-from elastic_jax.benchmarks._accelerator import agreement, memory
-from elastic_jax.benchmarks._accelerator.findings import Finding, attempt
 from elastic_jax.problems import language_model
+from tools.accelerator import agreement, memory
+from tools.accelerator.findings import Finding, attempt
 
 NUM_VIRTUAL, NUM_WORKERS, NUM_STEPS, BATCH_SIZE = 4, 2, 4, 16
 COMPARED: Mapping[str, Mapping[str, Any]] = {

@@ -2,7 +2,7 @@
 
 Results are compared with the CPU's, runs are replayed, and steps, memory and the estimates of dry runs are measured.
 
-    python -m elastic_jax.benchmarks._accelerator FOLDER
+    python -m tools.accelerator FOLDER
 
 `parts` lists what is measured. Each part runs in its own process with a time limit and yields one `findings.Finding`
 after the other; `report` rewrites its files with each of them.

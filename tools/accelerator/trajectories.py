@@ -14,8 +14,8 @@ from elastic_jax import algorithms, base, data, keys, problems
 from elastic_jax._core import jax_internals
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.benchmarks import relaxed
-from elastic_jax.benchmarks._accelerator.cases import BFLOAT16, EXACT, Trajectory
 from elastic_jax.problems import language_model, quadratic
+from tools.accelerator.cases import BFLOAT16, EXACT, Trajectory
 
 MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "cnn": {"small": {}, "full": {"channels": (16, 32, 64)}},

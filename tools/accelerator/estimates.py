@@ -15,9 +15,9 @@ from unittest import mock
 import jax
 
 from elastic_jax import costs, dry_run, run
-from elastic_jax.benchmarks._accelerator.findings import Finding, attempt
 from elastic_jax.problems import cnn
 from experiments import families_on_digits
+from tools.accelerator.findings import Finding, attempt
 
 EXPERIMENT = "families_on_digits"
 SIZES = {"small": "smoke", "full": "paper"}

@@ -1,6 +1,6 @@
 """The list of parts, each of which runs in its own process with a time limit.
 
-    python -m elastic_jax.benchmarks._accelerator.parts FILE MODULE FUNCTION ARGUMENT ...
+    python -m tools.accelerator.parts FILE MODULE FUNCTION ARGUMENT ...
 
 appends each finding of `FUNCTION(ARGUMENT, ...)` to FILE as soon as it is there, one line of JSON.
 """
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple, TextIO
 
 import elastic_jax
-from elastic_jax.benchmarks._accelerator.findings import Finding
+from tools.accelerator.findings import Finding
 
 POLL_SECONDS = 0.1
 SECONDS_TO_DIE = 5.0

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_jax._core import texts
-from elastic_jax.benchmarks._accelerator.findings import Finding
+from tools.accelerator.findings import Finding
 
 NAME = "accelerator"
 COLUMNS = ("part", "case", "measured", "limit", "within", "")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import jax
 
 from elastic_jax._reports import provenance
-from elastic_jax.benchmarks._accelerator.findings import Finding
+from tools.accelerator.findings import Finding
 
 
 def about() -> Iterator[Finding]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 
-from elastic_jax.benchmarks._accelerator.cases import Trajectory
+from tools.accelerator.cases import Trajectory
 
 
 @contextmanager
@@ -40,6 +40,6 @@ def _set_environment(variables: Mapping[str, str]) -> None:
 
 
 def _follow(case: str, size: str) -> Trajectory:
-    from elastic_jax.benchmarks._accelerator import trajectories
+    from tools.accelerator import trajectories
 
     return trajectories.follow(case, size)
