@@ -37,7 +37,7 @@ from elastic_jax._reports import console
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data.feeding import Batches
 from elastic_jax.metrics import Running
-from elastic_jax.run import _program, _reading, _side_by_side
+from elastic_jax.run import _program, _reading
 from elastic_jax.run._checkpoints import Checkpoints, Deferred
 from elastic_jax.run._history import History
 from elastic_jax.run._program import Core, Program, Shapes
@@ -219,8 +219,8 @@ class Loop:
     seconds_per_step: float = field(default=0.0, init=False)
     last_length: int = field(default=0, init=False)
     drained: int = field(init=False)
-    _run: Compiled | _side_by_side.OneOfSeveral | None = field(default=None, init=False)
-    """The compiled program, if several threads or runs share it."""
+    _run: Compiled | None = field(default=None, init=False)
+    """The compiled program, if several threads share it."""
     _num_threads: int = field(default=1, init=False)
     _windows: _reading.Memory | None = field(default=None, init=False)
     """Memory for the rows of several steps, if only some rows of the host's batches are read."""
@@ -228,19 +228,13 @@ class Loop:
     def __post_init__(self) -> None:
         self.drained = self.done
 
-    def compile_with_others(self, strategy: str | None) -> None:
-        """Compile with the runs that were started together with this one, if there are any.
-
-        Reading the parameters compiles small programs, which would otherwise take time from other runs at the end.
-        """
-        given = self._arguments(self.lanes[0], self.done)
+    def _prepare_windows(self) -> None:
+        """Find out whether steps read only some rows of the host's batches."""
         if self.feed.has_rows:
-            self._windows = _reading.window_memory(self.program, _reading.Given(*given))
+            given = _reading.Given(*self._arguments(self.lanes[0], self.done))
+            self._windows = _reading.window_memory(self.program, given)
         if self._windows is not None:
             self.feed.data = jax.tree.map(arrays.copied, self.feed.data)  # NumPy's memory cannot be written in place
-            return
-        meanwhile = partial(_final, self, strategy) if _is_small(self.cores()) else lambda: None
-        self._run = _side_by_side.compiled(self.program, given, meanwhile=meanwhile)
 
     def compile(self, meanwhile: Callable[[], None] | None = None) -> float:
         """Compile by running a chunk of zero steps; return the seconds it took.
@@ -249,6 +243,7 @@ class Loop:
             meanwhile: starts a thread. It is called when the program is lowered: until then, Python is busy.
         """
         start = time.perf_counter()
+        self._prepare_windows()
         if meanwhile is not None:
             if self._run is None and self._windows is None:  # JAX caches the result
                 _program.compiled(self.program).lower(*self._arguments(self.lanes[0], self.done))
@@ -607,8 +602,6 @@ def execute(
         compile_seconds = 0.0
         if loop.done < loop.num_steps:  # a finished run needs no program
             with console.counting_seconds("compiling", is_shown=is_shown):
-                loop.compile_with_others(strategy)
-                shown.enter_context(_side_by_side.turn())
                 compile_seconds = loop.compile(None if checkpoints is None else checkpoints.prepare)
         start, is_stopped = time.perf_counter(), False
         while loop.done < loop.num_steps and loop.divergence is None:

@@ -1,4 +1,4 @@
-"""Runs that start together share a program, and give the results of separate runs."""
+"""Runs that start together give the results of separate runs."""
 
 import threading
 import time
@@ -12,7 +12,6 @@ from trees import assert_same_run
 from elastic_jax import algorithms, run
 from elastic_jax._reports import console
 from elastic_jax.algorithms import gossip_sgd, local_sgd, synchronous_sgd
-from elastic_jax.run import _side_by_side
 from experiments.parts import overlap
 
 
@@ -34,22 +33,8 @@ def test_results_are_those_of_separate_runs(names):
         assert_same_run(one, start(**apart))
 
 
-def test_one_program_is_compiled(monkeypatch):
-    """A call may start several runs, or none."""
-    sizes, compiled = [], _side_by_side._compiled
-    monkeypatch.setattr(_side_by_side, "_compiled", lambda requests: sizes.append(len(requests)) or compiled(requests))
-
-    def train(number):
-        for _ in range(number):
-            start(build(local_sgd), num_steps=2)
-        return number
-
-    assert run.side_by_side(train, [2, 0, 1, 2]) == [2, 0, 1, 2]
-    assert sizes == [3, 2]
-
-
 def test_a_run_can_start_others():
-    """They do not wait for each other, although each holds one of two turns."""
+    """They do not wait for each other, although each holds one of two threads."""
     inner = []
 
     def train(number):
@@ -75,22 +60,15 @@ def test_a_run_is_interrupted_and_resumed(tmp_path):
         assert_same_run(whole, start(build(module)))
 
 
-def test_many_calls_are_made_in_groups(monkeypatch):
-    monkeypatch.setattr(_side_by_side, "MAX_RUNS", 2)
+def test_results_are_in_the_order_of_the_items():
     lengths = [3, 1, 4, 1, 5]
     results = run.side_by_side(lambda num_steps: start(build(synchronous_sgd), num_steps=num_steps), iter(lengths))
     assert [result.num_steps for result in results] == lengths
     assert run.side_by_side(start, []) == []
 
 
-def test_large_states_are_compiled_separately(monkeypatch):
-    monkeypatch.setattr(_side_by_side, "MAX_BYTES", 0)
-    for result in run.side_by_side(lambda module: start(build(module)), [local_sgd, local_sgd]):
-        assert_same_run(result, start(build(local_sgd)))
-
-
 def test_the_first_error_ends_all_calls():
-    """Runs in progress stop, and those that wait for their program do not begin."""
+    """Runs in progress stop, and the other calls do not begin."""
     began = threading.Event()
 
     def train(number):
