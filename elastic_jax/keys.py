@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core import layouts, tracing
 from elastic_jax._core.jax_internals import define_prng_impl
 
@@ -29,8 +30,8 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
 
     Keys split or folded from them have the same form, and they give the same numbers as the original. They work with
     every function of `jax.random` but `poisson`; `run.run` keeps the original if a step or a metric refuses them. Keys
-    on an accelerator, keys of other generators, and all keys if `jax_threefry_partitionable` is off are returned
-    unchanged.
+    on an accelerator, keys of other generators, and all keys if `jax_threefry_partitionable` or the engine is off
+    are returned unchanged.
 
     Args:
         key: key[...].
@@ -38,7 +39,7 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
             compiles in about half the time, but `jax.random.randint` takes two to three times as long.
     """
     is_counted = jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]  # configuration has it at run time
-    is_wanted = jax.default_backend() == "cpu" and not tracing.usual_keys.value
+    is_wanted = _engine.is_on() and jax.default_backend() == "cpu" and not tracing.usual_keys.value
     if is_wanted and is_counted and jax.random.key_impl(key) == "threefry2x32":
         return jax.random.wrap_key_data(jax.random.key_data(key), impl=UNROLLED_FOR_INIT if for_init else UNROLLED)
     return key

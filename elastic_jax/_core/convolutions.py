@@ -39,6 +39,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core.jax_internals import (
     ClosedJaxpr,
     Jaxpr,
@@ -108,7 +109,7 @@ def count_equations(function: Callable[..., Any], *args: Any) -> int:
 
 
 def _call_canonical(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if jax.default_backend() != "cpu":
+    if jax.default_backend() != "cpu" or not _engine.is_on():
         return function(*args, **kwargs)
     closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args, **kwargs)
     if not _convolves(closed.jaxpr):

@@ -183,6 +183,12 @@ def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
             yield from equations(inner)
 
 
+def selects_among_kinds(program: Jaxpr) -> bool:
+    """Return whether `lax.select` gets keys of two generators, which JAX notices only when it lowers the program."""
+    choices: list[Any] = [each.invars[1:] for each in equations(program) if each.primitive.name == "select_n"]
+    return any(len({case.aval.dtype for case in cases}) > 1 for cases in choices)
+
+
 def called_program(equation: JaxprEqn) -> Any:
     """Return the closed jaxpr that an equation merely calls with its operands; None for any other equation."""
     is_call = equation.primitive.name in ("jit", "pjit", "closed_call", "custom_jvp_call", "custom_vjp_call")

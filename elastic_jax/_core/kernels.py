@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core import layouts
 from elastic_jax._core.jax_internals import Tracer, equations
 
@@ -39,7 +40,7 @@ def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[An
     groups: dict[Any, list[int]] = {}
     for place, leaves in enumerate(given):
         groups.setdefault(tuple(map(jax.typeof, leaves)), []).append(place)
-    if len(groups) == len(given) or not _is_tracing():
+    if len(groups) == len(given) or not _applies():
         return [function(place, *leaves) for place, leaves in enumerate(given)]
 
     function, results = traced_by_shape(function), {}
@@ -66,12 +67,13 @@ def map_tree(function: Callable[[Array], Array], tree: Any) -> Any:
 
 def traced_by_shape(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function of arrays that is traced once for all calls with equal shapes in the current program."""
-    return jax.jit(partial(function)) if _is_tracing() else function
+    return jax.jit(partial(function)) if _applies() else function
 
 
 def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
     """Return `partial(jax.random.fold_in, key)` for places below `number`; all keys are derived in one loop."""
-    return partial(jax.random.fold_in, key) if number < 2 else partial(_row, rows=_folded(key, number))
+    is_plain = number < 2 or not _engine.is_on()
+    return partial(jax.random.fold_in, key) if is_plain else partial(_row, rows=_folded(key, number))
 
 
 @partial(jax.jit, static_argnums=1, inline=True)
@@ -101,6 +103,6 @@ def _in_memory(numbers: Sequence[int]) -> Any:
     return lax.cond(lax.optimization_barrier(np.True_), lambda: known, lambda: [np.int32(0)] * len(known))
 
 
-def _is_tracing() -> bool:
-    """Return whether operations become part of a program; if not, each call of a new `jit` would compile one."""
-    return isinstance(lax.optimization_barrier(np.True_), Tracer)
+def _applies() -> bool:
+    """Return whether the engine is on, and a program is traced; outside one, each new `jit` would compile its own."""
+    return _engine.is_on() and isinstance(lax.optimization_barrier(np.True_), Tracer)

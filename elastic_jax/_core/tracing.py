@@ -13,8 +13,6 @@ Found = TypeVar("Found")
 
 usual_keys: Any = jax.make_user_context(False)
 """Within `usual_keys(True)`, the library makes keys of JAX's own generator instead of faster ones."""
-REFUSALS = (NotImplementedError, TypeError, ValueError)
-"""What a function may raise if it takes only keys of JAX's own generator, as `jax.random.poisson` does."""
 
 
 def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
@@ -24,8 +22,8 @@ def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
     def call(*args: Given.args, **keywords: Given.kwargs) -> Found:
         try:
             return function(*args, **keywords)
-        except REFUSALS:
-            if usual_keys.value:
+        except Exception as error:  # `jax.random.poisson` refuses them, and so does JAX if they meet other keys
+            if usual_keys.value or isinstance(error, Warning):
                 raise
         with usual_keys(True):  # an error with another cause comes again
             return function(*args, **keywords)
@@ -42,6 +40,6 @@ class HasStep(Protocol):
 
 
 @lru_cache(maxsize=32)
-def traced_once(algorithm: HasStep) -> Callable[..., Any]:
+def traced_once(algorithm: HasStep) -> Any:
     """Return `algorithm.step` under `jit`, traced once for all programs that contain it and for shape inference."""
     return jax.jit(algorithm.step, inline=True)

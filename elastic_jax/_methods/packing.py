@@ -84,9 +84,10 @@ class Packed(Shards):
 
     def select(self, firsts: Array, sizes: Array) -> Shards:
         """Return the padded shards of the workers with these entries, int32[k] each."""
+        pool = self.pool
         places = firsts[:, None] + np.arange(self.shape[2], dtype=np.int32)[None] % sizes[:, None]
         as_array: Any = jnp.asarray if isinstance(places, Array) else lambda leaf: leaf
-        return Shards(jax.tree.map(lambda leaf: as_array(leaf)[places], self.pool), sizes)
+        return Shards(jax.tree.map(lambda leaf: as_array(leaf)[places], pool), sizes)
 
     def checksums(self) -> Shards:
         """Return `descriptions.checksum` of each padded leaf; only one shard at a time is padded."""

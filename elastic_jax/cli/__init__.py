@@ -29,7 +29,7 @@ from elastic_jax.cli.bench import Bench
 from elastic_jax.cli.check import Check, New
 from elastic_jax.cli.compare import Compare, Plot
 from elastic_jax.cli.data import Data
-from elastic_jax.cli.flags import Distributed, quit_with
+from elastic_jax.cli.flags import Distributed, Engine, quit_with
 from elastic_jax.cli.list import List
 from elastic_jax.cli.plan import Plan
 from elastic_jax.cli.prove import Prove, Tighten
@@ -94,7 +94,8 @@ def main(argv: Sequence[str] | None = None) -> None:
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
         with command.joined() if isinstance(command, Distributed) else nullcontext(True) as writes:
-            result, status = command.execute()
+            with command.switched() if isinstance(command, Engine) else nullcontext():
+                result, status = command.execute()
             if command.json is not None and writes:
                 _write(command.json, texts.as_json(result))
     except (ValueError, TypeError, OSError, ImportError, MemoryError, RuntimeError) as error:

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import MISSING, asdict, dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
@@ -38,6 +38,23 @@ class DryRun:
     accelerator: AcceleratorName = "h100"
     """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its rate of
     float32 products, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Engine:
+    """The flag that asks the plain loop."""
+
+    no_engine: bool = False
+    """Turn off everything that only makes a run faster, to check a result; so does ELASTIC_JAX_ENGINE=0.
+    A run folder resumes either way."""
+
+    def switched(self) -> AbstractContextManager[None]:
+        """Return the context in which the command computes."""
+        if not self.no_engine:
+            return contextlib.nullcontext()
+        from elastic_jax import _engine
+
+        return _engine.switched(False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -236,6 +253,7 @@ PROOFS = "proofs"
 """Name of the metric that --prove adds."""
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
+    "no_engine",
     *NAMES,
 )
 

@@ -12,11 +12,11 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from elastic_jax._core import texts
-from elastic_jax.cli.flags import AcceleratorName, Distributed
+from elastic_jax.cli.flags import AcceleratorName, Distributed, Engine
 
 
 @dataclass(frozen=True)
-class Reproduce(Distributed):
+class Reproduce(Engine, Distributed):
     """Run an experiment, or list those of a paper; exits with 1 if a claim fails."""
 
     name: tyro.conf.Positional[str] = ""

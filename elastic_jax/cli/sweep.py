@@ -8,11 +8,11 @@ from typing import Annotated, Any
 
 import tyro
 
-from elastic_jax.cli.flags import Devices, DryRun, Flags
+from elastic_jax.cli.flags import Devices, DryRun, Engine, Flags
 
 
 @dataclass(frozen=True)
-class Sweep(DryRun, Devices, Flags):
+class Sweep(Engine, DryRun, Devices, Flags):
     """Train at every combination of values, and find the best; the same command resumes an interrupted sweep.
 
     Example: elastic-jax sweep --algorithm local_sgd --problem logistic --data digits --over step_size=0.01,0.03,0.1

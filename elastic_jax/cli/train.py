@@ -9,13 +9,13 @@ from typing import Annotated, Any
 import tyro
 
 from elastic_jax._core.moved import former_names
-from elastic_jax.cli.flags import Distributed, DryRun, Flags
+from elastic_jax.cli.flags import Distributed, DryRun, Engine, Flags
 
 __getattr__ = former_names(__name__)
 
 
 @dataclass(frozen=True)
-class Train(DryRun, Distributed, Flags):
+class Train(Engine, DryRun, Distributed, Flags):
     """Train with any variant on any problem and data set; started again with the same run folder, it resumes.
 
     Example: elastic-jax train --algorithm local_sgd --problem cnn --data digits --set period=8

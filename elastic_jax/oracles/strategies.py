@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import stacked
+from elastic_jax import _engine, stacked
 from elastic_jax._core import convolutions
 from elastic_jax._core.jax_internals import compile_collectives_again, equations
 from elastic_jax.base import PyTree
@@ -67,7 +67,7 @@ def resolve(
 ) -> Resolved:
     """Choose the strategy, while tracing, because only shapes matter.
 
-    A single worker needs no mapping. On accelerators, "auto" is vmap. On a CPU:
+    A single worker needs no mapping. On accelerators, and without the engine, "auto" is vmap. On a CPU:
 
     - Heavy models, with convolutions or many matrix products, are evaluated in small unrolled groups of workers. If
       this is one of several devices, or unrolling would take long to compile, workers are evaluated one by one.
@@ -85,7 +85,7 @@ def resolve(
     function = jax.jit(function, inline=True)  # so that the checks below trace it only once
     k = jax.tree.leaves(rows)[0].shape[0]
     one_row = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rows)
-    on_cpu = jax.default_backend() == "cpu"
+    on_cpu = _engine.is_on() and jax.default_backend() == "cpu"
     has_convolution = on_cpu and convolutions.has_convolution(function, *one_row)
     if strategy not in ("auto", "pmap"):
         return Resolved(strategy, has_convolution, None if strategy == "map" else chunk)
@@ -122,7 +122,8 @@ def evaluate(
     function = jax.jit(function, inline=True)
     mapped: Callable[..., Any] = partial(_MAPPINGS[chosen.mapping], function)
     if chosen.chunk is not None:
-        in_loop = partial(_unrolled_in_loop, function) if chosen.mapping == "unrolled" else partial(_in_loop, mapped)
+        shares_kernels = chosen.mapping == "unrolled" and _engine.is_on()
+        in_loop = partial(_unrolled_in_loop, function) if shares_kernels else partial(_in_loop, mapped)
         mapped = partial(_in_groups, mapped, in_loop, chosen.chunk)
     if chosen.rewrites_convolutions:
         # a vmap by the caller, e.g. over seeds, must not create grouped convolutions again

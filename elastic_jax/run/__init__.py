@@ -18,6 +18,8 @@ from typing import Any
 from jax import Array
 from jax.sharding import Mesh
 
+from elastic_jax import _engine
+from elastic_jax._core import arguments
 from elastic_jax._core.moved import former_names
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -66,6 +68,7 @@ def run(
     progress: bool = True,
     watch: Callable[[int, dict[str, PyTree]], None] | None = None,
     donate_params: bool = False,
+    engine: bool | None = None,
 ) -> Result:
     """Run an algorithm for `num_steps` steps.
 
@@ -109,6 +112,8 @@ def run(
             (steps, values)} of what was measured in it, as in `Result.history`; for a `Running` metric it gets the
             current value instead. An exception it raises ends the run.
         donate_params: delete the JAX arrays in `params` before the first step, to make room on their devices.
+        engine: False turns off everything that only makes a run faster, see docs/concepts.md; the results are the same
+            to rounding, and a folder resumes either way. None: on, unless the environment has ELASTIC_JAX_ENGINE=0.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -118,25 +123,26 @@ def run(
         Interrupted: by Ctrl-C or SIGTERM, after finishing the current chunk and saving.
         PeerLostError: another process of the run has ended; see `processes.PeerLostError`.
     """
-    return launch(
-        algorithm,
-        params,
-        data,
-        num_steps=num_steps,
-        key=key,
-        seeds=seeds,
-        share_schedule=share_schedule,
-        seed_strategy=seed_strategy,
-        metrics=metrics,
-        chunk=chunk,
-        check=check,
-        on_divergence=on_divergence,
-        mesh=mesh,
-        run_dir=run_dir,
-        checkpoint_every=checkpoint_every,
-        config=config,
-        config_defaults=config_defaults,
-        progress=progress,
-        watch=watch,
-        donate_params=donate_params,
-    )
+    with _engine.switched(None if engine is None else arguments.flag("engine", engine)):
+        return launch(
+            algorithm,
+            params,
+            data,
+            num_steps=num_steps,
+            key=key,
+            seeds=seeds,
+            share_schedule=share_schedule,
+            seed_strategy=seed_strategy,
+            metrics=metrics,
+            chunk=chunk,
+            check=check,
+            on_divergence=on_divergence,
+            mesh=mesh,
+            run_dir=run_dir,
+            checkpoint_every=checkpoint_every,
+            config=config,
+            config_defaults=config_defaults,
+            progress=progress,
+            watch=watch,
+            donate_params=donate_params,
+        )

@@ -18,17 +18,18 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, oracles, processes
+from elastic_jax import base, keys, oracles, processes
 from elastic_jax._core import checksums, descriptions, layouts
 from elastic_jax._core.descriptions import checksum
 from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal
-from elastic_jax._core.tracing import traced_once
+from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._methods import packing
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.data.feeding import Batches
 from elastic_jax.run import _program
 from elastic_jax.run._program import Program
+from elastic_jax.run._start import init_key
 
 IGNORED = re.compile("mesh|sharding|layout|^name$")
 """Parameters of operations that do not affect the values: where something is computed, or how a function is called."""
@@ -41,22 +42,24 @@ MOST_BYTES = 2**30
 """Of a larger array of examples on the host, only so many bytes are read: rows at equal distances."""
 
 
+@or_usual_keys
 def of_functions(
-    program: Program, described: Algorithm, start: tuple[Array, PyTree], key: Array, params: Params, data: PyTree
+    program: Program, described: Algorithm, key: Array, start: PyTree, params: Params, data: PyTree
 ) -> dict[str, str]:
     """Return {what: checksum} of the loss, the algorithm's functions, and the metrics whose record does not say all.
 
     Args:
         program: of one run.
         described: the algorithm that has the oracle.
-        start: the arguments of `init`.
         key: of the run.
+        start: what `init` gets after its key.
         params: [...]; as of the other arrays, only their shapes matter.
         data: the data that a step gets.
     """
     algorithm, data, of_jax = program.algorithm, packing.shapes(data), f"jax {jax.__version__}"
     with jax.disable_jit(False):
-        traced, state = jax.make_jaxpr(algorithm.init, return_shape=True)(*start)
+        key = keys.unrolled(key)  # as the run has traced its functions
+        traced, state = jax.make_jaxpr(algorithm.init, return_shape=True)(init_key(key), start)
         programs = {
             "the first state": traced,
             "the step with its oracle and parts": traced_once(algorithm).trace(key, state, data).jaxpr,
@@ -78,7 +81,7 @@ def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> di
         first: that batch, on the devices.
         mesh: of the run.
     """
-    position = batches.get_state() if callable(getattr(batches, "get_state", None)) else {"next_index": 1}
+    position = get_state() if callable(get_state := getattr(batches, "get_state", None)) else {"next_index": 1}
     position = position.get("next_index", position) if isinstance(position, dict) else position
     leaves = [text for leaf in jax.tree.leaves(first) for text in checksums.of_copies(leaf)[:1]]
     sums = {"the first batch of the data": _summed(leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}")}

@@ -50,6 +50,8 @@ FEW_BYTES = 2**24
 """Size up to which the copies that a checkpoint needs on the host do not matter."""
 UNFINISHED = ".orbax-checkpoint-tmp"
 """Part of the name that orbax gives a checkpoint while it is being written."""
+_FAST = "key<ufry>"
+"""The dtype of `keys.unrolled`."""
 _UNREADABLE = ".unreadable"
 """Suffix for a checkpoint that could not be read; it is renamed when the run saves its next one."""
 _SAVING = threading.Lock()
@@ -184,6 +186,7 @@ class Checkpoints:
             raise ValueError(f"num_steps = {num_steps}, but {self.folder} has a checkpoint of step {steps[-1]}")
         # orbax does not accept empty leaves
         leaves = {name: leaf for name, leaf in by_path(tree).items() if leaf.size}
+        leaves = {name: _with_usual_keys(leaf) for name, leaf in leaves.items()}
         sums = {name: checksums.of_copies(leaf)[0] for name, leaf in leaves.items()}
         metadata = {"format": WHOLE, "checksums": sums, "notes": dict(notes or {})}
         # a process that is apart may have to put a whole leaf on one device
@@ -312,6 +315,8 @@ class _Found(NamedTuple):
         wanted, found = by_path(self.template), {}
         for name, path in self.paths.items():
             found[path] = _as_wide_as(self.leaves.pop(name), wanted[path])
+            if str(wanted[path].dtype) == _FAST:
+                found[path] = _as_keys(jax.random.key_data(found[path]), wanted[path])
             if _is_unbound(wanted[path]):
                 found[path] = _unbound(found[path])
         return completed(self.template, found)
@@ -331,7 +336,8 @@ def _in_flight(sizes: list[int]) -> int:
 def _damaged(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
     """Return the names of the leaves that do not match the checksums that were saved with them."""
     whole = {
-        name: name in leaves and set(checksums.of_copies(leaves[name])) == {saved}
+        name: name in leaves
+        and set(checksums.of_copies(_with_usual_keys(leaves[name]))) == {saved.replace(_FAST, "key<fry>")}
         for name, saved in metadata.get("checksums", {}).items()
     }
     by_worker = {
@@ -355,6 +361,12 @@ def _in_format_of(saved: Any, wanted: Any) -> Any:
 
 def _is_key(leaf: Any) -> bool:
     return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _with_usual_keys(leaf: Any) -> Any:
+    """Return the engine's fast keys as JAX's own, which draw the same numbers; orbax cannot read the former."""
+    is_fast = str(leaf.dtype) == _FAST
+    return jax.random.wrap_key_data(jax.random.key_data(leaf), impl="threefry2x32") if is_fast else leaf
 
 
 def _as_keys(leaf: Any, wanted: Any) -> Any:

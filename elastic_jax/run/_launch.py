@@ -6,7 +6,7 @@ A *lane* is one seed of a run, or one seed at one point of a sweep.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,9 +17,11 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, devices, dry_run, keys, oracles, processes, stacked
+from elastic_jax import _engine, base, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
-from elastic_jax._core.tracing import or_usual_keys
+from elastic_jax._core.jax_internals import selects_among_kinds
+from elastic_jax._core.tracing import or_usual_keys, traced_once
+from elastic_jax._methods import packing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _changes, _dry_runs, _folder, _gathering, _old_rules, _program, _reading, _seeds
@@ -37,9 +39,9 @@ from elastic_jax.run._program import (
 )
 from elastic_jax.run._results import Result, record_divergence
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
+from elastic_jax.run._start import INIT as INIT
+from elastic_jax.run._start import init_key
 
-INIT = 2**31 - 1
-"""The step number from which the key of `init` is derived; no step has it."""
 SETTINGS = {
     "x64": "jax_enable_x64",
     "matmul_precision": "jax_default_matmul_precision",
@@ -92,6 +94,8 @@ class Layout(NamedTuple):
     """"vmap" or "loop"; None for a run without seeds."""
     folder: Path | None
     """None if this process does not save the run."""
+    is_checked: bool
+    """Whether the engine computes the losses of each step; the record has this, whether or not it is on."""
     shared: _program.Shared | None = None
     """The values that are equal in all lanes, under "vmap"."""
 
@@ -196,7 +200,10 @@ def _lay_out(
         mesh = processes.get_default_mesh(algorithm.num_workers)
     if mesh is None and not processes.writes(processes.get_default_mesh()):
         folder = None  # every process computes the whole run, and only the first one saves it
-    if mesh is None:
+    is_plain = not _engine.is_on()
+    if is_plain:
+        data = packing.padded(data)
+    elif mesh is None:
         data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
     feed = Feed(data, None if dry_run.recorder() else mesh)  # a dry run needs no copy on each device
     if check == "chunks" and feed.is_host_fed:
@@ -212,13 +219,14 @@ def _lay_out(
     check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
     is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
     measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
-    program = Program(algorithm, measured, False, options.on_divergence != "continue" and not is_cheap, mesh)
+    may_stop = options.on_divergence != "continue"
+    program = Program(algorithm, measured, False, may_stop and (is_plain or not is_cheap), mesh, is_plain=is_plain)
     key, state, given = _first_step(program, options.key, start, feed.data)
 
     strategy, shared = None if num_lanes is None else options.seed_strategy, None
     if strategy == "auto":  # checkpoints of the two strategies differ
-        strategy = "loop" if mesh is not None else _stored_strategy(folder) or "auto"
-    if strategy in ("auto", "vmap"):
+        strategy = "loop" if mesh is not None else _stored_strategy(folder) or ("loop" if is_plain else "auto")
+    if strategy in ("auto", "vmap") and not is_plain:
         sizes: dict[str, Any] = {"seeds": options.seeds, "share_schedule": options.share_schedule}
         best, shared = _seeds.plan(algorithm, key, start, feed.data, num_points=len(points), **sizes)
         strategy = best if strategy == "auto" else strategy
@@ -228,22 +236,25 @@ def _lay_out(
     if strategy == "loop":  # each lane has buffers of the size that a batch has for all
         buffers = jax.eval_shape(partial(_program.make, program.metrics, given.values))
         check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
-    return Layout(program, feed, key, state, given, num_lanes, strategy, folder, shared if strategy == "vmap" else None)
+    shared, is_checked = shared if strategy == "vmap" else None, may_stop and not is_cheap
+    return Layout(program, feed, key, state, given, num_lanes, strategy, folder, is_checked, shared)
 
 
 @or_usual_keys
 def _first_state(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array, PyTree]:
     """Return the key in the fastest form that `init` takes, and the shapes of the state."""
     key = keys.unrolled(key)
-    return key, jax.eval_shape(algorithm.init, _init_key(key), start)
+    return key, jax.eval_shape(algorithm.init, init_key(key), start)
 
 
 @or_usual_keys
 def _first_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
     """Return the same for `init`, the step and all metrics, and the shapes of what the step gives."""
     key = keys.unrolled(key)
-    state = jax.eval_shape(program.algorithm.init, _init_key(key), start)
+    state = jax.eval_shape(program.algorithm.init, init_key(key), start)
     given = _dry_runs.shapes(program, key, state, data)
+    if selects_among_kinds(traced_once(program.algorithm).trace(key, state, data).jaxpr.jaxpr):
+        raise TypeError("the step selects between keys of different generators; they must be of one")
     for _, metric in program.metrics:
         if isinstance(metric.measure, Running) and not descriptions.is_plain_call(metric):
             _program.traced_value(program, metric, key, state, data)
@@ -311,7 +322,7 @@ def _opened(
         "seeds": layout.num_lanes,
         "share_schedule": options.share_schedule,
         "seed_strategy": layout.strategy,
-        "is_checked": program.is_checked,
+        "is_checked": layout.is_checked,
         "num_devices": None if mesh is None else mesh.size,
         "devices_per_worker": None if mesh is None else layouts.devices_per_worker(mesh),
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
@@ -322,7 +333,9 @@ def _opened(
     sums = _changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh):
         start = (points[0], params) if points else params
-        sums |= _changes.of_functions(program, described, (_init_key(layout.key), start), layout.key, params, feed.data)
+        # always of the engine's programs, since the switch is no part of a run; but it may be off because they fail
+        with _engine.switched(True), suppress(Exception) if program.is_plain else nullcontext():
+            sums |= _changes.of_functions(program, described, options.key, start, params, feed.data)
     records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, sums)
     with (
         together(mesh, folder),
@@ -336,7 +349,7 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
     """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
     single, key, feed, is_batched = layout.program, layout.key, layout.feed, layout.strategy == "vmap"
     is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
-    apart = separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
+    apart = () if single.is_plain else separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
     program = single._replace(is_batched=is_batched, apart=apart, shared=layout.shared)
 
     lane_shapes, num_seeds = layout.shapes, options.seeds or 1
@@ -346,7 +359,7 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
     else:
         seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
         lane_keys = seed_keys * (len(points) or 1)
-        init_keys = [_init_key(lane_key) for lane_key in lane_keys]
+        init_keys = [init_key(lane_key) for lane_key in lane_keys]
         if is_batched:
             lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
     starts = [each for each in [(point, params) for point in points] or [params] for _ in range(num_seeds)]
@@ -390,17 +403,12 @@ def _seed_key(key: Array, seed: int | Array, share_schedule: bool) -> Array:
 def _keys_of_seeds(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
     """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
     own = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
-    return own, jax.lax.map(_init_key, own)
+    return own, jax.lax.map(init_key, own)
 
 
 def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
     """Return the points of all lanes, stacked."""
     return jax.tree.map(lambda *leaves: jax.device_put(np.repeat(np.stack(leaves), num_seeds, axis=0)), *points)
-
-
-def _init_key(key: Array) -> Array:
-    """Return the key of `init`; of two keys, it is derived from that of the schedule."""
-    return base.step_key(key[0] if key.ndim else key, INIT)
 
 
 def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:

@@ -32,7 +32,6 @@ from jax.stages import Compiled
 
 from elastic_jax import devices, processes, stacked
 from elastic_jax._core import arguments, arrays, checksums, layouts
-from elastic_jax._core.opt_states import with_own_keys
 from elastic_jax._reports import console
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data.feeding import Batches
@@ -43,6 +42,7 @@ from elastic_jax.run._history import History
 from elastic_jax.run._program import Core, Program, Shapes
 from elastic_jax.run._reading import NUM_AHEAD as NUM_AHEAD
 from elastic_jax.run._results import Diverged, Divergence, Interrupted, Result
+from elastic_jax.run._start import first_state
 
 
 class Feed:
@@ -230,7 +230,7 @@ class Loop:
 
     def _prepare_windows(self) -> None:
         """Find out whether steps read only some rows of the host's batches."""
-        if self.feed.has_rows:
+        if self.feed.has_rows and not self.program.is_plain:
             given = _reading.Given(*self._arguments(self.lanes[0], self.done))
             self._windows = _reading.window_memory(self.program, given)
         if self._windows is not None:
@@ -251,7 +251,7 @@ class Loop:
         for lane in self.lanes:
             jax.block_until_ready(self._advance(lane, self.done))
         is_on_cpu = self.program.mesh is None and jax.default_backend() == "cpu"
-        if len(self.lanes) > 1 and is_on_cpu and not self.feed.is_host_fed:
+        if len(self.lanes) > 1 and is_on_cpu and not self.feed.is_host_fed and not self.program.is_plain:
             self._start_threads_if_small()
         if self.may_stop and not self.program.is_checked:
             self._next_non_finite(self.lanes[0])
@@ -510,12 +510,8 @@ def shapes_of(tree: PyTree) -> PyTree:
 
 
 def _first_state(program: Program, axes: Any, keys: Array, init_keys: Array, params: Params) -> PyTree:
-    init = program.algorithm.init
-    state = jax.jit(jax.vmap(init, (0, axes)))(init_keys, params) if program.is_batched else init(init_keys, params)
-    if keys.ndim == program.is_batched:
-        return state
-    # one key for the schedule, from which that of `init` comes, and one for samples
-    return jax.vmap(with_sample_keys)(state, keys[:, 1]) if program.is_batched else with_sample_keys(state, keys[1])
+    create = partial(first_state, program.algorithm)
+    return (jax.jit(jax.vmap(create, (0, 0, axes))) if program.is_batched else create)(keys, init_keys, params)
 
 
 @lru_cache(maxsize=32)
@@ -538,12 +534,6 @@ def _placed(params: Params, mesh: Mesh | None) -> Params:
 def _zeros_on(mesh: Mesh, shapes: PyTree) -> PyTree:
     everywhere = NamedSharding(mesh, PartitionSpec())
     return jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=everywhere), shapes)
-
-
-def with_sample_keys(state: PyTree, key: Array) -> PyTree:
-    """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
-    parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
-    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else with_own_keys(part, key) for part in parts])
 
 
 def _num_cores() -> int:

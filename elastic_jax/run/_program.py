@@ -19,6 +19,9 @@ from elastic_jax._core.jax_internals import Var, in_place, jit_fast_compile, pru
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
+from elastic_jax.run import _reference
+from elastic_jax.run._start import is_carried as is_carried
+from elastic_jax.run._start import start_of as start_of
 
 SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
@@ -52,6 +55,8 @@ class Program(NamedTuple):
     """Names of the metrics that are measured separately, see `separately_evaluated`."""
     shared: Shared | None = None
     """The equal values of a batch, from `_seeds.plan`; None: nothing is known to be equal."""
+    is_plain: bool = False
+    """True if the engine is off: the steps are those of `_reference`."""
 
 
 def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
@@ -202,21 +207,6 @@ def _carried_and_added(total: Total, carried: PyTree, moment: Moment) -> tuple[P
     return arguments.like(call, new, carried, "start(algorithm)"), jnp.sum(arguments.one_array(call, added))
 
 
-def start_of(metric: Metric, algorithm: Algorithm | None = None, params: Params = None) -> PyTree:
-    """Return the value that a metric carries into the first step of one run.
-
-    Args:
-        metric: one that carries a value.
-        algorithm: of the run.
-        params: [...], of which only the shapes matter.
-    """
-    start: Callable[..., PyTree] | None = cast(Running | Total, metric.measure).start
-    assert start is not None
-    number = 1 if isinstance(metric.measure, Total) else arguments.num_positional(start)
-    given = (algorithm, zeros_like(params))[:number]
-    return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*given)))
-
-
 def read(program: Program, metric: Metric, carried: PyTree) -> PyTree:
     """Return what a `Running` metric records of the value that it carries, of one run or of all seeds."""
     function = cast(Running, metric.measure).read
@@ -235,13 +225,6 @@ def _shapes_of_params(program: Program, state: PyTree) -> Params:
         return jax.eval_shape(program.algorithm.global_params, state)
     params = jax.eval_shape(jax.vmap(program.algorithm.global_params), state)
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), params)
-
-
-def is_carried(metric: Metric) -> bool:
-    """Return whether a metric carries a value from step to step, besides a sum."""
-    return isinstance(metric.measure, Running) or (
-        isinstance(metric.measure, Total) and metric.measure.start is not None
-    )
 
 
 def _step_keys(program: Program, keys: Array, num_steps: Array) -> Array:
@@ -447,7 +430,9 @@ def start(program: Program, given: Shapes, state: PyTree, *, is_owned: bool = Fa
 @lru_cache(maxsize=32)
 def compiled(program: Program) -> Wrapped:
     """Return `advance` under `jit`, with core and buffers donated; runs of the same program share it."""
-    return jax.jit(partial(advance, program), donate_argnums=(0, 1), compiler_options=in_place())
+    return jax.jit(
+        partial(advance, program), donate_argnums=(0, 1), compiler_options={} if program.is_plain else in_place()
+    )
 
 
 @lru_cache(maxsize=32)
@@ -528,7 +513,7 @@ def _measure_and_step(
     apart = [(name, metric) for name, metric in program.metrics if name in program.apart]
     one_step: Callable[..., Any] = partial(_step, program, keys, data, begin, last)
     measure: Callable[..., Any] = partial(_measure_apart, program, keys, data, begin, last)
-    if program.mesh is not None:  # an unused field of `Info` could cost an all-reduce
+    if program.mesh is not None and not program.is_plain:  # an unused field of `Info` could cost an all-reduce
         one_step, measure = pruned(one_step), pruned(measure)
     if not apart:
         return one_step(carry)
@@ -567,24 +552,24 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
     """Take one step, and write the metrics that are measured within it."""
     core, rows = carry
     t = core.num_steps
-    new_state, info = step(program, keys, t, core.state, data)
-    totals, written = {}, {}
-    for name, metric in program.metrics:
-        if name in program.apart:
-            continue
-        if is_carried(metric):
-            carried = core.totals[name] if isinstance(metric.measure, Running) else core.totals[name][2]
-            value = update_running(program, metric, t, carried, keys, core.state, new_state, info, data, t == last)
-            totals[name] = value
-            if isinstance(metric.measure, Running):
-                value = read(program, metric, value)
-        else:
-            value = value_if_due(program, metric, t, last, keys, core.state, new_state, info, data)
+    metrics = {name: metric for name, metric in program.metrics if name not in program.apart}
+    carried = {
+        name: core.totals[name] if isinstance(metric.measure, Running) else core.totals[name][2]
+        for name, metric in metrics.items()
+        if is_carried(metric)
+    }
+    take_step = partial(_measured_together, program, metrics, t, last)
+    if program.is_plain:
+        plain = partial(_reference.step, program.algorithm, metrics, t, last)
+        take_step = partial(jax.vmap(plain, (0, 0, None)) if program.is_batched else plain)
+    (new_state, carried), values, info = take_step(keys, (core.state, carried), data)
+    totals, written = dict(carried), {}
+    for name, metric in metrics.items():
+        value = values[name]
         if isinstance(metric.measure, Total):
-            *carried, value = value if is_carried(metric) else (value,)
             value = _add(core.totals[name][:2], value)
             high, low = (jnp.where(_remainder(t, metric.every) == 0, jnp.zeros_like(part), part) for part in value)
-            totals[name] = (high, low, *carried)
+            totals[name] = (high, low, carried[name]) if name in carried else (high, low)
         # written at every step: a condition would keep XLA from updating the buffer in place
         written[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
     new_core = Core(
@@ -596,6 +581,30 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         num_failures=core.num_failures + jnp.sum(info.num_failures, dtype=jnp.int32),
     )
     return _kept_in_place(program, new_core, {**rows, **written})
+
+
+def _measured_together(
+    program: Program,
+    metrics: Mapping[str, Metric],
+    t: Array,
+    last: Array,
+    keys: Array,
+    carry: _reference.Carry,
+    data: PyTree,
+) -> tuple[_reference.Carry, dict[str, PyTree], Info]:
+    """Return `_reference.step` of one run or of all seeds, with what they share computed once."""
+    (state, carried), values = carry, {}
+    new_state, info = step(program, keys, t, state, data)
+    carried, taken = dict(carried), (keys, state, new_state, info, data)
+    for name, metric in metrics.items():
+        if isinstance(metric.measure, Running):
+            carried[name] = update_running(program, metric, t, carried[name], *taken, t == last)
+            values[name] = read(program, metric, carried[name])
+        elif name in carried:
+            carried[name], values[name] = update_running(program, metric, t, carried[name], *taken, t == last)
+        else:
+            values[name] = value_if_due(program, metric, t, last, *taken)
+    return (new_state, carried), values, info
 
 
 def _written(program: Program, buffer: PyTree, row: Array, value: PyTree) -> PyTree:

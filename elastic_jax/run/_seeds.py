@@ -20,8 +20,8 @@ from elastic_jax._core.jax_internals import (
 )
 from elastic_jax._core.tracing import traced_once
 from elastic_jax.base import Algorithm, PyTree
-from elastic_jax.run._loop import with_sample_keys
 from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
+from elastic_jax.run._start import first_state
 
 NOT_BATCHED = ("rbg", "unsafe_rbg")
 """Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
@@ -68,8 +68,7 @@ def plan(
     one_schedule = one_schedule and is_batchable and not one_key
 
     def init(init_key: Array, keys: Array, start: PyTree) -> PyTree:
-        state = algorithm.init(init_key, start)
-        return with_sample_keys(state, keys[1]) if keys.ndim else state
+        return first_state(algorithm, keys, init_key, start)
 
     # Parameters count as different, and so do large leaves: a shared leaf is copied to all lanes in every step.
     begun, state = jax.make_jaxpr(init, return_shape=True)(jax.ShapeDtypeStruct((), key.dtype), keys, start)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
+from elastic_jax import _engine
 from elastic_jax._core import arguments
 from elastic_jax._reports import console
 
@@ -34,6 +35,7 @@ def side_by_side(function: Callable[[Item], Value], items: Iterable[Item], *, pr
     arguments.function("function", function, "of one item")
     arguments.flag("progress", progress)
     errors: list[BaseException] = []
+    is_on = _engine.is_on()
     with console.interrupts() as shared, ThreadPoolExecutor(NUM_THREADS) as threads:
         # outside the main thread, all runs of the process share the request to stop
         interruption = shared if threading.current_thread() is threading.main_thread() else console.Interrupts()
@@ -42,7 +44,8 @@ def side_by_side(function: Callable[[Item], Value], items: Iterable[Item], *, pr
             try:
                 if interruption.name is not None:
                     raise KeyboardInterrupt(interruption.name)
-                return function(item)
+                with _engine.switched(is_on):
+                    return function(item)
             except BaseException as error:
                 errors.append(error)
                 interruption.name = interruption.name or type(error).__name__

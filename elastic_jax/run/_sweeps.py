@@ -24,7 +24,7 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, devices, dry_run, processes
+from elastic_jax import _engine, base, devices, dry_run, processes
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -66,6 +66,7 @@ def sweep(
     progress: bool = True,
     widen: str | None = None,
     announce: Callable[[str], None] | None = None,
+    engine: bool | None = None,
 ) -> Sweep:
     """Run every combination of values, each with the same seeds; if one diverges, the others continue.
 
@@ -95,6 +96,7 @@ def sweep(
             0.01, 0.03, 0.1 with 0.3, and 0.5, 0.6, 0.7 with 0.8. If all runs diverge, smaller numbers are added.
             Only the added points are run. None: keep the grid.
         announce: called before each program with a line of text, such as "program 2 of 3: period=8".
+        engine: as in `run.run`.
 
     Returns:
         The measurements of each point; `Sweep.best` finds the best point.
@@ -119,6 +121,7 @@ def sweep(
         >>> print(best.point, best.edges, result.num_programs)
         {'step_size': 0.1} () 1
     """
+    engine = None if engine is None else arguments.flag("engine", engine)
     arguments.function("build", build, "of one value for each name in `over`")
     if mesh is not None:
         devices.check_mesh("mesh", mesh)
@@ -153,33 +156,34 @@ def sweep(
         # points that are added later use the same object, and with it the compiled program
         compiled.add((kind, len(places)))
         algorithm = swept.setdefault(kind, _with_points(partial(build, **fixed), first.algorithm))
-        result = launch(
-            algorithm,
-            params,
-            data,
-            num_steps=num_steps,
-            key=key,
-            seeds=seeds,
-            share_schedule=share_schedule,
-            seed_strategy=seed_strategy,
-            metrics=metrics,
-            chunk=chunk,
-            check="auto",
-            on_divergence="continue",
-            mesh=mesh,
-            run_dir=None if run_dir is None else run_dir / folder,
-            checkpoint_every=checkpoint_every,
-            config={
-                **(config or {}),
-                **recorded,
-                "points": [{name: point.values[name] for name in traced} for point in places],
-            },
-            config_defaults=config_defaults,
-            progress=progress,
-            watch=None,
-            points=[{name: jnp.asarray(point.values[name], dtype) for name in traced} for point in places],
-            described=first.algorithm,
-        )
+        with _engine.switched(engine):
+            result = launch(
+                algorithm,
+                params,
+                data,
+                num_steps=num_steps,
+                key=key,
+                seeds=seeds,
+                share_schedule=share_schedule,
+                seed_strategy=seed_strategy,
+                metrics=metrics,
+                chunk=chunk,
+                check="auto",
+                on_divergence="continue",
+                mesh=mesh,
+                run_dir=None if run_dir is None else run_dir / folder,
+                checkpoint_every=checkpoint_every,
+                config={
+                    **(config or {}),
+                    **recorded,
+                    "points": [{name: point.values[name] for name in traced} for point in places],
+                },
+                config_defaults=config_defaults,
+                progress=progress,
+                watch=None,
+                points=[{name: jnp.asarray(point.values[name], dtype) for name in traced} for point in places],
+                described=first.algorithm,
+            )
         return result._replace(state=None, params=devices.gather(result.params))  # the next program needs the room
 
     groups: list[Sequence[Point]] = []

@@ -33,7 +33,7 @@ PARTS = (
     "mixings oracles periods problems reads schedules shares topologies"
 )
 LEVELS = {
-    "_core.moved": -1,
+    **dict.fromkeys(("_core.moved", "_engine"), -1),
     **dict.fromkeys(("_core", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
     **dict.fromkeys(PARTS.split(), 2),

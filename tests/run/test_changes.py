@@ -150,7 +150,7 @@ def test_the_loss_of_a_sweep_is_compared(tmp_path):
 def test_the_content_of_a_file_that_a_part_has_read_is_compared(tmp_path):
     def replayed(seconds):
         (tmp_path / "times.csv").write_text(f"worker,seconds\n0,1\n1,2\n0,{seconds}\n1,2\n")
-        return k_async_sgd.build(ORACLE, num_workers=N, num_awaited=1, clock=clocks.trace(tmp_path / "times.csv"))
+        return k_async_sgd.build(ORACLE, num_workers=N, num_awaited=1, clock=clocks.from_csv(tmp_path / "times.csv"))
 
     start(tmp_path / "run", 2, replayed(1))
     with pytest.raises((run.ConfigMismatch, UserWarning), match=r"clock|the step"):
@@ -208,7 +208,7 @@ for kind, names in (("logistic", sys.argv[1:]), ("cnn", ["local_sgd"]), ("transf
     for name in names:
         algorithm = algorithms.variant(name).build(problem.oracle, num_workers=4)
         program = _program.Program(algorithm, (("f", metrics.objective(problem, 1)),), False, True, None)
-        sums[f"{kind} {name}"] = _changes.of_functions(program, algorithm, (key, params), key, params, problem.data)
+        sums[f"{kind} {name}"] = _changes.of_functions(program, algorithm, key, params, params, problem.data)
 print(json.dumps(sums))
 """
 

@@ -27,6 +27,11 @@ def loss(x, batch, key):
 
 def mixing_loss(x, batch, key):
     """The two keys must be of one kind."""
+    return jnp.mean((x - batch + jax.random.normal(jnp.stack([key, KEY])[0])) ** 2)
+
+
+def selecting_loss(x, batch, key):
+    """So must these, but JAX can trace it."""
     return jnp.mean((x - batch + jax.random.normal(jax.lax.select(x > 1, key, KEY))) ** 2)
 
 
@@ -46,7 +51,7 @@ def start(algorithm, **options):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("own", [loss, mixing_loss])
+@pytest.mark.parametrize("own", [loss, mixing_loss, selecting_loss])
 def test_a_run_gives_what_a_loop_gives(own, tmp_path):
     assert_close(start(build(own), run_dir=tmp_path).params, by_hand(build(own)), rtol=1e-12)
 
@@ -87,9 +92,9 @@ def test_other_errors_are_raised_as_they_are():
     def wrong(x, batch, key):
         raise ValueError("my own")
 
-    with pytest.raises(ValueError, match=r"^my own") as caught:
+    with pytest.raises(TypeError, match=r"ValueError: my own") as caught:
         start(build(wrong))
-    assert caught.value.__context__ is None
+    assert caught.value.__cause__.__context__ is None, "the first attempt is not shown"
 
 
 def test_the_laws_hold_for_a_variant_that_draws():

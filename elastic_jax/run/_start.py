@@ -1,0 +1,65 @@
+"""What a run begins with: the key of `init`, the first state, and the values that metrics carry into the first step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import cast
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax import base
+from elastic_jax._core import arguments
+from elastic_jax._core.opt_states import with_own_keys
+from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.metrics import Metric, Running, Total
+
+INIT = 2**31 - 1
+"""The step number from which the key of `init` is derived; no step has it."""
+
+
+def init_key(key: Array) -> Array:
+    """Return the key of `init`; of two keys, it is derived from that of the schedule."""
+    return base.step_key(key[0] if key.ndim else key, INIT)
+
+
+def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Params) -> PyTree:
+    """Return the state before step 0 of a run with this key[] or key[2]."""
+    state = algorithm.init(key_of_init, params)
+    return with_sample_keys(state, key[1]) if key.ndim else state
+
+
+def with_sample_keys(state: PyTree, key: Array) -> PyTree:
+    """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
+    parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
+    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else with_own_keys(part, key) for part in parts])
+
+
+def is_carried(metric: Metric) -> bool:
+    """Return whether a metric carries a value from step to step, besides a sum."""
+    return isinstance(metric.measure, Running) or (
+        isinstance(metric.measure, Total) and metric.measure.start is not None
+    )
+
+
+def start_of(metric: Metric, algorithm: Algorithm | None = None, params: Params = None) -> PyTree:
+    """Return the result of a metric's `start`.
+
+    Args:
+        metric: one that carries a value.
+        algorithm: of the run.
+        params: [...], of which only the shapes matter.
+    """
+    start: Callable[..., PyTree] | None = cast(Running | Total, metric.measure).start
+    assert start is not None
+    number = 1 if isinstance(metric.measure, Total) else arguments.num_positional(start)
+    given = (algorithm, jax.tree.map(lambda shape: jnp.zeros(shape.shape, shape.dtype), params))[:number]
+    return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*given)))
+
+
+def first_carried(metric: Metric, algorithm: Algorithm, state: PyTree) -> PyTree:
+    """Return the value that a metric carries into step 0 of a run with this first state."""
+    value = start_of(metric, algorithm, jax.eval_shape(algorithm.global_params, state))
+    begun = getattr(metric, "begun", None)  # the live checks note what the first state holds
+    return begun(value, state) if begun else value
