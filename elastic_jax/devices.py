@@ -35,8 +35,8 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import base
 from elastic_jax._core import arguments, layouts, limits, pooling
-from elastic_jax._core.jax_internals import compile_collectives_again, process_allgather
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
+from elastic_jax._engine.jax_internals import compile_collectives_again, process_allgather
 from elastic_jax.base import Pooled, PyTree, Stacked, StackedSlots
 
 AXIS = layouts.AXIS

@@ -18,7 +18,7 @@ from jax import Array, lax
 
 from elastic_jax import _engine
 from elastic_jax._core import layouts, tracing
-from elastic_jax._core.jax_internals import define_prng_impl
+from elastic_jax._engine.jax_internals import define_prng_impl
 
 KEY_PARITY = np.uint32(0x1BD11BDA)
 ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))

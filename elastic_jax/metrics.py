@@ -25,8 +25,9 @@ from jax import Array
 
 from elastic_jax import clocks, links, optimizers, stacked
 from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._engine import packing
 from elastic_jax._methods import curvature as curvatures
-from elastic_jax._methods import noise, outer_momentum, packing, rounds, timing
+from elastic_jax._methods import noise, outer_momentum, rounds, timing
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link

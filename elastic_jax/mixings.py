@@ -24,7 +24,8 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked, topologies
-from elastic_jax._core import arguments, descriptions, limits, nonzeros, products, shuffles
+from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
+from elastic_jax._engine import shuffles
 from elastic_jax.base import PyTree
 
 # The type of mixings, and the checks of their matrices.

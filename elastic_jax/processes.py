@@ -24,7 +24,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from elastic_jax._core import arguments, layouts
-from elastic_jax._core.jax_internals import process_allgather
+from elastic_jax._engine.jax_internals import process_allgather
 
 HEARTBEAT_SECONDS = 30
 """A process that sends no heartbeat for this long is presumed dead, and the others end."""

@@ -20,7 +20,8 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, descriptions, kernels, limits
+from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._engine import kernels
 from elastic_jax.compressors import split
 from elastic_jax.compressors.entrywise import largest as largest_entries
 from elastic_jax.compressors.entrywise import num_kept

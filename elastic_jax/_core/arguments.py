@@ -24,7 +24,7 @@ import optax
 from elastic_jax._core import files, limits
 from elastic_jax._core.arrays import borrowed, is_source, native, owned
 from elastic_jax._core.arrays import dtype_of as _dtype
-from elastic_jax._core.jax_internals import Tracer
+from elastic_jax._engine.jax_internals import Tracer
 
 
 def integer(name: str, value: Any, *, low: int, high: float | None = None) -> int:

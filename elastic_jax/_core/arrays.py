@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core.jax_internals import Tracer
+from elastic_jax._engine.jax_internals import Tracer
 
 SMALL_BYTES = 2**22
 """Size up to which compiling a program for a tree takes longer than copying it."""

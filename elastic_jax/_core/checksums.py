@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._core.jax_internals import process_allgather
+from elastic_jax._engine.jax_internals import process_allgather
 
 
 def is_split(leaf: Any) -> bool:

@@ -59,7 +59,25 @@ HOMES = {
     "_reports.*": "console provenance",
 }
 """{present module: former modules whose contents it has}; `*` stands for the former name."""
-MOVED = {former: home.replace("*", former) for home, all_former in HOMES.items() for former in all_former.split()}
+PRIVATE = {
+    "_core.collectives": "_engine.collectives",
+    "_core.compiled_text": "_engine.hlo_text",
+    "_core.convolutions": "_engine.convolutions",
+    "_core.dataflow": "_engine.dataflow",
+    "_core.fixed_values": "_engine.constant_propagation",
+    "_core.jax_internals": "_engine.jax_internals",
+    "_core.kernels": "_engine.kernels",
+    "_core.lanes": "_engine.lanes",
+    "_core.linearity": "_engine.linearity",
+    "_core.rows_read": "_engine.rows_read",
+    "_core.shuffles": "_engine.shuffles",
+    "_core.work": "_engine.hlo_cost",
+    "_methods.packing": "_engine.packing",
+    "oracles.forward_pass": "_engine.forward_pass",
+}
+"""{former name: present name} of private modules, which the variants that users have copied may import."""
+_FORMER = {former: home.replace("*", former) for home, all_former in HOMES.items() for former in all_former.split()}
+MOVED = {former: PRIVATE.get(home, home) for former, home in _FORMER.items()} | PRIVATE
 BESIDE = {
     "proofs_check.own.saved": "proofs_check.worst_cases.saved",
     "proofs_check.tables": "proofs_check.page.tables",

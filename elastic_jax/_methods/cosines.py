@@ -14,7 +14,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import kernels, products
+from elastic_jax._core import products
+from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks
 

@@ -15,8 +15,8 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import stacked
-from elastic_jax._core import kernels
 from elastic_jax._core.layouts import AXIS
+from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import Compressor, split
 

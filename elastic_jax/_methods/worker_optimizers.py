@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from elastic_jax import base
-from elastic_jax._core import arguments, linearity
+from elastic_jax._core import arguments
+from elastic_jax._engine import linearity
 from elastic_jax.base import Algorithm, Params
 
 STALE = "data_parallel_sgd, or, with stale gradients, parameter_server_sgd or k_async_sgd"

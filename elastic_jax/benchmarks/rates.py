@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import algorithms, base, compressors, delays, keys, oracles, run, schedules, stacked
-from elastic_jax._core import convolutions
+from elastic_jax._engine import convolutions
 from elastic_jax.algorithms import asynchronous_sgd, delayed_sgd, gossip_sgd, local_sgd, swarm_sgd
 from elastic_jax.benchmarks import relaxed, timing, workloads
 from elastic_jax.problems import quadratic

@@ -34,8 +34,8 @@ from elastic_jax import (
     stacked,
 )
 from elastic_jax._core import arguments, by_name, descriptions, files, layouts, limits, registry, texts, units
-from elastic_jax._core.jax_internals import jit_fast_compile
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
+from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS

@@ -12,9 +12,10 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, kernels
+from elastic_jax._core import arguments, descriptions
 from elastic_jax._core.descriptions import as_text
 from elastic_jax._core.products import wide as wide
+from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 

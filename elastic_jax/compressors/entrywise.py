@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import arguments, descriptions, kernels
+from elastic_jax._core import arguments, descriptions
+from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 from elastic_jax.compressors.compressor import (

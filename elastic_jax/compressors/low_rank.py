@@ -12,7 +12,8 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, kernels, limits, products
+from elastic_jax._core import arguments, descriptions, limits, products
+from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide

@@ -11,7 +11,7 @@ import numpy as np
 
 from elastic_jax._core import arguments
 from elastic_jax._core.arrays import native
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
 from elastic_jax.base import PyTree, Shards
 
 SPLITS = ("iid", "by_label", "dirichlet", "in_order")

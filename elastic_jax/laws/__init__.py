@@ -26,8 +26,8 @@ from jax import lax
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, compressors, metrics, periods, stacked
-from elastic_jax._core.jax_internals import jit_fast_compile
 from elastic_jax._core.tracing import usual_keys
+from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._methods import cuts, view_gaps
 from elastic_jax.laws import cost, dependence, quick_keys, runs, settings, traffic
 from elastic_jax.laws.cases import SCHEDULED, at_its_limit, of_module

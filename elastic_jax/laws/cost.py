@@ -19,9 +19,9 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, delays, keys, metrics, oracles, reads, stacked
-from elastic_jax._core import work
-from elastic_jax._core.jax_internals import AS_USUAL, known_options
 from elastic_jax._core.tracing import traced_once
+from elastic_jax._engine import hlo_cost
+from elastic_jax._engine.jax_internals import AS_USUAL, known_options
 from elastic_jax._methods import view_gaps
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case
@@ -92,14 +92,14 @@ class Measured(NamedTuple):
     """The work of a case at one size."""
 
     algorithm: base.Algorithm
-    work: work.Work
+    work: hlo_cost.Work
     num_active: int
     """k."""
 
     def passes(self, when: str) -> np.ndarray:
         """Return float[2]: the passes in bytes and in operations; `when` is a key of `WHEN`."""
         one = stacked.num_bytes(PARAMS), stacked.num_elements(PARAMS)
-        return np.array(work.total(getattr(self.work, when))) / one
+        return np.array(hlo_cost.total(getattr(self.work, when))) / one
 
     def kernel(self, when: str, kind: int) -> str:
         """Return the kernel with the most bytes, kind 0, or operations, kind 1."""
@@ -168,7 +168,7 @@ def of_scalars(case: Case) -> list[Fault]:
     """Return a fault if idle workers cost more than a few scalars each, or are sorted, in every step."""
     tiny = measure(case, n := WORKERS[1], is_tiny=True)
     workers, reason = f"{n} workers, of which {tiny.num_active} compute", tiny.algorithm.extra_cost
-    if (each := work.total(tiny.work.always).num_operations / n) > SCALARS:
+    if (each := hlo_cost.total(tiny.work.always).num_operations / n) > SCALARS:
         what = f"every step takes {each:.0f} operations for each of {workers}"
         return [Fault(f"{what}; most in {tiny.kernel('always', 1)}", reason)]
     # the comparisons of a sort are made one by one, so they take far longer than their number says
@@ -236,7 +236,7 @@ def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bo
             algorithm = algorithm._replace(global_params=functools.partial(_without_the_sum, algorithm))
         given: dict[str, Any] = {"metrics": measured and measured(algorithm, params), "seeds": seeds}
         loop = compile_loop(algorithm, params, _data(num_workers), options=known_options(AS_USUAL), **given)
-    return Measured(algorithm, work.of_loop(loop.as_text() or ""), num_active(case, num_workers))
+    return Measured(algorithm, hlo_cost.of_loop(loop.as_text() or ""), num_active(case, num_workers))
 
 
 def _without_the_sum(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:

@@ -12,8 +12,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from elastic_jax._core.jax_internals import define_prng_impl
 from elastic_jax._core.tracing import usual_keys
+from elastic_jax._engine.jax_internals import define_prng_impl
 
 
 def quick_key(seed: Any) -> jax.Array:

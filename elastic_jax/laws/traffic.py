@@ -17,8 +17,9 @@ from jax import Array, lax
 from jax.sharding import AxisType, Mesh
 
 from elastic_jax import base, compressors, devices, metrics, oracles, stacked
-from elastic_jax._core import collectives, layouts
-from elastic_jax._core.jax_internals import QUICK, jit_fast_compile, known_options, spare_cpu_devices
+from elastic_jax._core import layouts
+from elastic_jax._engine import collectives
+from elastic_jax._engine.jax_internals import QUICK, jit_fast_compile, known_options, spare_cpu_devices
 from elastic_jax.laws.cases import PARTS, Case, of_module
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.laws.runs import DoesNotApply

@@ -24,9 +24,9 @@ from jax.sharding import Mesh
 
 from elastic_jax import devices, stacked
 from elastic_jax._core import arguments, descriptions, layouts
-from elastic_jax._methods import packing
+from elastic_jax._engine import forward_pass, packing
 from elastic_jax.base import Oracle, Params, PyTree
-from elastic_jax.oracles import batches, forward_pass, microbatches, on_mesh, one_worker, strategies
+from elastic_jax.oracles import batches, microbatches, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
 
 

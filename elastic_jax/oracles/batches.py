@@ -15,8 +15,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax._core import arguments
-from elastic_jax._core.jax_internals import Tracer
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
+from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import PyTree, Shards
 
 

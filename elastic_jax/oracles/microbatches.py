@@ -16,8 +16,8 @@ from jax import Array, lax
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments, products
+from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
-from elastic_jax.oracles import forward_pass
 
 OfBatch = Callable[..., tuple[Array, Params, Array | None]]
 """`of_batch(params, batch[, key]) -> (loss, grad, weight)`; the weight is None unless the loss is `Weighted`."""

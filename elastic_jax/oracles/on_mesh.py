@@ -18,7 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import stacked
 from elastic_jax._core import layouts
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
 from elastic_jax.base import PyTree
 from elastic_jax.oracles import batches
 

@@ -14,8 +14,9 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax._core import arguments
+from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
-from elastic_jax.oracles import forward_pass, microbatches
+from elastic_jax.oracles import microbatches
 
 _RECIPES = {
     "InvalidRngError": forward_pass.DROPOUT,

@@ -22,8 +22,8 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, stacked
-from elastic_jax._core import convolutions
-from elastic_jax._core.jax_internals import compile_collectives_again, equations
+from elastic_jax._engine import convolutions
+from elastic_jax._engine.jax_internals import compile_collectives_again, equations
 from elastic_jax.base import PyTree
 
 STRATEGIES = ("auto", "vmap", "unrolled", "map", "pmap")

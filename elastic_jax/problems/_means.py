@@ -18,10 +18,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import jax_internals
-from elastic_jax._methods.packing import Packed
+from elastic_jax._engine import forward_pass, jax_internals
+from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, PyTree
-from elastic_jax.oracles import Weighted, forward_pass
+from elastic_jax.oracles import Weighted
 
 NUM_RANDOM_PAIRS = 6
 TOLERANCE = 1e-4

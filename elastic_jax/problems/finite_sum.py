@@ -20,8 +20,9 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import data, oracles, stacked
-from elastic_jax._core import arguments, jax_internals, limits, products
-from elastic_jax._methods.packing import Packed
+from elastic_jax._core import arguments, limits, products
+from elastic_jax._engine import jax_internals
+from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, Problem, PyTree, Shards
 from elastic_jax.keys import unrolled
 from elastic_jax.problems import _means

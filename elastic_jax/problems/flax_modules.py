@@ -15,8 +15,8 @@ from jax import Array
 
 from elastic_jax import keys, stacked
 from elastic_jax._core import limits
-from elastic_jax._core.jax_internals import Tracer
 from elastic_jax._core.tracing import or_usual_keys
+from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 
 

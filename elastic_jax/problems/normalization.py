@@ -29,8 +29,8 @@ from jax import Array, lax
 
 from elastic_jax import keys, stacked
 from elastic_jax._core.tracing import or_usual_keys
+from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
-from elastic_jax.oracles import forward_pass
 from elastic_jax.problems import flax_modules
 
 KINDS = ("group", "batch", "none")

@@ -26,12 +26,12 @@ from jax import Array, lax
 from jax.sharding import AbstractMesh, Mesh
 
 from elastic_jax import base, data, devices, oracles, stacked
-from elastic_jax._core import arguments, arrays, convolutions, descriptions, layouts, limits
-from elastic_jax._core.jax_internals import Tracer
-from elastic_jax._methods import packing
+from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
+from elastic_jax._engine import convolutions, forward_pass, packing
+from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
-from elastic_jax.oracles import Weighted, forward_pass, on_mesh
+from elastic_jax.oracles import Weighted, on_mesh
 from elastic_jax.problems import _means
 
 BLOCK_SIZE = 256

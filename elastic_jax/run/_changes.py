@@ -21,9 +21,9 @@ from jax.sharding import Mesh
 from elastic_jax import base, keys, oracles, processes
 from elastic_jax._core import checksums, descriptions, layouts
 from elastic_jax._core.descriptions import checksum
-from elastic_jax._core.jax_internals import ClosedJaxpr, Jaxpr, Literal
 from elastic_jax._core.tracing import or_usual_keys, traced_once
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
+from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, Literal
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.data.feeding import Batches

@@ -41,8 +41,8 @@ from jax.sharding import Mesh
 from elastic_jax import base, processes
 from elastic_jax._core import captured, checksums, descriptions, files, moved
 from elastic_jax._core.descriptions import as_record
-from elastic_jax._core.jax_internals import jit_fast_compile
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
+from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric

@@ -19,9 +19,9 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
-from elastic_jax._core.jax_internals import selects_among_kinds
 from elastic_jax._core.tracing import or_usual_keys, traced_once
-from elastic_jax._methods import packing
+from elastic_jax._engine import packing
+from elastic_jax._engine.jax_internals import selects_among_kinds
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _changes, _dry_runs, _folder, _gathering, _old_rules, _program, _reading, _seeds

@@ -26,8 +26,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import processes, stacked
-from elastic_jax._core import jax_internals, rows_read
-from elastic_jax._methods import packing
+from elastic_jax._engine import jax_internals, packing, rows_read
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program

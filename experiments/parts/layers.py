@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from elastic_jax._core.jax_internals import Var
+from elastic_jax._engine.jax_internals import Var
 from elastic_jax.base import Params
 
 

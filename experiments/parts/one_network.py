@@ -18,7 +18,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import base, data, metrics, run, stacked
-from elastic_jax._core import convolutions
+from elastic_jax._engine import convolutions
 from elastic_jax.problems import cnn
 from experiments.parts import record, splits
 from experiments.parts.images import Images

@@ -17,7 +17,7 @@ import numpy as np
 from jax import Array
 from scipy import sparse
 
-from elastic_jax._core.jax_internals import sparse_product
+from elastic_jax._engine.jax_internals import sparse_product
 from elastic_jax.base import Problem
 from elastic_jax.problems import finite_sum
 

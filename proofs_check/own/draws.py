@@ -23,8 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import jax_internals
-from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, bind
+from elastic_jax._engine import jax_internals
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, bind
 from proofs_check import rewritten
 from proofs_check.own import marked_keys
 

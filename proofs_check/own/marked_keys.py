@@ -30,7 +30,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core.jax_internals import define_prng_impl
+from elastic_jax._engine.jax_internals import define_prng_impl
 from elastic_jax.laws.quick_keys import quick_key, quick_keys
 
 NUM_MODES = 3 * 4 * 2 * 3

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._core.jax_internals import JaxprEqn, bind
+from elastic_jax._engine.jax_internals import JaxprEqn, bind
 from proofs_check import rewritten
 
 MAX_SIZE = 64

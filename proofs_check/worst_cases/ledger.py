@@ -28,7 +28,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base
-from elastic_jax._core import arguments, jax_internals
+from elastic_jax._core import arguments
+from elastic_jax._engine import jax_internals
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
 

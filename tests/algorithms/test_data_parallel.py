@@ -14,7 +14,7 @@ from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, compressors, devices, oracles, run
-from elastic_jax._core import linearity
+from elastic_jax._engine import linearity
 from elastic_jax.algorithms import data_parallel_sgd, synchronous_sgd
 
 PUSH = oracles.from_loss(lambda x, grads: sum(map(jnp.vdot, jax.tree.leaves(x), jax.tree.leaves(grads))))

@@ -12,8 +12,9 @@ import pytest
 from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, keys, metrics, mixings, oracles, presets, stacked
-from elastic_jax._core import arguments, shuffles, work
-from elastic_jax._core.jax_internals import jit_fast_compile, without_dead_code
+from elastic_jax._core import arguments
+from elastic_jax._engine import hlo_cost, shuffles
+from elastic_jax._engine.jax_internals import jit_fast_compile, without_dead_code
 from elastic_jax.algorithms import federated_averaging_sgd, local_sgd, scaffold_sgd
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run._footprint import compile_loop
@@ -122,7 +123,7 @@ def test_no_kernel_of_a_step_passes_over_a_table_of_all_clients(name):
     build, measured = RUNS[name]
     algorithm = build(ORACLE, num_workers=1000, num_sampled=4)
     loop = compile_loop(algorithm, PARAMS, np.ones((1000, 1), "f"), metrics=measured)
-    largest = max(work.of_loop(loop.as_text()).dearest, key=lambda kernel: kernel.cost.num_bytes)
+    largest = max(hlo_cost.of_loop(loop.as_text()).dearest, key=lambda kernel: kernel.cost.num_bytes)
     assert largest.cost.num_bytes < 1000 * stacked.num_bytes(PARAMS) / 4, largest.what
 
 

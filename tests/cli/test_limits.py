@@ -43,7 +43,7 @@ from elastic_jax import (
     topologies,
 )
 from elastic_jax._core import by_name, limits, nonzeros, text_blocks, usual_names
-from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._methods import timing
 from elastic_jax.cli import _runs
 from elastic_jax.cli.flags import Distributed

@@ -15,7 +15,8 @@ from jax.sharding import NamedSharding
 from trees import assert_close
 
 from elastic_jax import algorithms, compressors, devices, keys, oracles, reads, run
-from elastic_jax._core import compiled_text, descriptions, kernels, layouts
+from elastic_jax._core import descriptions, layouts
+from elastic_jax._engine import hlo_text, kernels
 from elastic_jax._methods import cosines, exchanges, hooks, senders
 from elastic_jax.algorithms import swarm_sgd, synchronous_sgd
 from elastic_jax.compressors import entrywise, low_rank
@@ -339,7 +340,7 @@ def compiled_for(compressor, number):
 
 def different_kernels(program):
     """Return the kernels without names and metadata: XLA compiles those that are equal once."""
-    _, bodies = compiled_text.computations(program.as_text())
+    _, bodies = hlo_text.computations(program.as_text())
     fusions = [each for body in bodies.values() for each in body if each.operation == "fusion"]
     return {
         tuple((each.shape, each.operation, re.sub(r"%[\w.\-]+|, metadata=.*", "", each.rest)) for each in bodies[name])
@@ -375,7 +376,7 @@ def test_sparta_draws_the_numbers_of_a_large_leaf_once():
     """A draw is twenty rounds of Threefry, each of which shifts to the left."""
     text = compiled_step("sparta_sgd", 1, 230).as_text()
     shapes = re.findall(r"= (\S+) shift-left\(", text)
-    assert sum(compiled_text.num_bytes(shape) >= 4 * 230**2 for shape in shapes) == 20
+    assert sum(hlo_text.num_bytes(shape) >= 4 * 230**2 for shape in shapes) == 20
 
 
 def test_all_passes_of_a_selection_read_the_same_magnitudes():

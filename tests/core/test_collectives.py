@@ -9,7 +9,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as Spec
 
 from elastic_jax import devices
-from elastic_jax._core import collectives
+from elastic_jax._engine import collectives
 
 
 def program(*lines, **computations):

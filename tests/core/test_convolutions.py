@@ -17,8 +17,8 @@ from jax.sharding import PartitionSpec
 from trees import assert_close
 
 from elastic_jax import devices
-from elastic_jax._core import convolutions
-from elastic_jax._core.convolutions import canonicalize, count_equations, has_convolution
+from elastic_jax._engine import convolutions
+from elastic_jax._engine.convolutions import canonicalize, count_equations, has_convolution
 
 compiled = partial(
     jax.jit,

@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 from jax import lax
 
-from elastic_jax._core.jax_internals import in_place
+from elastic_jax._engine.jax_internals import in_place
 
 HOME = pathlib.Path(importlib.util.find_spec("elastic_jax").origin).parent
-INTERNALS = HOME / "_core/jax_internals.py"
+INTERNALS = HOME / "_engine/jax_internals.py"
 UNSTABLE = re.compile(r"jax\.(_src|core|experimental|extend|interpreters|lib)\b|jaxlib\b")
 
 
@@ -76,7 +76,7 @@ def test_other_uses_are_noticed(text):
 
 def test_unknown_compiler_options_are_left_out():
     """A new release may remove some. A wrong value for an existing option is still an error."""
-    from elastic_jax._core import jax_internals
+    from elastic_jax._engine import jax_internals
 
     options = {"xla_backend_optimization_level": 0, "xla_cpu_is_no_option": True}
     assert jax_internals.known_options(options) == {"xla_backend_optimization_level": 0}
@@ -88,7 +88,7 @@ def test_unknown_compiler_options_are_left_out():
 
 def test_xla_accepts_the_flags_in_the_documentation():
     """XLA does not start with an unknown flag."""
-    from elastic_jax._core import jax_internals
+    from elastic_jax._engine import jax_internals
 
     root = pathlib.Path(__file__).parents[2]
     pages = [*root.glob("docs/*.md"), root / "README.md"]

@@ -12,7 +12,7 @@ import pytest
 from trees import assert_close, assert_same
 
 from elastic_jax import base, costs, data, devices, metrics, oracles, problems, run, stacked
-from elastic_jax._methods.packing import Packed
+from elastic_jax._engine.packing import Packed
 from elastic_jax.algorithms import federated_averaging_sgd, synchronous_sgd
 from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train

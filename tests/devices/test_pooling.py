@@ -28,7 +28,8 @@ from elastic_jax import (
     stacked,
     topologies,
 )
-from elastic_jax._core import collectives, layouts, products
+from elastic_jax._core import layouts, products
+from elastic_jax._engine import collectives
 from elastic_jax.laws.cases import Case
 
 N = 4

@@ -10,7 +10,7 @@ import optax
 import pytest
 
 from elastic_jax import algorithms, base, delays, metrics, oracles, run, stacked
-from elastic_jax._core import work
+from elastic_jax._engine import hlo_cost
 from elastic_jax._methods import channels
 from elastic_jax.run._footprint import compile_loop
 
@@ -65,7 +65,7 @@ def late(max_delay, **more):
 def test_late_messages_cost_the_same_whatever_the_longest_delay():
     def num_bytes(max_delay):
         loop = compile_loop(late(max_delay), jax.ShapeDtypeStruct((100_000,), np.float32), np.ones((4, 1), np.float32))
-        return work.total(work.of_loop(loop.as_text()).dearest).num_bytes
+        return hlo_cost.total(hlo_cost.of_loop(loop.as_text()).dearest).num_bytes
 
     assert num_bytes(128) < 1.1 * num_bytes(8)
 

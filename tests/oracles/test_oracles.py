@@ -15,8 +15,9 @@ from in_ci import partly_in_ci
 from trees import assert_close
 
 from elastic_jax import base, devices, oracles
-from elastic_jax._core import convolutions, descriptions, jax_internals
-from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._core import descriptions
+from elastic_jax._engine import convolutions, jax_internals
+from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.oracles import strategies
 from elastic_jax.problems import cnn

@@ -14,8 +14,9 @@ from in_ci import partly_in_ci
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import algorithms, clocks, links, metrics, mixings, oracles, shares, topologies
-from elastic_jax._core import collectives, nonzeros
-from elastic_jax._core.jax_internals import jit_fast_compile
+from elastic_jax._core import nonzeros
+from elastic_jax._engine import collectives
+from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._methods import timing
 from elastic_jax.algorithms import noloco_sgd
 from proofs_check import cases

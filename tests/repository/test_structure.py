@@ -33,9 +33,10 @@ PARTS = (
     "mixings oracles periods problems reads schedules shares topologies"
 )
 LEVELS = {
-    **dict.fromkeys(("_core.moved", "_engine"), -1),
-    **dict.fromkeys(("_core", "_reports", "keys"), 0),
+    "_core.moved": -1,
+    **dict.fromkeys(("_core", "_engine", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
+    **dict.fromkeys(("_engine.forward_pass", "_engine.packing"), 2),
     **dict.fromkeys(PARTS.split(), 2),
     "algorithms": 3,
     "_core.by_name": 4,

@@ -17,7 +17,8 @@ from jax import lax
 from trees import assert_close, assert_same
 
 from elastic_jax import _engine, algorithms, compressors, data, devices, keys, metrics, oracles, problems, run
-from elastic_jax._core import convolutions, kernels, shuffles, usual_names
+from elastic_jax._core import usual_names
+from elastic_jax._engine import convolutions, kernels, shuffles
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.data.feeding import Batches
 from elastic_jax.oracles import strategies

@@ -11,7 +11,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import algorithms, base, data, keys, problems
-from elastic_jax._core import jax_internals
+from elastic_jax._engine import jax_internals
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.benchmarks import relaxed
 from elastic_jax.problems import language_model, quadratic

@@ -43,7 +43,7 @@ from jax import Array
 
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
-from elastic_jax._core.jax_internals import Tracer
+from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._methods import arrivals, bounds
 from elastic_jax.base import (
     Algorithm,

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from elastic_jax import algorithms, base, compressors, delays, devices, oracles, reads, run, stacked
-from elastic_jax._core import work
-from elastic_jax._core.jax_internals import AS_USUAL, known_options
+from elastic_jax._engine import hlo_cost
+from elastic_jax._engine.jax_internals import AS_USUAL, known_options
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run import _checkpoints
 from elastic_jax.run._footprint import compile_loop
@@ -220,8 +220,8 @@ def test_a_checked_step_neither_reads_nor_copies_a_large_table(name: str) -> Non
     algorithm = build_for(num_workers=2 if has_ring else MANY)
     data, measured = jnp.zeros((algorithm.num_workers, 1), jnp.float32), live.metric(live.checks(algorithm, params), 10)
     loop = compile_loop(algorithm, params, data, metrics={live.NAME: measured}, options=known_options(AS_USUAL))
-    found = work.of_loop(loop.as_text())
-    always, dearest, once = (work.total(kernels).num_bytes / stacked.num_bytes(params) for kernels in found)
+    found = hlo_cost.of_loop(loop.as_text())
+    always, dearest, once = (hlo_cost.total(kernels).num_bytes / stacked.num_bytes(params) for kernels in found)
     assert always + once < MANY / 2, sorted(found.always + found.once, key=lambda kernel: kernel.cost)[-3:]
     assert dearest < 6 * MANY
 

@@ -21,8 +21,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from elastic_jax._core import compiled_text
-from elastic_jax._core.compiled_text import Instruction
+from elastic_jax._engine import hlo_text
+from elastic_jax._engine.hlo_text import Instruction
 
 _FREE = {"parameter", "constant", "tuple", "get-tuple-element", "bitcast", "opt-barrier", "after-all"}
 _PICKS = {"slice", "dynamic-slice", "gather"}
@@ -74,7 +74,7 @@ def of_loop(text: str) -> Work:
     Raises:
         NotImplementedError: the text has a form that is not known.
     """
-    entry, bodies = compiled_text.computations(text)
+    entry, bodies = hlo_text.computations(text)
 
     @functools.cache
     def named(name: str) -> dict[str, Instruction]:
@@ -92,10 +92,10 @@ def of_loop(text: str) -> Work:
 
     def kernels(one: Instruction, where: str, is_dearest: bool) -> list[Kernel]:
         if one.operation == "conditional":
-            branches = [inside([name], is_dearest) for name in one.called(compiled_text.BRANCHES)]
+            branches = [inside([name], is_dearest) for name in one.called(hlo_text.BRANCHES)]
             return (max if is_dearest else min)(branches, key=lambda branch: sum(total(branch)))
         if one.operation == "while":
-            times = compiled_text.passes(one, bodies)[is_dearest]
+            times = hlo_text.passes(one, bodies)[is_dearest]
             found = inside(one.called("condition|body"), is_dearest) if times else []
             return [Kernel(what, Cost(times * cost.num_bytes, times * cost.num_operations)) for what, cost in found]
         if one.operation == "fusion":
@@ -105,7 +105,7 @@ def of_loop(text: str) -> Work:
 
     always, dearest, once = [], [], []
     for one, where in inlined(entry):
-        if one.operation == "while" and compiled_text.trip_count(one) is None:
+        if one.operation == "while" and hlo_text.trip_count(one) is None:
             always += kernels(one, where, False)
             dearest += kernels(one, where, True)
         else:
@@ -128,29 +128,29 @@ def _cost(body: Sequence[Instruction]) -> Cost:
         if result.operation in _UPDATES and source(operands[0]).operation == "parameter":
             needed.update({each: _size(named[each]) for each in operands[1:]})
             update = named[operands[_UPDATES[result.operation]]]
-            num_bytes += compiled_text.num_bytes(update.shape)
+            num_bytes += hlo_text.num_bytes(update.shape)
             num_operations += _size(update) * (result.operation == "scatter")
         else:
             needed[result.name] = _size(result)
-            num_bytes += compiled_text.num_bytes(result.shape)
+            num_bytes += hlo_text.num_bytes(result.shape)
     for one in reversed(body):
         if not (count := min(needed[one.name], _size(one))):
             continue
         share = count / _size(one)
         if one.operation in ("parameter", "constant"):
-            num_bytes += share * compiled_text.num_bytes(one.shape)
+            num_bytes += share * hlo_text.num_bytes(one.shape)
             continue
         operands = one.operands()
         sizes = [_size(named[name]) for name in operands]
         for name, size in zip(operands, sizes, strict=True):
             needed[name] += count if one.operation in _PICKS else max(count, math.ceil(share * size))
         if one.operation == "dot":
-            [(left, _)] = compiled_text.arrays(named[operands[0]].shape)
-            axes = compiled_text.numbers("".join(re.findall(r"lhs_contracting_dims=\{(.*?)\}", one.rest)))
+            [(left, _)] = hlo_text.arrays(named[operands[0]].shape)
+            axes = hlo_text.numbers("".join(re.findall(r"lhs_contracting_dims=\{(.*?)\}", one.rest)))
             num_operations += 2 * count * math.prod(left[axis] for axis in axes)
         elif one.operation == "sort":
-            [axis] = compiled_text.numbers(re.findall(r"dimensions=\{(.*?)\}", one.rest)[0])
-            num_operations += count * math.log2(max(compiled_text.arrays(one.shape)[0][0][axis], 2))
+            [axis] = hlo_text.numbers(re.findall(r"dimensions=\{(.*?)\}", one.rest)[0])
+            num_operations += count * math.log2(max(hlo_text.arrays(one.shape)[0][0][axis], 2))
         elif one.operation not in _MOVES:
             num_operations += max([count, *(share * size for size in sizes)])
     return Cost(num_bytes, num_operations)
@@ -162,7 +162,7 @@ def _size(one: Instruction) -> int:
 
 @functools.lru_cache(maxsize=1024)
 def _num_entries(shape: str) -> int:
-    return sum(math.prod(sizes) for sizes, _ in compiled_text.arrays(shape))
+    return sum(math.prod(sizes) for sizes, _ in hlo_text.arrays(shape))
 
 
 def _described(one: Instruction) -> str:

@@ -40,7 +40,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine
-from elastic_jax._core.jax_internals import (
+from elastic_jax._engine.jax_internals import (
     ClosedJaxpr,
     Jaxpr,
     JaxprEqn,

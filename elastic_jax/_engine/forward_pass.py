@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from elastic_jax._core import dataflow, jax_internals
-from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn
+from elastic_jax._engine import dataflow, jax_internals
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
 from elastic_jax.base import Params, PyTree
 
 DROPOUT = (

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, jaxprs_in_params
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, jaxprs_in_params
 
 Value: TypeAlias = float | None
 """The number in all entries of an array; None if they are unknown, or differ."""

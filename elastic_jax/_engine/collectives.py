@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import compiled_text
-from elastic_jax._core.compiled_text import numbers
+from elastic_jax._engine import hlo_text
+from elastic_jax._engine.hlo_text import numbers
 
 _FROM_EACH = {
     "all-reduce": lambda size: 2 / size,
@@ -65,7 +65,7 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
     Raises:
         NotImplementedError: the text has a form that is not known.
     """
-    entry, bodies = compiled_text.computations(text)
+    entry, bodies = hlo_text.computations(text)
     workers = np.arange(num_devices) // devices_per_worker
     is_within = workers[:, None] == workers
 
@@ -80,10 +80,10 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
                 each = _result_bytes(shape, operation) * _FROM_EACH[kind](1 + peers.sum(axis=1))
                 total += each * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
             elif operation == "conditional":
-                branches = np.stack([of(branch) for branch in one.called(compiled_text.BRANCHES)])
+                branches = np.stack([of(branch) for branch in one.called(hlo_text.BRANCHES)])
                 total += np.stack([branches[:, 0].min(axis=0), branches[:, 1].max(axis=0)])
             elif operation == "while":
-                passes = np.array(compiled_text.passes(one, bodies))
+                passes = np.array(hlo_text.passes(one, bodies))
                 total += passes[:, None, None] * sum(map(of, one.called("condition|body")))
             elif kind in ("call", "fusion", "async"):
                 total += sum(map(of, one.called("to_apply|calls")))
@@ -98,7 +98,7 @@ def _result_bytes(shape: str, operation: str) -> float:
     shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", shape)  # layouts and comments
     if operation.endswith("-start") and (operation != "all-reduce-start" or shape.startswith("((")):
         shape = re.findall(r"\([^()]*\)|\w+\[.*?\]", shape[1:-1])[1]
-    return compiled_text.num_bytes(shape)
+    return hlo_text.num_bytes(shape)
 
 
 def _peers(attributes: str, num_devices: int) -> np.ndarray:

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from elastic_jax._core import opt_states
-from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
 
 CONSTANT, LINEAR, OTHER = range(3)
 """The ways in which a value can depend on the gradients and losses."""

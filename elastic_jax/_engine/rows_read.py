@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._core import jax_internals
-from elastic_jax._core.jax_internals import ClosedJaxpr, JaxprEqn, Literal
+from elastic_jax._engine import jax_internals
+from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn, Literal
 
 
 class UnknownRowsError(Exception):

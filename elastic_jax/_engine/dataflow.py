@@ -10,7 +10,7 @@ from collections.abc import Generator, Sequence
 from functools import reduce
 from typing import NamedTuple
 
-from elastic_jax._core.jax_internals import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 
 class Operation(NamedTuple):
