@@ -20,7 +20,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import arguments, arrays, descriptions, limits, traces
+from elastic_jax._core import arguments, arrays, descriptions, limits
+from elastic_jax._io import csv_tables
 
 # The type of clocks.
 
@@ -885,16 +886,16 @@ def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
 
 def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndarray]:
     """Return the seconds of each worker."""
-    table = traces.Table(path, f"the columns {COLUMNS}")
-    ours, logged = ([traces.Column((name,)) for name in names] for names in (COLUMNS, ("rank", "step_time_ms")))
+    table = csv_tables.Table(path, f"the columns {COLUMNS}")
+    ours, logged = ([csv_tables.Column((name,)) for name in names] for names in (COLUMNS, ("rank", "step_time_ms")))
     order = -1 if table.locate(*logged) and not table.locate(*ours) else 1  # of preference, if a table has both
     columns = table.find(
-        traces.workers(num_workers, ("worker", "rank")[::order]),
-        traces.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=traces.SECONDS),
+        csv_tables.workers(num_workers, ("worker", "rank")[::order]),
+        csv_tables.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=csv_tables.SECONDS),
     )
-    counters = [place for place, name in enumerate(table.headings) if traces.STEP.fullmatch(name)]
+    counters = [place for place, name in enumerate(table.headings) if csv_tables.STEP.fullmatch(name)]
     if len(counters) == 1 and "".join(next(table.rows())[1][counters[0] :][:1]).isdecimal():
-        columns.append(traces.Column(("step",), word=lambda _: -1, is_count=True, places=counters))
+        columns.append(csv_tables.Column(("step",), word=lambda _: -1, is_count=True, places=counters))
     buffers: dict[int, list[bytearray]] = {}  # for each worker and column; unlike arrays, they grow without a copy
     for workers, *values in table.blocks(columns):
         rows = np.argsort(workers.astype(np.min_scalar_type(workers.max())), kind="stable")  # small ones sort faster
@@ -926,7 +927,7 @@ def _by_worker(times: Any) -> list[np.ndarray]:
         raise ValueError(f"times = {arguments.describe(times)}; it must be the times of at least one worker")
     rows = [arguments.array(f"times[{worker}]", own) for worker, own in enumerate(times)]
     for worker, row in enumerate(rows):
-        is_held = row.dtype.kind in "iuf" and np.all((row >= traces.SMALLEST) & (row <= traces.LARGEST))
+        is_held = row.dtype.kind in "iuf" and np.all((row >= csv_tables.SMALLEST) & (row <= csv_tables.LARGEST))
         if row.ndim != 1 or not row.size or not is_held:
             raise ValueError(
                 f"times[{worker}] = {arguments.describe(row)}; it must be at least one number, all finite, "

@@ -22,7 +22,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, descriptions, limits, traces
+from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._io import csv_tables
 
 LONGEST = limits.LARGEST - 1
 """The longest delay, steps, that fits into int32."""
@@ -123,8 +124,8 @@ def trace(recorded: Any) -> DelayModel:
             table: a line for each step, with or without headings.
     """
     if isinstance(recorded, str | os.PathLike):
-        column = traces.Column((), np.int32, 0, 2**31 - 1, "a whole number of steps, in [0, 2^31)")
-        table = traces.by_step(traces.Table(recorded, "a line for each step"), column)
+        column = csv_tables.Column((), np.int32, 0, 2**31 - 1, "a whole number of steps, in [0, 2^31)")
+        table = csv_tables.by_step(csv_tables.Table(recorded, "a line for each step"), column)
         model = _oblivious(partial(_trace, recorded=table), int(table.max()), float(table.mean()))
         given = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
         return cast("DelayModel", descriptions.remember(model, "delays.trace", given))

@@ -36,9 +36,10 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import costs
-from elastic_jax._core import arguments, layouts, limits, texts, units
+from elastic_jax._core import arguments, layouts, limits
 from elastic_jax._engine import jax_internals
 from elastic_jax._engine.jax_internals import ClosedJaxpr
+from elastic_jax._io import texts, units
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import Console, page
 from elastic_jax.costs import Accelerator, Cost

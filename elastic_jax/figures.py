@@ -25,7 +25,8 @@ from matplotlib.figure import Figure, SubFigure
 from matplotlib.ticker import FuncFormatter, NullFormatter
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, files, texts
+from elastic_jax._core import arguments
+from elastic_jax._io import files, texts
 from elastic_jax._reports import fonts
 from elastic_jax.bands import Band
 

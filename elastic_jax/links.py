@@ -30,7 +30,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions, files, nccl_tests, text_blocks, traces, units
+from elastic_jax._core import arguments, descriptions
+from elastic_jax._io import csv_tables, files, nccl_tests, text_blocks, units
 
 Numbers = float | Array | np.ndarray
 
@@ -234,9 +235,9 @@ def calibrate(
 
 def _timed(file: Path) -> tuple[np.ndarray, np.ndarray]:
     """Return the bytes and the seconds in each line of a table."""
-    table = traces.Table(file, "the columns ('bytes', 'seconds')")
-    size = traces.positive("bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True)
-    time = traces.positive("seconds", aliases="time|duration", units=traces.SECONDS)
+    table = csv_tables.Table(file, "the columns ('bytes', 'seconds')")
+    size = csv_tables.positive("bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True)
+    time = csv_tables.positive("seconds", aliases="time|duration", units=csv_tables.SECONDS)
     num_bytes, seconds = table.read(table.find(size, time))
     return num_bytes, seconds
 

@@ -22,7 +22,8 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base
-from elastic_jax._core import arguments, descriptions, limits, traces
+from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._io import csv_tables
 
 
 class MemberModel(NamedTuple):
@@ -67,8 +68,8 @@ def trace(recorded: Any) -> MemberModel:
             path of a text file with such a table: a line for each step, with or without headings.
     """
     if isinstance(recorded, str | os.PathLike):
-        file = traces.Table(recorded, "a line for each step")
-        table = traces.by_step(file, traces.Column((), np.bool_, 0, 1, "0 or 1, or True or False", word=_flag))
+        file = csv_tables.Table(recorded, "a line for each step")
+        table = csv_tables.by_step(file, csv_tables.Column((), np.bool_, 0, 1, "0 or 1, or True or False", word=_flag))
         if not (is_anyone := table.any(axis=1)).all():
             raise file.error(int(np.argmin(is_anyone)), "all workers are absent; one must be present in each step")
         given = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
@@ -185,9 +186,9 @@ def _flag(cell: str) -> float:
 
 def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray]:
     """Return the worker, start and end of each session; the end is infinite if the cell is empty."""
-    table, valid = traces.Table(path, f"the columns {COLUMNS}"), "a number, or a time such as 2025-01-31 12:00:00"
-    start, end = (traces.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
-    worker, start, end = table.find(traces.workers(num_workers), start, end._replace(high=math.inf))
+    table, valid = csv_tables.Table(path, f"the columns {COLUMNS}"), "a number, or a time such as 2025-01-31 12:00:00"
+    start, end = (csv_tables.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
+    worker, start, end = table.find(csv_tables.workers(num_workers), start, end._replace(high=math.inf))
     readings, errors, slashed = [], [], set[str]()
     for left_out in ("%d/", "%m/"):
         time = partial(_seconds, dates=[each for each in DATES if not each.startswith(left_out)], slashed=slashed)

@@ -19,7 +19,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, files, texts
+from elastic_jax._core import arguments
+from elastic_jax._io import files, texts
 from elastic_jax._reports import latex
 from elastic_jax.bands import Band
 

@@ -33,7 +33,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, base, compressors, figures, metrics, problems, run
-from elastic_jax._core import files
+from elastic_jax._io import files
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
 from experiments.parts import tables

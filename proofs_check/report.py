@@ -23,7 +23,8 @@ from rich.text import Text
 
 import proofs_check
 from elastic_jax import algorithms, devices
-from elastic_jax._core import arguments, texts
+from elastic_jax._core import arguments
+from elastic_jax._io import texts
 from elastic_jax._reports import provenance
 from proofs_check import cases, listing, record, settings
 from proofs_check.record import Check

@@ -20,7 +20,8 @@ import jax
 import optax
 
 from elastic_jax import optimizers
-from elastic_jax._core import arguments, opt_states, units
+from elastic_jax._core import arguments, opt_states
+from elastic_jax._io import units
 
 PARTS: Mapping[str, str] = {
     "barrier": "elastic_jax.barriers",

@@ -28,7 +28,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import cast
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 _OF_OTHERS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]), "<frozen")
 """Beginnings of the paths of files that the user has not written."""

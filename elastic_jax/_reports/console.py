@@ -17,7 +17,7 @@ from rich.live import Live
 from rich.progress import BarColumn, Progress, TextColumn
 from rich.text import Text
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 SHOW_AFTER_SECONDS = 2.0
 """Seconds before a bar appears."""

@@ -7,7 +7,7 @@ import re
 import unicodedata
 import warnings
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 _SYMBOLS = (
     "≤leq ≥geq ≠neq ≈approx ≃simeq ≅cong ≡equiv ∼sim ∝propto ≪ll ≫gg ±pm ∓mp ×times ÷div ·cdot ⋅cdot ∘circ ∗ast ⋆star "

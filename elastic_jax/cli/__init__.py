@@ -24,7 +24,7 @@ from typing import Annotated, Any
 import tyro
 
 import elastic_jax
-from elastic_jax._core import files, texts
+from elastic_jax._io import files, texts
 from elastic_jax.cli.bench import Bench
 from elastic_jax.cli.check import Check, New
 from elastic_jax.cli.compare import Compare, Plot

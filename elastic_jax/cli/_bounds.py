@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_jax import links, planning
-from elastic_jax._core import units
+from elastic_jax._io import units
 from elastic_jax.cli._plan_inputs import NOT_SET, Inputs
 from elastic_jax.cli._plan_methods import Methods, takes_period
 from elastic_jax.cli._plan_output import num_parameters

@@ -6,7 +6,8 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_jax import clocks, links, planning
-from elastic_jax._core import arguments, by_name, files, units
+from elastic_jax._core import arguments, by_name
+from elastic_jax._io import files, units
 from elastic_jax.base import Params
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link

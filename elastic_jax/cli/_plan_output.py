@@ -10,7 +10,7 @@ import numpy as np
 from rich.table import Table
 
 from elastic_jax import links, stacked
-from elastic_jax._core import units
+from elastic_jax._io import units
 from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.cli._plan_methods import Methods
 from elastic_jax.links import Link

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
 from proofs_check import page as pages

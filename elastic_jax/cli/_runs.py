@@ -33,16 +33,18 @@ from elastic_jax import (
     run,
     stacked,
 )
-from elastic_jax._core import arguments, by_name, descriptions, files, layouts, limits, registry, texts, units
+from elastic_jax._core import arguments, by_name, descriptions, layouts, limits, registry
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._io import files, texts, units
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
-from elastic_jax.run import _folder, _launch
+from elastic_jax.run import _launch
 from elastic_jax.run._footprint import share
+from elastic_jax.run._storage import run_folder
 
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
@@ -85,7 +87,7 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
     params, key = begin(flags, problem)
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
     measured = measures(problem, every, times) | further_measures(flags.measure, problem, every)
-    earlier = _folder.read_config(run_dir / _folder.CONFIG)
+    earlier = run_folder.read_config(run_dir / run_folder.CONFIG)
     if earlier is not None and "total_gradients" not in earlier["run"].get("metrics", {}):
         del measured["total_gradients"]  # a resumed run keeps its metrics
     start = partial(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 if TYPE_CHECKING:
     from proofs_check.own.statements import Method, Statement

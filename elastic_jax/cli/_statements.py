@@ -135,7 +135,7 @@ CAPTION = f"{SIDES} vacuous: both sides are 0. planted bug: the same check has t
 
 def show(console: Console, own: Iterable[Own], checks: Sequence[Check]) -> None:
     """Print a table and sentences for each statement of the user's own."""
-    from elastic_jax._core import texts
+    from elastic_jax._io import texts
 
     for each in own:
         by_method = _by_method(each, checks)
@@ -150,7 +150,7 @@ def _table(own: Own, by_method: dict[str, list[Check]]) -> Table:
     from rich.table import Table
     from rich.text import Text
 
-    from elastic_jax._core import texts
+    from elastic_jax._io import texts
     from proofs_check import report
 
     output = Table(title=Text(texts.visible(own.statement.claim)), caption=CAPTION, caption_justify="left")

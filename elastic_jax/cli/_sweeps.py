@@ -18,7 +18,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import algorithms, bands, base, dry_run, run
-from elastic_jax._core import arguments, by_name, limits, registry, texts
+from elastic_jax._core import arguments, by_name, limits, registry
+from elastic_jax._io import texts
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
@@ -26,7 +27,7 @@ from elastic_jax.cli import _runs
 from elastic_jax.cli.compare import Compare
 from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band
 from elastic_jax.cli.train import Train
-from elastic_jax.run import _folder
+from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import Readable, add_earlier_points, can_widen, labelled_values, numbers_in
 
 if TYPE_CHECKING:
@@ -480,7 +481,7 @@ def _measure_every(flags: Sweep, run_dir: Path) -> int:
 
     A run that has begun with that of the sweep, as in earlier versions, keeps it.
     """
-    stored = _folder.read_config(run_dir / _folder.CONFIG)
+    stored = run_folder.read_config(run_dir / run_folder.CONFIG)
     if stored is not None and (stored["run"].get("config") or {}).get("measure_every") == flags.measure_every:
         return flags.measure_every
     return min(flags.measure_every, max(1, flags.num_steps // (10 * FEWEST_POINTS)))

@@ -10,7 +10,7 @@ from rich.console import Group
 from rich.text import Text
 
 from elastic_jax import tables
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 if TYPE_CHECKING:
     from elastic_jax.planning import ToLoss

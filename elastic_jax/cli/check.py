@@ -67,7 +67,7 @@ class Check:
         from rich.text import Text
 
         from elastic_jax import algorithms, laws
-        from elastic_jax._core import texts
+        from elastic_jax._io import texts
         from elastic_jax._reports.console import page
 
         console, findings = page(), []

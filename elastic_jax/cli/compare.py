@@ -77,7 +77,7 @@ class Compare(Look):
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print and write the table, and draw the curves; return the record and status 0."""
         from elastic_jax import comparisons, figures, tables
-        from elastic_jax._core import texts
+        from elastic_jax._io import texts
         from elastic_jax._reports.console import counting_seconds, page
         from elastic_jax.cli import _to_loss
 
@@ -120,7 +120,7 @@ class Compare(Look):
                 f"{', '.join(runs)}"
             )
         if len(self.runs) < len(runs):  # from a folder of runs, whose order the user has not given
-            from elastic_jax._core import texts
+            from elastic_jax._io import texts
             from elastic_jax._reports.console import page
 
             pairs = ", ".join(f"{name} is {label!r}" for name, label in zip(runs, self.label, strict=True))
@@ -199,7 +199,7 @@ class Plot(Look):
     def execute(self) -> tuple[dict[str, Any], int]:
         """Draw the curves; return {figures} and status 0."""
         from elastic_jax import comparisons, figures
-        from elastic_jax._core import texts
+        from elastic_jax._io import texts
         from elastic_jax._reports.console import counting_seconds, page
         from elastic_jax.run import _results
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 
 @dataclass(frozen=True)

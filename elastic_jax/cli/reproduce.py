@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from elastic_jax.cli.flags import AcceleratorName, Distributed, Engine
 
 

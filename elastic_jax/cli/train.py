@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import tyro
 
-from elastic_jax._core.moved import former_names
+from elastic_jax._compat.moved import former_names
 from elastic_jax.cli.flags import Distributed, DryRun, Engine, Flags
 
 __getattr__ = former_names(__name__)

@@ -12,8 +12,9 @@ import numpy as np
 from elastic_jax import bands
 from elastic_jax._core import arguments, crossings
 from elastic_jax.bands import Band
-from elastic_jax.run import _doubts, _folder, _results
+from elastic_jax.run import _doubts, _results
 from elastic_jax.run._results import StoredRun
+from elastic_jax.run._storage import run_folder
 
 TOTALS = {"total_gradients": "gradients", "total_bits": "Mbit sent", "total_seconds": "simulated seconds"}
 """Quantities other than steps for the horizontal axis, and the labels of their axes."""
@@ -77,10 +78,10 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
 
 def _runs_in(folder: Path) -> list[Path]:
     """Return the run folders in a folder that is not one itself, by name; runs without measurements are left out."""
-    if (folder / _folder.CONFIG).exists():
+    if (folder / run_folder.CONFIG).exists():
         return []
     return sorted(
-        path.parent for path in folder.glob(f"*/{_folder.METRICS}") if (path.parent / _folder.CONFIG).exists()
+        path.parent for path in folder.glob(f"*/{run_folder.METRICS}") if (path.parent / run_folder.CONFIG).exists()
     )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 from elastic_jax.data.dataset import Dataset, from_parts, tell_classes
 
 KINDS = {

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 from elastic_jax.data import pickles
 from elastic_jax.data.dataset import Dataset, check_labels, fetch_hint, find_folder
 

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import arguments, files
+from elastic_jax._core import arguments
 from elastic_jax._core.arrays import native
+from elastic_jax._io import files
 
 ROOT_VARIABLE = "ELASTIC_JAX_DATA"
 """Environment variable with the folder of data sets."""

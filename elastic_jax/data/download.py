@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rich.progress import DownloadColumn, Progress, TransferSpeedColumn
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 TIMEOUT = 30.0
 """Seconds without any data after which a connection counts as lost."""

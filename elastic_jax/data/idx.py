@@ -19,7 +19,7 @@ from typing import BinaryIO
 
 import numpy as np
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 from elastic_jax.data import checksums
 from elastic_jax.data.dataset import Dataset, check_labels, fetch_hint, find_folder
 

@@ -15,7 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax._core import arguments, files, texts
+from elastic_jax._core import arguments
+from elastic_jax._io import files, texts
 from elastic_jax.data import checksums
 from elastic_jax.data.dataset import Dataset, fetch_hint, from_parts, tell_classes
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from elastic_jax._core import arguments, files
+from elastic_jax._core import arguments
+from elastic_jax._io import files
 from elastic_jax.data import archives, checksums, cifar, digits, idx, libsvm, stand_ins, text, translation
 from elastic_jax.data.dataset import Dataset, default_root
 

@@ -11,7 +11,7 @@ import hashlib
 from pathlib import Path
 from typing import NamedTuple
 
-from elastic_jax._core import files, texts
+from elastic_jax._io import files, texts
 from elastic_jax.data.help_pages import Pair
 
 HELD_OUT = 16

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 
 def load(path: Path, how: str = "replace the file") -> Any:

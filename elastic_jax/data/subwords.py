@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 PADDING, START, END, UNKNOWN = range(4)
 """The first four tokens, as in `problems.sequences`; the last one is for unknown characters."""

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from elastic_jax._core import arguments, texts
+from elastic_jax._core import arguments
+from elastic_jax._io import texts
 from elastic_jax.data import dictionary, stand_ins, subwords
 from elastic_jax.data.dataset import Dataset, check_limit, default_root, find_file
 from elastic_jax.data.subwords import Subwords

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from elastic_jax._core import files, texts
-from elastic_jax._core.files import as_input
+from elastic_jax._io import files, texts
+from elastic_jax._io.files import as_input
 from elastic_jax.data.help_pages import Pair
 from elastic_jax.data.pairs import Split
 

@@ -12,7 +12,8 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, crossings, files, traces
+from elastic_jax._core import arguments, crossings
+from elastic_jax._io import csv_tables, files
 from elastic_jax.planning._rows import Row
 from elastic_jax.run import StoredRun, _doubts
 
@@ -88,12 +89,12 @@ def periods_of_curves(
 def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]:
     """Return {(variant, period): (steps, loss) of each line}."""
     points: dict[tuple[str, int], list[tuple[float, float]]] = {}
-    table = traces.Table(file, "the columns ('algorithm', 'period', 'steps', 'loss')")
+    table = csv_tables.Table(file, "the columns ('algorithm', 'period', 'steps', 'loss')")
     columns = table.find(
-        traces.Column(("algorithm",), str, valid="the name of a variant"),
-        traces.Column(("period",), np.int64, 1, 2**53, "an integer >= 1"),
-        traces.Column(("steps",), low=0, valid="a number >= 0", aliases=traces.STEP.pattern, is_count=True),
-        traces.Column(("loss",), low=-math.inf, high=math.inf, valid="a number, or nan or inf", word=_diverged),
+        csv_tables.Column(("algorithm",), str, valid="the name of a variant"),
+        csv_tables.Column(("period",), np.int64, 1, 2**53, "an integer >= 1"),
+        csv_tables.Column(("steps",), low=0, valid="a number >= 0", aliases=csv_tables.STEP.pattern, is_count=True),
+        csv_tables.Column(("loss",), low=-math.inf, high=math.inf, valid="a number, or nan or inf", word=_diverged),
     )
     values, names = table.read(columns), list(table.words)
     for row, (name, period, steps, loss) in enumerate(zip(*(each.tolist() for each in values), strict=True)):

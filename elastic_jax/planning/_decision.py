@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from elastic_jax._core import arguments, units
+from elastic_jax._core import arguments
+from elastic_jax._io import units
 from elastic_jax.planning._curves import ToLoss
 from elastic_jax.planning._rows import Row
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from elastic_jax._core import units
+from elastic_jax._io import units
 from elastic_jax.links import Link
 from elastic_jax.planning._decision import names_of
 from elastic_jax.planning._rows import BANDWIDTHS, Row

@@ -19,13 +19,10 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine
+from elastic_jax._compat.moved import former_names
 from elastic_jax._core import arguments
-from elastic_jax._core.moved import former_names
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run._folder import ConfigMismatch as ConfigMismatch
-from elastic_jax.run._folder import InUse as InUse
-from elastic_jax.run._folder import NewerFormat as NewerFormat
 from elastic_jax.run._footprint import Footprint as Footprint
 from elastic_jax.run._footprint import footprint as footprint
 from elastic_jax.run._launch import INIT as INIT
@@ -41,6 +38,9 @@ from elastic_jax.run._results import StoredRun as StoredRun
 from elastic_jax.run._results import Sweep as Sweep
 from elastic_jax.run._results import read as read
 from elastic_jax.run._side_by_side import side_by_side as side_by_side
+from elastic_jax.run._storage.run_folder import ConfigMismatch as ConfigMismatch
+from elastic_jax.run._storage.run_folder import InUse as InUse
+from elastic_jax.run._storage.run_folder import NewerFormat as NewerFormat
 from elastic_jax.run._sweeps import sweep as sweep
 
 __getattr__ = former_names(__name__)

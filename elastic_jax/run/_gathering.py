@@ -8,7 +8,8 @@ import jax
 from jax.sharding import Mesh
 
 from elastic_jax import base, compressors, stacked
-from elastic_jax._core import descriptions, layouts, units
+from elastic_jax._core import descriptions, layouts
+from elastic_jax._io import units
 from elastic_jax.base import Algorithm, Params
 from elastic_jax.compressors.entrywise import LARGE
 

@@ -18,17 +18,15 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, devices, dry_run, keys, oracles, processes, stacked
+from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import selects_among_kinds
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, Running
-from elastic_jax.run import _changes, _dry_runs, _folder, _gathering, _old_rules, _program, _reading, _seeds
-from elastic_jax.run._checkpoints import Checkpoints
-from elastic_jax.run._folder import Records
+from elastic_jax.run import _dry_runs, _gathering, _program, _reading, _seeds
 from elastic_jax.run._footprint import share
-from elastic_jax.run._history import History, stored_labels
 from elastic_jax.run._loop import Feed, Loop, execute, resume, shapes_of, start_lane, together
 from elastic_jax.run._program import (
     SMALL_STATE_BYTES,
@@ -41,6 +39,10 @@ from elastic_jax.run._results import Result, record_divergence
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 from elastic_jax.run._start import INIT as INIT
 from elastic_jax.run._start import init_key
+from elastic_jax.run._storage import changes, run_folder
+from elastic_jax.run._storage.checkpointing import Checkpoints
+from elastic_jax.run._storage.measurements import History, stored_labels
+from elastic_jax.run._storage.run_folder import Records
 
 SETTINGS = {
     "x64": "jax_enable_x64",
@@ -117,12 +119,12 @@ def launch(
     options = _checked(Options(**keywords), algorithm)
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
     params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
-    rules = _old_rules.of_folder(options.run_dir, described or algorithm)
-    ruled = algorithm if described else _old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
+    rules = old_rules.of_folder(options.run_dir, described or algorithm)
+    ruled = algorithm if described else old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
     check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
     layout = _lay_out(ruled, shapes_of(params), data, points, options, check_memory)
     if described is None:
-        _old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
+        old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
     _gathering.announce(described or ruled, params, layout.program.mesh)
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, *_ = layout
@@ -316,8 +318,8 @@ def _opened(
             yield None
         return
     settings = {
-        "params": _folder.fingerprint(params),
-        "data": "host-fed" if feed.is_host_fed else _folder.fingerprint(feed.data),
+        "params": run_folder.fingerprint(params),
+        "data": "host-fed" if feed.is_host_fed else run_folder.fingerprint(feed.data),
         "key": f"{options.key.dtype} {jax.random.key_data(options.key).tolist()}",
         "seeds": layout.num_lanes,
         "share_schedule": options.share_schedule,
@@ -328,19 +330,19 @@ def _opened(
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
-        **({_folder.OLD_RULES: rules} if rules else {}),
+        **({run_folder.OLD_RULES: rules} if rules else {}),
     }
-    sums = _changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
+    sums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh):
         start = (points[0], params) if points else params
         # always of the engine's programs, since the switch is no part of a run; but it may be off because they fail
         with _engine.switched(True), suppress(Exception) if program.is_plain else nullcontext():
-            sums |= _changes.of_functions(program, described, options.key, start, params, feed.data)
+            sums |= changes.of_functions(program, described, options.key, start, params, feed.data)
     records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, sums)
     with (
         together(mesh, folder),
-        _folder.opened(folder, records, mesh),
-        Checkpoints(folder / _folder.CHECKPOINTS, mesh=mesh) as checkpoints,
+        run_folder.opened(folder, records, mesh),
+        Checkpoints(folder / run_folder.CHECKPOINTS, mesh=mesh) as checkpoints,
     ):
         yield checkpoints
 
@@ -370,7 +372,7 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
     is_quick = held * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
     start = partial(start_lane, axes=(0, None) if points else None, is_small=is_quick, is_resumed=is_resumed)
     lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
-    path, writes = layout.folder and layout.folder / _folder.METRICS, processes.writes(program.mesh)
+    path, writes = layout.folder and layout.folder / run_folder.METRICS, processes.writes(program.mesh)
     history = History(program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes)
     may_stop = options.on_divergence != "continue"
     return Loop(program, lanes, feed, history, options.num_steps, 0, options.chunk, may_stop=may_stop)
@@ -414,12 +416,12 @@ def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
 def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
     """Return the metric with the entries that a stored run has, if they may differ between versions, as checks do."""
     resumed = getattr(metric, "resumed", None)
-    leaves = stored_labels(folder / _folder.METRICS, name) if resumed and folder else []
+    leaves = stored_labels(folder / run_folder.METRICS, name) if resumed and folder else []
     return resumed(leaves) if resumed and leaves else metric
 
 
 def _stored_strategy(folder: Path | None) -> str | None:
     """Return how the seeds of the run in a folder were computed; None without a run with seeds."""
-    earlier = None if folder is None else _folder.read_config(folder / _folder.CONFIG)
+    earlier = None if folder is None else run_folder.read_config(folder / run_folder.CONFIG)
     strategy = None if earlier is None else earlier.get("run", {}).get("seed_strategy")
     return strategy if strategy in ("vmap", "loop") else None

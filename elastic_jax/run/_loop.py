@@ -37,12 +37,12 @@ from elastic_jax.base import Params, PyTree
 from elastic_jax.data.feeding import Batches
 from elastic_jax.metrics import Running
 from elastic_jax.run import _program, _reading
-from elastic_jax.run._checkpoints import Checkpoints, Deferred
-from elastic_jax.run._history import History
 from elastic_jax.run._program import Core, Program, Shapes
 from elastic_jax.run._reading import NUM_AHEAD as NUM_AHEAD
 from elastic_jax.run._results import Diverged, Divergence, Interrupted, Result
 from elastic_jax.run._start import first_state
+from elastic_jax.run._storage.checkpointing import Checkpoints, Deferred
+from elastic_jax.run._storage.measurements import History
 
 
 class Feed:

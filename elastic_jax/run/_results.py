@@ -15,8 +15,8 @@ from elastic_jax import bands
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._methods import stored
 from elastic_jax.base import Params, PyTree
-from elastic_jax.run import _folder, _history
-from elastic_jax.run._history import Curves
+from elastic_jax.run._storage import measurements, run_folder
+from elastic_jax.run._storage.measurements import Curves
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -70,7 +70,7 @@ class Result(NamedTuple):
         Raises:
             ImportError: pandas is not installed.
         """
-        return _history.frame(_history.of_history(self.history, has_seeds=self.seed_strategy is not None))
+        return measurements.frame(measurements.of_history(self.history, has_seeds=self.seed_strategy is not None))
 
 
 class Diverged(FloatingPointError):  # noqa: N818  (it names what happened, as KeyboardInterrupt does)
@@ -196,8 +196,8 @@ class Sweep(NamedTuple):
         curves: Curves = {}
         for name, (steps, tree) in self.history.items():
             lanes = jax.tree.map(self._lanes, tree)
-            curves |= _history.of_history({name: (steps, lanes)}, has_seeds=True)
-        return _history.frame(curves, self.points)
+            curves |= measurements.of_history({name: (steps, lanes)}, has_seeds=True)
+        return measurements.frame(curves, self.points)
 
     def _lanes(self, leaf: np.ndarray) -> np.ndarray:
         """Merge the axes of points and seeds: [P, m, ...] or [P, S, m, ...] -> [P S, m, ...]."""
@@ -228,13 +228,13 @@ class StoredRun(NamedTuple):
     def divergence(self) -> Divergence | None:
         """The non-finite loss that has stopped the run; None if none has, or an earlier version did not record it."""
         try:
-            return Divergence(**json.loads((self.folder / _folder.DIVERGENCE).read_text(encoding="utf-8")))
+            return Divergence(**json.loads((self.folder / run_folder.DIVERGENCE).read_text(encoding="utf-8")))
         except (OSError, ValueError, TypeError):
             return None
 
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame, like `Result.to_frame`."""
-        return _history.frame(self.history)
+        return measurements.frame(self.history)
 
     def name_of(self, metric: str) -> str | None:
         """Return the name under which the run has measured a metric of `elastic_jax.metrics`; None if it has not."""
@@ -272,9 +272,9 @@ class StoredRun(NamedTuple):
 def record_divergence(folder: Path | None, divergence: Divergence | None) -> None:
     """Write what `StoredRun.divergence` returns: the measurements alone may end before the loss is infinite."""
     if folder is not None and divergence is None:
-        (folder / _folder.DIVERGENCE).unlink(missing_ok=True)
+        (folder / run_folder.DIVERGENCE).unlink(missing_ok=True)
     elif folder is not None and divergence is not None:
-        _folder.write_atomically(folder / _folder.DIVERGENCE, json.dumps(divergence._asdict()) + "\n")
+        run_folder.write_atomically(folder / run_folder.DIVERGENCE, json.dumps(divergence._asdict()) + "\n")
 
 
 def read(folder: Path | str) -> StoredRun:
@@ -287,11 +287,11 @@ def read(folder: Path | str) -> StoredRun:
         ValueError: it is not a run folder, or its files were changed.
         NewerFormat: the folder was written by a later version.
     """
-    run_folder = arguments.folder("folder", folder)
-    record = _folder.read_config(run_folder / _folder.CONFIG)
-    if record is None or not (run_folder / _folder.METRICS).exists():
-        missing = _folder.CONFIG if record is None else _folder.METRICS
-        raise ValueError(f"{run_folder} is not a run folder: {missing} is missing")
-    table = run_folder / _folder.METRICS
-    curves = _history.curves(table)
-    return StoredRun(run_folder, record["run"], _history.of_file(table) if curves is None else curves)
+    place = arguments.folder("folder", folder)
+    record = run_folder.read_config(place / run_folder.CONFIG)
+    if record is None or not (place / run_folder.METRICS).exists():
+        missing = run_folder.CONFIG if record is None else run_folder.METRICS
+        raise ValueError(f"{place} is not a run folder: {missing} is missing")
+    table = place / run_folder.METRICS
+    curves = measurements.curves(table)
+    return StoredRun(place, record["run"], measurements.of_file(table) if curves is None else curves)

@@ -25,13 +25,14 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, devices, dry_run, processes
+from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run import _folder, _old_rules
 from elastic_jax.run._launch import launch
 from elastic_jax.run._loop import is_host_fed, shapes_of
 from elastic_jax.run._results import Result, Sweep
+from elastic_jax.run._storage import run_folder
 
 Build = Callable[..., Algorithm]
 Grid = dict[str, list[tuple[Any, Any]]]
@@ -135,8 +136,8 @@ def sweep(
     run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
     points = _points(build, grid)
     first_folder = None if run_dir is None else run_dir / "0"
-    if rules := _old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
-        _old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
+    if rules := old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
+        old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
         build = partial(_by_old_rules, build, rules)
         points = _points(build, grid)
     params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
@@ -196,7 +197,7 @@ def sweep(
             if announce is not None:
                 announce(f"{what} {number} of {len(programs)}: {_summary(program.points)}")
             # a folder of an earlier version may hold other points, which `launch` refuses
-            is_new = place is not None and not (place / program.folder / _folder.CONFIG).exists()
+            is_new = place is not None and not (place / program.folder / run_folder.CONFIG).exists()
             if place is not None and is_new:
                 _add_program(place, program)
             results.append(start(program.points, program.folder, program.recorded))
@@ -244,7 +245,7 @@ def _points(build: Build, grid: Grid) -> list[Point]:
 
 
 def _by_old_rules(build: Build, rules: Mapping[str, Any], /, **point: Any) -> Algorithm:
-    return _old_rules.applied(build(**point), rules)
+    return old_rules.applied(build(**point), rules)
 
 
 def _by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:
@@ -286,7 +287,7 @@ def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[st
     stored = {} if run_dir is None else read_points(run_dir)
     programs = []
     for folder, texts in stored.items():
-        config = _folder.read_config(Path(str(run_dir)) / folder / _folder.CONFIG)
+        config = run_folder.read_config(Path(str(run_dir)) / folder / run_folder.CONFIG)
         if config is not None and all(each in left for each in texts):
             recorded = config["run"].get("config") or {}
             same = {"over": recorded["over"]} if "over" in recorded else {}
@@ -311,7 +312,7 @@ def read_points(run_dir: Path) -> dict[str, list[tuple[str, ...]]]:
 def write_points(run_dir: Path, points: Mapping[str, Sequence[tuple[str, ...]]]) -> None:
     """Write what `read_points` returns."""
     run_dir.mkdir(parents=True, exist_ok=True)
-    _folder.write_atomically(run_dir / POINTS, json.dumps(points, indent=1, ensure_ascii=False) + "\n")
+    run_folder.write_atomically(run_dir / POINTS, json.dumps(points, indent=1, ensure_ascii=False) + "\n")
 
 
 def _add_program(run_dir: Path, program: Program) -> None:
@@ -327,7 +328,7 @@ def add_earlier_points(run_dir: Path, read: Callable[[Sequence[str]], Mapping[st
         run_dir: of the sweep.
         read: returns `over` of these flags.
     """
-    first = _folder.read_config(run_dir / "0" / _folder.CONFIG)
+    first = run_folder.read_config(run_dir / "0" / run_folder.CONFIG)
     recorded = {} if first is None else first["run"].get("config") or {}
     if (run_dir / POINTS).exists() or not recorded.get("over") or not recorded.get("points"):
         return

@@ -17,9 +17,10 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import clocks, keys, stacked
-from elastic_jax._core import arguments, descriptions, layouts, limits, traces
+from elastic_jax._core import arguments, descriptions, layouts, limits
 from elastic_jax._core.arrays import native
 from elastic_jax._core.tracing import or_usual_keys
+from elastic_jax._io import csv_tables
 from elastic_jax.base import PyTree, Stacked
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -892,12 +893,16 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, num_awaited: int
 
 def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> tuple[np.ndarray, ...]:
     """Return the worker, the step that it has read, and the seconds of each line."""
-    table = traces.Table(path, f"the columns {COLUMNS}")
-    seconds = traces.Column(
-        ("seconds",), low=0, valid="a finite number >= 0", aliases="(arrival[_ ]?)?time|elapsed", units=traces.SECONDS
+    table = csv_tables.Table(path, f"the columns {COLUMNS}")
+    seconds = csv_tables.Column(
+        ("seconds",),
+        low=0,
+        valid="a finite number >= 0",
+        aliases="(arrival[_ ]?)?time|elapsed",
+        units=csv_tables.SECONDS,
     )
-    read = traces.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
-    times, workers, *reads = table.read(table.find(seconds, traces.workers(num_workers), read))
+    read = csv_tables.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
+    times, workers, *reads = table.read(table.find(seconds, csv_tables.workers(num_workers), read))
     for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
         problem = f"seconds = {times[row]:g} is less than {times[row - 1]:g} in the line before"
         raise table.error(row, f"{problem}; times must not decrease")

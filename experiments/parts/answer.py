@@ -12,7 +12,7 @@ from typing import Any
 from rich.console import Console
 
 import experiments
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from elastic_jax._reports import provenance
 from experiments.parts import catalogue, settings
 from experiments.parts.judging import FAILS, HOLDS, OURS, UNDECIDED

@@ -11,7 +11,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from elastic_jax._reports.console import page
 from experiments.parts import record
 from experiments.parts.answer import Answer, changes_of, script_of

@@ -21,8 +21,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from elastic_jax import processes
-from elastic_jax._core import files
-from elastic_jax.run._folder import write_atomically
+from elastic_jax._io import files
+from elastic_jax.run._storage.run_folder import write_atomically
 
 CONFIG = "config.json"
 INPUTS = "inputs.json"

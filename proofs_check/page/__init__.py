@@ -16,7 +16,7 @@ from pathlib import Path
 from string import Template
 
 import proofs_check
-from elastic_jax._core import files, texts
+from elastic_jax._io import files, texts
 from elastic_jax._reports import provenance
 from proofs_check.page import articles, plots, systems
 from proofs_check.page.tables import TABLES

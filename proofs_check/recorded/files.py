@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 
 class Recording(NamedTuple):

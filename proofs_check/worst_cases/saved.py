@@ -17,8 +17,9 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import delays
-from elastic_jax._core import arguments, files
+from elastic_jax._core import arguments
 from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._io import files
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, paths
 from proofs_check.own.evaluation import Sides

@@ -26,7 +26,7 @@ from elastic_jax import (
     schedules,
     tables,
 )
-from elastic_jax._core import files
+from elastic_jax._io import files
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.data import archives, cifar, idx, pairs, pickles, wmt
 from proofs_check import page, recorded

@@ -42,8 +42,9 @@ from elastic_jax import (
     stacked,
     topologies,
 )
-from elastic_jax._core import by_name, limits, nonzeros, text_blocks, usual_names
+from elastic_jax._core import by_name, limits, nonzeros, usual_names
 from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._io import text_blocks
 from elastic_jax._methods import timing
 from elastic_jax.cli import _runs
 from elastic_jax.cli.flags import Distributed

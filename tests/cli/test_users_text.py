@@ -24,7 +24,7 @@ from matplotlib.text import Text
 from rich.table import Table
 
 from elastic_jax import bands, figures, run, tables
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from elastic_jax._reports import console
 
 PIECES = [

@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_jax import clocks, data, delays, schedules
-from elastic_jax._core import arguments, descriptions, texts, traces
+from elastic_jax._core import arguments, descriptions
+from elastic_jax._io import csv_tables, texts
 
 TIMES = "worker,seconds\n0,0.5\n1,1234.25\n0,2\n"
 ARRIVALS = "seconds,worker,read\n0.5,0,0\n1.25,1,0\n1.5,0,1\n2.75,1,1\n"
@@ -127,10 +128,10 @@ def test_tables_written_by_programs_are_read_quickly(form, tmp_path, monkeypatch
         return [descriptions.as_record(clock), descriptions.as_record(schedule)]
 
     with monkeypatch.context() as changed:
-        changed.setattr(traces.Table, "_plain", lambda *_: None)
+        changed.setattr(csv_tables.Table, "_plain", lambda *_: None)
         expected = found()
-    plain, taken = traces.Table._plain, []
-    monkeypatch.setattr(traces.Table, "_plain", lambda *given: taken.append(plain(*given)) or taken[-1])
+    plain, taken = csv_tables.Table._plain, []
+    monkeypatch.setattr(csv_tables.Table, "_plain", lambda *given: taken.append(plain(*given)) or taken[-1])
     assert found() == expected
     assert [values is not None for values in taken] == [True, True]
     assert expected[0] == {"part": "clocks.recorded", "times": [[0.5, 2.0], [1234.25]]}
@@ -186,7 +187,7 @@ def test_tables_are_the_same_whole_and_line_by_line(rows, separator, end):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as changed:
         path = pathlib.Path(folder, "some.csv")
         quickly = list(found(path))
-        changed.setattr(traces.Table, "_plain", lambda *_: None)
+        changed.setattr(csv_tables.Table, "_plain", lambda *_: None)
         assert quickly == list(found(path))
 
 

@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 
 from elastic_jax import clocks, delays, links, members, schedules
-from elastic_jax._core import descriptions, text_blocks, traces
+from elastic_jax._core import descriptions
+from elastic_jax._io import csv_tables, text_blocks
 from elastic_jax.planning import _curves
 
 
@@ -289,15 +290,19 @@ def test_tables_are_recorded_as_the_arrays_that_they_hold(tmp_path):
 
 def test_functions_of_earlier_releases_read_tables(tmp_path):
     (tmp_path / "some.csv").write_text("# note\nworker;seconds\n1;0,5\n")
-    assert traces.rows(tmp_path / "some.csv") == [(2, ["worker", "seconds"]), (3, ["1", "0,5"])]
-    assert traces.read_lines(tmp_path / "some.csv", ("seconds",), optional="read") == [(3, ("0.5",))]
-    assert (traces.as_worker("a", 3, "1", 2), traces.as_seconds("a", 3, "0.5"), traces.as_step("a", 3, "2", 2)) == (
+    assert csv_tables.rows(tmp_path / "some.csv") == [(2, ["worker", "seconds"]), (3, ["1", "0,5"])]
+    assert csv_tables.read_lines(tmp_path / "some.csv", ("seconds",), optional="read") == [(3, ("0.5",))]
+    assert (
+        csv_tables.as_worker("a", 3, "1", 2),
+        csv_tables.as_seconds("a", 3, "0.5"),
+        csv_tables.as_step("a", 3, "2", 2),
+    ) == (
         1,
         0.5,
         2,
     )
     with pytest.raises(ValueError, match="a, line 3: seconds = '0'"):
-        traces.as_seconds("a", 3, "0", above=0.0)
+        csv_tables.as_seconds("a", 3, "0", above=0.0)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ import random
 import pytest
 
 from elastic_jax import links
-from elastic_jax._core import by_name, descriptions, units
+from elastic_jax._core import by_name, descriptions
+from elastic_jax._io import units
 
 READ = {
     units.bandwidth: {

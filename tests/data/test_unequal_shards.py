@@ -17,7 +17,7 @@ from elastic_jax.algorithms import federated_averaging_sgd, synchronous_sgd
 from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
 from elastic_jax.problems import finite_sum, supervised
-from elastic_jax.run import _folder
+from elastic_jax.run._storage import run_folder
 
 N, M = 40, 400
 RANDOM = np.random.default_rng(0)
@@ -60,7 +60,7 @@ def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha
     tracemalloc.start()
     with data.without_padding():
         shards = data.shard(examples, num_workers=500, split="dirichlet", labels=labels, alpha=alpha)
-    _folder.fingerprint(shards)
+    run_folder.fingerprint(shards)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert examples.nbytes <= stacked.num_bytes(shards) <= 1.01 * examples.nbytes

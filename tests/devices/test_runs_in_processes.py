@@ -78,7 +78,7 @@ def train(name: str, folder: Path | None, *, num_steps: int, data: Any = None, m
 def take_part(process: int, port: int, task: str, place: Path) -> None:
     """Run one of the processes. It runs every variant and writes the results, or trains until it is stopped."""
     from elastic_jax import devices, processes
-    from elastic_jax.run import _checkpoints
+    from elastic_jax.run._storage import checkpointing
 
     jax.config.update("jax_num_cpu_devices", 2)
     jax.config.update("jax_enable_x64", True)
@@ -86,7 +86,7 @@ def take_part(process: int, port: int, task: str, place: Path) -> None:
     mesh = devices.make_mesh()
     if task == "for long":
         train("local_sgd", place / "long", num_steps=10**8, mesh=mesh)
-    _checkpoints.FEW_BYTES = 1  # so that states are saved and read as large ones are
+    checkpointing.FEW_BYTES = 1  # so that states are saved and read as large ones are
     results: dict[str, Any] = {}
     for num_steps in range(20, 60 + 40 * process, 20):  # one process saves more often than the other
         train("local_sgd", place / f"own_{process}", num_steps=num_steps)

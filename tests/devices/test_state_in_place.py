@@ -23,7 +23,8 @@ import pytest
 from elastic_jax import algorithms, clocks, devices, metrics, oracles, run, stacked
 from elastic_jax._core import arrays, limits
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
-from elastic_jax.run import _checkpoints, _launch, _loop, _program
+from elastic_jax.run import _launch, _loop, _program
+from elastic_jax.run._storage import checkpointing
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
 NUM_WORKERS = 4
@@ -79,7 +80,7 @@ def fullest(leaves):
 @contextlib.contextmanager
 def watching():
     """Yield a list that gets the bytes of new arrays on the fullest device whenever a function of a run returns."""
-    files = {module.__file__ for module in (_checkpoints, _launch, _loop, devices)}
+    files = {module.__file__ for module in (checkpointing, _launch, _loop, devices)}
     old = jax.live_arrays()
     old += [shard.data for leaf in old if not leaf.is_deleted() for shard in leaf.addressable_shards]
     known, peaks = set(map(id, old)), []
@@ -193,12 +194,12 @@ ADDED = {"new": lambda state: state.new + state.old}
 
 
 def test_only_a_checkpoint_that_lacks_a_field_needs_the_first_state(tmp_path):
-    with _checkpoints.Checkpoints(tmp_path) as checkpoints:
+    with checkpointing.Checkpoints(tmp_path) as checkpoints:
         checkpoints.save(1, {"old": jnp.ones(2)})
         shape = jax.ShapeDtypeStruct((2,), jnp.float32)
-        _, same = checkpoints.restore(_checkpoints.Deferred({"old": shape}, pytest.fail))
+        _, same = checkpoints.restore(checkpointing.Deferred({"old": shape}, pytest.fail))
         first = Grown(jnp.zeros(2), jnp.full(2, 5.0))
-        _, grown = checkpoints.restore(_checkpoints.Deferred(Grown(shape, shape), lambda: first))
+        _, grown = checkpoints.restore(checkpointing.Deferred(Grown(shape, shape), lambda: first))
     assert not same["old"].committed
     assert [leaf.tolist() for leaf in (same["old"], *grown)] == [[1, 1], [1, 1], [6, 6]]
 

@@ -15,7 +15,7 @@ from commands import exit_status
 from stored_commands import COMMANDS
 from trees import assert_close
 
-from elastic_jax.run._checkpoints import Checkpoints
+from elastic_jax.run._storage.checkpointing import Checkpoints
 
 END = 60
 WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator"}

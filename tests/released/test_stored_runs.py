@@ -21,8 +21,9 @@ from trees import assert_close
 
 import elastic_jax
 from elastic_jax import algorithms, clocks, compressors, delays, mixings, oracles, run, topologies  # noqa: F401
+from elastic_jax._compat import old_rules
 from elastic_jax._core import descriptions
-from elastic_jax.run import _folder, _old_rules
+from elastic_jax.run._storage import run_folder
 
 HOME = Path(elastic_jax.__file__).parent
 STORED = Path(__file__).parents[1] / "stored"
@@ -61,9 +62,9 @@ def uninterrupted(name):
 def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
     folder = copied(name, tmp_path, unpacked[kind])
     algorithm = stored_runs.algorithm_of(name)
-    rules = _old_rules.of_folder(folder, algorithm)
+    rules = old_rules.of_folder(folder, algorithm)
     whole = (
-        stored_runs.start(name, END, algorithm=_old_rules.applied(algorithm, rules)) if rules else uninterrupted(name)
+        stored_runs.start(name, END, algorithm=old_rules.applied(algorithm, rules)) if rules else uninterrupted(name)
     )
     found = stored_runs.start(name, END, folder)
     if HALF in name:  # earlier versions rounded more often, so their results differ
@@ -139,17 +140,17 @@ def test_functions_in_records_of_format_1_are_known():
     """A private function can be renamed if `RENAMED` contains its former name."""
 
     def recorded(part):
-        return _folder._of_format_1(part) if hasattr(part, "global_params") else descriptions.as_data(part)
+        return run_folder._of_format_1(part) if hasattr(part, "global_params") else descriptions.as_data(part)
 
     now = {text: json.loads(json.dumps(recorded(eval(text)), default=repr)) for text in PARTS}
-    assert [found for text in PARTS for found in _folder.differences(PARTS[text], now[text], text, now[text])] == []
+    assert [found for text in PARTS for found in run_folder.differences(PARTS[text], now[text], text, now[text])] == []
 
 
 def test_the_result_of_a_search_may_differ_between_processors():
     """These are MATCHA's steps on a ring of four with AVX2 and with AVX-512. A user's own number must not differ."""
 
     def is_noticed(path, old, new):
-        return bool(list(_folder.differences(old, new, path)))
+        return bool(list(run_folder.differences(old, new, path)))
 
     assert not is_noticed("mixing.mix.step", 0.4999999999903383, 0.4999999999762613)
     assert is_noticed("mixing.mix.step", 0.5, 0.500001)
@@ -170,7 +171,7 @@ def later_version(tmp_path):
     package = Path(shutil.copytree(HOME, tmp_path / "later/elastic_jax", ignore=shutil.ignore_patterns("__pycache__")))
     edited(package / "cli/train.py", ("^    prove: bool = False$", "    more: int = 3\n    prove: bool = False"))
     edited(package / "delays.py", (r"\b_inverse\b", "_from_thresholds"))
-    edited(package / "run/_folder.py", ("^RENAMED = {$", r'\g<0>\n    "_inverse": ("_from_thresholds",),'))
+    edited(package / "run/_storage/run_folder.py", ("^RENAMED = {$", r'\g<0>\n    "_inverse": ("_from_thresholds",),'))
     edited(
         package / "algorithms/local/local_sgd.py",
         ("^class State.*$", r'ADDED = {"num_more": lambda state: state.num_steps + 7}\n\n\n\g<0>'),

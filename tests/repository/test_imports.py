@@ -59,16 +59,16 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         f"call({('train ' + flags)!r})",
         "elastic_jax.algorithms.gossip_sgd.build(print, num_workers=8)",
     )
-    moved = {"elastic_jax._core", "elastic_jax._core.moved"}
+    moved = {"elastic_jax._core", "elastic_jax._compat.moved"}
     assert package == {"elastic_jax", *moved}
     assert variants == {
         "elastic_jax.algorithms",
-        "elastic_jax._core.files",
+        "elastic_jax._io.files",
         "elastic_jax._core.registry",
         "elastic_jax._core.usual_names",
         *FAMILIES,
     }
-    assert text == {"elastic_jax._core.texts", "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
+    assert text == {"elastic_jax._io.texts", "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
     assert listed == {
         "elastic_jax._reports",
         "elastic_jax._reports.console",

@@ -33,8 +33,8 @@ PARTS = (
     "mixings oracles periods problems reads schedules shares topologies"
 )
 LEVELS = {
-    "_core.moved": -1,
-    **dict.fromkeys(("_core", "_engine", "_reports", "keys"), 0),
+    "_compat.moved": -1,
+    **dict.fromkeys(("_core", "_engine", "_io", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
     **dict.fromkeys(("_engine.forward_pass", "_engine.packing"), 2),
     **dict.fromkeys(PARTS.split(), 2),

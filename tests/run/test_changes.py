@@ -14,7 +14,7 @@ import pytest
 
 from elastic_jax import algorithms, base, clocks, compressors, data, devices, metrics, oracles, run
 from elastic_jax.algorithms import ef21_sgd, k_async_sgd, local_sgd, synchronous_sgd
-from elastic_jax.run import _changes
+from elastic_jax.run._storage import changes
 from experiments.parts import record
 
 N, KEY, START = 2, jax.random.key(0), jnp.zeros(4)
@@ -178,8 +178,8 @@ def test_other_batches_are_refused(name, tmp_path):
 
 
 def test_of_large_examples_only_some_rows_are_read(monkeypatch):
-    monkeypatch.setattr(_changes, "MOST_BYTES", EXAMPLES.nbytes // 3)
-    sums = [_changes._of_examples(np.where(row == EXAMPLES // 4, -1, EXAMPLES)) for row in (1, 2, 4)]
+    monkeypatch.setattr(changes, "MOST_BYTES", EXAMPLES.nbytes // 3)
+    sums = [changes._of_examples(np.where(row == EXAMPLES // 4, -1, EXAMPLES)) for row in (1, 2, 4)]
     assert sums[0] == sums[1] != sums[2]
 
 

@@ -16,7 +16,7 @@ from trees import assert_same
 
 from elastic_jax import devices
 from elastic_jax.base import Stacked
-from elastic_jax.run import _checkpoints
+from elastic_jax.run._storage import checkpointing
 
 
 class Inner(NamedTuple):
@@ -44,11 +44,11 @@ def make_state(seed: int = 0) -> State:
 
 def test_the_restored_state_equals_the_saved_one(tmp_path: Path) -> None:
     """The newest checkpoint is restored with its values, dtypes, classes and keys, from a template of shapes."""
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         assert opened.restore(make_state()) is None
         for num_steps in (5, 10, 15):
             opened.save(num_steps, make_state(num_steps))
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         assert opened.steps() == [10, 15]  # the two newest are kept
         found = opened.restore(jax.eval_shape(make_state))
     assert found is not None
@@ -59,9 +59,9 @@ def test_the_restored_state_equals_the_saved_one(tmp_path: Path) -> None:
 def test_half_precision_is_widened_where_the_state_is(tmp_path: Path) -> None:
     """The numbers stay the same, and their checksum is verified in the format in which they were saved."""
     numbers = jnp.linspace(-2.0, 3.0, 7, dtype=jnp.float32).astype(jnp.bfloat16)
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(1, {"memory": numbers, "params": numbers})
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         found = opened.restore({"memory": jnp.zeros(7, jnp.float32), "params": numbers})
     assert found is not None
     assert_same(found[1], {"memory": numbers.astype(jnp.float32), "params": numbers})
@@ -71,7 +71,7 @@ def test_a_save_survives_donation(tmp_path: Path) -> None:
     """The state may be donated as soon as `save` returns."""
     state = {"x": jnp.arange(100_000.0)}
     overwrite = jax.jit(lambda tree: jax.tree.map(lambda leaf: leaf * 0 - 1, tree), donate_argnums=0)
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(1, state)
         overwrite(state)
         opened.wait()
@@ -82,11 +82,11 @@ def test_a_save_survives_donation(tmp_path: Path) -> None:
 
 def test_an_incomplete_checkpoint_is_deleted_and_never_read(tmp_path: Path) -> None:
     """A folder left by a killed process is removed at the next start, and the last complete checkpoint is used."""
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
-    torn = tmp_path / f"10{_checkpoints.UNFINISHED}"
+    torn = tmp_path / f"10{checkpointing.UNFINISHED}"
     shutil.copytree(tmp_path / "5", torn)
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         assert not torn.exists()
         found = opened.restore(make_state())
     assert found is not None
@@ -95,12 +95,12 @@ def test_an_incomplete_checkpoint_is_deleted_and_never_read(tmp_path: Path) -> N
 
 def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
     """A warning names it, and the one before is used. If none can be read, it is an error, not a fresh start."""
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state(5))
         opened.save(10, make_state(10))
     _empty(tmp_path / "10")
     with (
-        _checkpoints.Checkpoints(tmp_path) as opened,
+        checkpointing.Checkpoints(tmp_path) as opened,
         pytest.warns(RuntimeWarning, match=r"checkpoint 10 cannot be read"),
     ):
         found = opened.restore(make_state())
@@ -108,7 +108,7 @@ def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
     assert found[0] == 5
     assert_same(found[1], make_state(5))
     _empty(tmp_path / "5")
-    with _checkpoints.Checkpoints(tmp_path) as opened, warnings.catch_warnings():
+    with checkpointing.Checkpoints(tmp_path) as opened, warnings.catch_warnings():
         warnings.simplefilter("ignore")
         with pytest.raises(ValueError, match=r"none of the checkpoints \[5, 10\]"):
             opened.restore(make_state())
@@ -116,18 +116,18 @@ def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
 
 def test_a_run_that_skipped_a_checkpoint_saves_that_step_again(tmp_path: Path) -> None:
     """The unreadable checkpoint is set aside until there is a new one of that step."""
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state(5))
         opened.save(10, make_state(10))
     _empty(tmp_path / "10")
     aside = tmp_path / "10.unreadable"
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         with pytest.warns(RuntimeWarning, match="checkpoint 10 cannot be read"):
             opened.restore(make_state())
         for num_steps in (7, 10):
             opened.save(num_steps, make_state(num_steps + 1))
     assert aside.exists()
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         assert not aside.exists()
         found = opened.restore(make_state())
     assert found is not None
@@ -136,7 +136,7 @@ def test_a_run_that_skipped_a_checkpoint_saves_that_step_again(tmp_path: Path) -
 
 
 def test_a_failed_save_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
         with pytest.raises(ValueError, match=r"num_steps = 3, but .* has a checkpoint of step 5"):
             opened.save(3, make_state())
@@ -150,14 +150,14 @@ def test_a_folder_that_is_not_writable_is_refused_at_once(tmp_path: Path, monkey
     """The error comes before any step. Missing permission is simulated, since root has all permissions."""
     (tmp_path / "file").write_text("")
     with pytest.raises(OSError, match=r"^no checkpoint can be written to .*file: File exists$"):
-        _checkpoints.Checkpoints(tmp_path / "file")
+        checkpointing.Checkpoints(tmp_path / "file")
 
     def refuse(**_: Any) -> str:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("tempfile.mkdtemp", refuse)
     with pytest.raises(OSError, match=r"^no checkpoint can be written to .*: Permission denied$"):
-        _checkpoints.Checkpoints(tmp_path)
+        checkpointing.Checkpoints(tmp_path)
 
 
 def test_a_full_disk_is_reported_with_the_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,7 +167,7 @@ def test_a_full_disk_is_reported_with_the_folder(tmp_path: Path, monkeypatch: py
     def fail() -> None:
         raise ValueError(message)
 
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
         monkeypatch.setattr(opened._manager, "wait_until_finished", fail)
         with pytest.raises(OSError, match=r"^no checkpoint can be written to .*: No space left on device$"):
@@ -179,7 +179,7 @@ def test_leaves_are_placed_as_in_the_template(tmp_path: Path) -> None:
     """A sharded template gives a sharded state, even if the saved state was not sharded."""
     mesh = devices.make_mesh(4)
     placed = devices.place(make_state(), mesh)
-    with _checkpoints.Checkpoints(tmp_path) as opened:
+    with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
         found = opened.restore(placed)
     assert found is not None
@@ -199,7 +199,7 @@ def test_runs_in_threads_save_at_the_same_time(tmp_path):
     """Orbax numbers the checkpoints of a process, and waits forever if two of them get the same number."""
 
     def save(name):
-        with _checkpoints.Checkpoints(tmp_path / name) as checkpoints:
+        with checkpointing.Checkpoints(tmp_path / name) as checkpoints:
             for num_steps in range(1, 9):
                 checkpoints.save(num_steps, {"w": jnp.full(3, num_steps)})
             return checkpoints.steps()

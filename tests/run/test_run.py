@@ -385,7 +385,7 @@ def test_a_loader_that_knows_its_position_skips_no_batch_twice(
     algorithm = local_sgd.build(oracle, num_workers=NUM_WORKERS)
     whole = start(algorithm, 12, data=fed(kind, first), metrics=given).history["batch"][1]
     if is_old:
-        monkeypatch.setattr("elastic_jax.run._checkpoints.Checkpoints.notes", lambda *_: {})
+        monkeypatch.setattr("elastic_jax.run._storage.checkpointing.Checkpoints.notes", lambda *_: {})
     start(algorithm, 5, data=fed(kind, first), metrics=given, run_dir=tmp_path)
     found = start(algorithm, 12, data=fed(kind, then), metrics=given, run_dir=tmp_path).history["batch"][1]
     np.testing.assert_array_equal(found, whole)
@@ -695,7 +695,7 @@ def test_a_full_disk_leaves_no_truncated_table(
             raise OSError(28, "No space left on device")
         sync(number)
 
-    monkeypatch.setattr("elastic_jax.run._history.os.fsync", fail)
+    monkeypatch.setattr("elastic_jax.run._storage.measurements.os.fsync", fail)
     with pytest.raises(OSError, match="No space left"):
         start(local, 12, chunk=4, run_dir=tmp_path)
     monkeypatch.undo()

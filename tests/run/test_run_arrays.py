@@ -16,7 +16,7 @@ from trees import assert_same
 from elastic_jax import metrics, run
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.comparisons import _runs
-from elastic_jax.run import _history
+from elastic_jax.run._storage import measurements
 
 MEASURED = {
     **test_run.EVERYTHING,
@@ -40,13 +40,13 @@ def start(folder: Path | None, num_steps: int = 12, **settings: Any) -> run.Resu
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the position from which the table is read, for each call."""
     found: list[int] = []
-    rows = _history.rows
+    rows = measurements.rows
 
     def noted(path: Path, *, start: int = 0) -> Any:
         found.append(start)
         return rows(path, start=start)
 
-    monkeypatch.setattr(_history, "rows", noted)
+    monkeypatch.setattr(measurements, "rows", noted)
     return found
 
 
@@ -64,13 +64,13 @@ def test_a_resumed_run_only_reads_the_end_of_its_table(seeds: int | None, tmp_pa
     reads.clear()
     curves = run.read(tmp_path / "run").history
     assert 0 not in reads
-    expected = _history.of_file(tmp_path / "run/metrics.csv")
+    expected = measurements.of_file(tmp_path / "run/metrics.csv")
     assert list(curves) == list(expected)
     assert_same(curves, expected)
 
 
 def flipped(folder: Path) -> None:
-    path = folder / _history.FOLDER / "1"
+    path = folder / measurements.FOLDER / "1"
     content = bytearray(path.read_bytes())
     content[-1] ^= 1
     path.write_bytes(content)
@@ -83,11 +83,11 @@ def edited(folder: Path) -> None:
 
 
 CHANGES: dict[str, Callable[[Path], Any]] = {
-    "written by an earlier version": lambda folder: shutil.rmtree(folder / _history.FOLDER),
+    "written by an earlier version": lambda folder: shutil.rmtree(folder / measurements.FOLDER),
     "a bit has flipped": flipped,
     "the table was edited": edited,
     "the index is not JSON": lambda folder: shutil.copy(
-        folder / "metrics.csv", folder / _history.FOLDER / _history.INDEX
+        folder / "metrics.csv", folder / measurements.FOLDER / measurements.INDEX
     ),
 }
 

@@ -25,8 +25,8 @@ from elastic_jax import clocks, compressors, delays, devices, run
 from elastic_jax._core import by_name, checksums, descriptions
 from elastic_jax.algorithms import k_async_sgd
 from elastic_jax.problems import logistic
-from elastic_jax.run import _folder
-from elastic_jax.run._checkpoints import Checkpoints
+from elastic_jax.run._storage import run_folder
+from elastic_jax.run._storage.checkpointing import Checkpoints
 from proofs_check import live
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -79,18 +79,18 @@ def clipped(norm):
 def test_an_optimiser_is_identified_by_its_program_or_its_behaviour(first, second, shown):
     """Its program is compared if versions are equal, else its behaviour. Older records have less of both."""
     one, same, other = (described(each) for each in (first, first, second))
-    assert list(_folder.differences(one, same)) == []
-    assert any(text.startswith("program: ") for text in _folder.differences(one, other))
+    assert list(run_folder.differences(one, same)) == []
+    assert any(text.startswith("program: ") for text in run_folder.differences(one, other))
     elsewhere = {**other, "program": "crc32 00000000 with jax 0.1, optax 0.1, elastic-jax 0.1"}
-    found = list(_folder.differences({"optimizer": one}, {"optimizer": elsewhere}))
+    found = list(run_folder.differences({"optimizer": one}, {"optimizer": elsewhere}))
     assert len(found) < 3
     assert found[0].startswith(f"optimizer.{shown}")
-    assert list(_folder.differences({"trial": one["trial"]}, same)) == []
+    assert list(run_folder.differences({"trial": one["trial"]}, same)) == []
 
 
 def described(optimizer):
     params = {"w": np.zeros((3, 2), np.float32), "b": np.zeros(3, np.float32)}
-    return json.loads(json.dumps(_folder._of_function(optimizer, params=params)))
+    return json.loads(json.dumps(run_folder._of_function(optimizer, params=params)))
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_every_argument_is_in_the_record():
     seen = {}
     for case in SINGLE:
         algorithm = case.build()
-        record = json.dumps(_folder.of_algorithm(algorithm, params), sort_keys=True)
+        record = json.dumps(run_folder.of_algorithm(algorithm, params), sort_keys=True)
         seen.setdefault(record, {})[case.name] = re.sub(r"is_plain=\w+", "", repr(algorithm))  # only for bounds
     assert [texts for texts in seen.values() if len(set(texts.values())) > 1] == []
     assert len(seen) > 0.9 * len(SINGLE)
@@ -150,7 +150,7 @@ def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     """If this fails, give `base.bind` the arguments that no function takes as `asked`."""
     # the step size stands for the optimiser, and a run resumes whether it is warned or not
     names = inspect.signature(case.module.build).parameters.keys() - {"optimizer", "own_optimizers"}
-    assert _folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
+    assert run_folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
 def test_a_run_without_a_folder_does_not_look_for_the_module_of_its_step():
@@ -188,7 +188,7 @@ def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
 
     begin(4)
     record = json.loads((tmp_path / "config.json").read_text())
-    record["run"] |= {name: untidy(record["run"][name]) for name in _folder.SHOWN if name in record["run"]}
+    record["run"] |= {name: untidy(record["run"][name]) for name in run_folder.SHOWN if name in record["run"]}
     (tmp_path / "config.json").write_text(json.dumps(record))
     for changed, difference in [
         ({"num_awaited": 3}, r"arguments.num_awaited: \d -> 3"),
@@ -254,18 +254,18 @@ def test_without_file_locks_the_error_says_which_file_to_delete(code, tmp_path, 
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr("fcntl.flock", flock)
-    with _folder.held(tmp_path):
+    with run_folder.held(tmp_path):
         left = {name: (tmp_path / name).read_text() for name in ("lock.held", "process.json")}
     assert list(tmp_path.iterdir()) == []
     for name, text in left.items():
         (tmp_path / name).write_text(text.replace(platform.node(), "another"))
     with (
         pytest.raises(run.InUse, match=r"process \d+ on another is writing .* delete .*lock.held"),
-        _folder.held(tmp_path),
+        run_folder.held(tmp_path),
     ):
         pass
     (tmp_path / "lock.held").unlink()
-    with _folder.held(tmp_path):
+    with run_folder.held(tmp_path):
         pass
 
 
@@ -309,7 +309,7 @@ def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, m
         seen.append(leaf)
         return ["other"] if len(seen) == 1 else of_copies(leaf)
 
-    monkeypatch.setattr("elastic_jax.run._checkpoints.checksums", SimpleNamespace(of_copies=changed))
+    monkeypatch.setattr("elastic_jax.run._storage.checkpointing.checksums", SimpleNamespace(of_copies=changed))
     with pytest.warns(RuntimeWarning, match=r"checkpoint 12 cannot be read .* is not what was saved"):
         found = start(folder)
     np.testing.assert_array_equal(found.params["w"], whole().params["w"])
@@ -340,7 +340,7 @@ def test_a_bit_flipped_on_disk_never_changes_a_number(tmp_path):
 
 
 def test_a_checkpoint_of_a_newer_version_is_refused(folder, monkeypatch):
-    monkeypatch.setattr("elastic_jax.run._checkpoints.FORMAT", 1)
+    monkeypatch.setattr("elastic_jax.run._storage.checkpointing.FORMAT", 1)
     with pytest.raises(run.NewerFormat, match=r"checkpoint 12 .* has format 2"):
         start(folder)
 
@@ -401,21 +401,21 @@ def test_different_versions_give_a_warning(folder):
     with pytest.warns(UserWarning, match=r"other versions or devices than before.*jax 0.9.0 -> "):
         start(folder)
     assert json.loads(path.read_text())["earlier_environments"] == [record["environment"]]
-    assert not (folder / _folder.OWNER).exists()
+    assert not (folder / run_folder.OWNER).exists()
 
 
 def test_older_records_may_lack_a_field_that_has_its_default_value():
     """Parts get new fields, and format 1 records all fields of parts."""
-    assert list(_folder.differences({"a": 1}, {"a": 1, "unit": None})) == []
-    assert list(_folder.differences({"a": 1}, {"a": 1, "unit": 2}, defaults={"unit": 2})) == []
-    assert list(_folder.differences({"a": 1}, {"a": 1, "unit": 2})) == ["unit: (absent) -> 2"]
-    assert list(_folder.differences({"a": 1}, {"a": 1, "unit": None}, defaults={"unit": 2}))
-    assert list(_folder.differences({"a": 1, "unit": 2}, {"a": 1}))
+    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": None})) == []
+    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": 2}, defaults={"unit": 2})) == []
+    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": 2})) == ["unit: (absent) -> 2"]
+    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": None}, defaults={"unit": 2}))
+    assert list(run_folder.differences({"a": 1, "unit": 2}, {"a": 1}))
 
 
 def test_a_changed_argument_is_named_once(tmp_path):
     """Metrics that depend on the variant record its arguments, too."""
     old, new = ({"arguments": {"period": period}, "measures": [{"period": period}] * 3} for period in (8, 4))
-    _folder.open_folder(tmp_path, old)
+    run_folder.open_folder(tmp_path, old)
     with pytest.raises(run.ConfigMismatch, match=r":\n  arguments.period: 8 -> 4$"):
-        _folder.open_folder(tmp_path, new)
+        run_folder.open_folder(tmp_path, new)

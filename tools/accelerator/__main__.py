@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from tools.accelerator import parts
 from tools.accelerator.findings import Finding
 from tools.accelerator.report import NO_ACCELERATOR, Report, measured

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 from tools.accelerator.findings import Finding
 
 NAME = "accelerator"

@@ -16,8 +16,8 @@ from elastic_jax import algorithms, base, compressors, delays, devices, oracles,
 from elastic_jax._engine import hlo_cost
 from elastic_jax._engine.jax_internals import AS_USUAL, known_options
 from elastic_jax.laws.quick_keys import quick_key
-from elastic_jax.run import _checkpoints
 from elastic_jax.run._footprint import compile_loop
+from elastic_jax.run._storage import checkpointing
 from proofs_check import live
 from proofs_check.live import ledger
 
@@ -159,7 +159,7 @@ def test_damage_just_before_a_checkpoint_is_noticed_after_it(name: str, tmp_path
 @pytest.mark.parametrize("name", ["gossip", "gradient tables"])
 def test_a_checkpoint_without_a_ledger_resumes_and_is_checked(name: str, tmp_path: Any, monkeypatch: Any) -> None:
     """Earlier versions saved none. An extended run raises no false alarm, and a later bug is noticed."""
-    judge, save = judge_of(name), _checkpoints.Checkpoints.save
+    judge, save = judge_of(name), checkpointing.Checkpoints.save
 
     def save_without(self: Any, num_steps: int, cores: Any, notes: Any) -> None:
         save(
@@ -170,7 +170,7 @@ def test_a_checkpoint_without_a_ledger_resumes_and_is_checked(name: str, tmp_pat
         )
 
     with monkeypatch.context() as patched:
-        patched.setattr(_checkpoints.Checkpoints, "save", save_without)
+        patched.setattr(checkpointing.Checkpoints, "save", save_without)
         judge(2, 30, 15, run_dir=tmp_path)
     assert_all_hold(judge(2, 30, 30, run_dir=tmp_path), 30)
     assert judge(2, 30, run_dir=tmp_path)[next(iter(SETTINGS[name][2].values()))].verdict == "violated"

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from elastic_jax._core import texts
+from elastic_jax._io import texts
 
 _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([.,'’ \xa0\u2009\u202f])((?:\d{2,3}\1)*)\d{3}(?:(?!\1)([.,])\d+)?", re.ASCII)
 _OTHER = {".": ",", ",": "."}

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 _NUMBER = r"[+-]?+(?>\d{1,3}(?:,\d{3}){2,}|\d+(?:_\d+)*\.?\d*|\.\d+)(?:[eE][+-]?\d{1,4})?+"
 _QUANTITY = re.compile(rf"\s*({_NUMBER})\s*(.*?)\s*", re.DOTALL)

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import files, texts
+from elastic_jax._io import files, texts
 
 _HEADINGS = re.compile(r"\b(?:size|bytes) +(?:count|N) +type\b.*\balgbw +busbw\b.*")
 _UNITS = re.compile(r"\(B\).*?\((us|ms|s)\)")

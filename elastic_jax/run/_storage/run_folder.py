@@ -39,15 +39,17 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, processes
-from elastic_jax._core import captured, checksums, descriptions, files, moved
+from elastic_jax._compat import moved
+from elastic_jax._core import captured, checksums, descriptions
 from elastic_jax._core.descriptions import as_record
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._io import files
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric
-from elastic_jax.run import _changes
-from elastic_jax.run._changes import are_comparable, of_function
+from elastic_jax.run._storage import changes
+from elastic_jax.run._storage.changes import are_comparable, of_function
 
 FORMAT = 2
 CONFIG = "config.json"
@@ -205,10 +207,10 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
     stored, sums = read_config(path), records.checksums if isinstance(records, Records) else {}
     old_sums = {} if stored is None else stored.get("checksums", {})
-    record["checksums"] = _changes.kept(old_sums, sums)
+    record["checksums"] = changes.kept(old_sums, sums)
     if stored is not None:
         _check_same(folder, stored, record, records)
-        _check_unchanged(folder, _changes.between(old_sums, sums), stored["environment"], environment)
+        _check_unchanged(folder, changes.between(old_sums, sums), stored["environment"], environment)
         earlier = stored.get("earlier_environments", [])
         if stored["environment"] != environment:
             earlier = [*earlier, stored["environment"]]
@@ -262,9 +264,9 @@ def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, An
 
 def _check_unchanged(folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
     """Refuse other data. Warn of other functions, since they may compute the same in another way."""
-    if _changes.BATCHES in changed and _rounds_alike(old, new):
+    if changes.BATCHES in changed and _rounds_alike(old, new):
         raise ConfigMismatch(
-            f"{folder} holds a run with other data: {_changes.BATCHES} differ; use another folder, or the old data"
+            f"{folder} holds a run with other data: {changes.BATCHES} differ; use another folder, or the old data"
         )
     if changed:
         is_same = all(old.get(name) == new[name] for name in ("commit", "machine", "versions"))
@@ -284,11 +286,11 @@ def _compared(run: Mapping[str, Any]) -> dict[str, Any]:
 
 def _first_of_each(listed: Iterable[str]) -> list[str]:
     """Return the differences without repetitions: metrics record the arguments of the problem again."""
-    changes: dict[tuple[str, str], str] = {}
+    firsts: dict[tuple[str, str], str] = {}
     for line in listed:
         path, _, change = line.partition(": ")
-        changes.setdefault((path.rpartition(".")[2], change), line)
-    return list(changes.values())
+        firsts.setdefault((path.rpartition(".")[2], change), line)
+    return list(firsts.values())
 
 
 def _rounds_alike(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import files, numerals, text_blocks, texts
+from elastic_jax._io import files, numerals, text_blocks, texts
 
 SEPARATORS = (",", ";", "\t")
 SMALLEST, LARGEST = (float(limit) for limit in (np.finfo(np.float32).tiny, np.finfo(np.float32).max))

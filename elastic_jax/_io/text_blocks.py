@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from elastic_jax._core import files, texts
+from elastic_jax._io import files, texts
 
 MOST_BYTES = 2**30
 """Largest size of a file, unpacked."""

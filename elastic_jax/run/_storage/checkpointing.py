@@ -37,10 +37,11 @@ from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import processes, stacked
-from elastic_jax._core import arrays, checksums, files
+from elastic_jax._core import arrays, checksums
 from elastic_jax._core.checksums import is_split as is_split
+from elastic_jax._io import files
 from elastic_jax.base import PyTree
-from elastic_jax.run._folder import NewerFormat
+from elastic_jax.run._storage.run_folder import NewerFormat
 
 FORMAT = 3
 """The highest format that is read."""

@@ -132,7 +132,7 @@ def _summed(lines: Iterable[str], condition: str) -> str:
 @cache
 def _own_checksum() -> str:
     """Return the CRC-32 of `SOURCES`, which may change between two commits of the same version."""
-    folder = Path(__file__).parents[1]
+    folder = Path(__file__).parents[2]
     return f"{zlib.crc32(b''.join((folder / name).read_bytes() for name in SOURCES)):08x}"
 
 

@@ -64,16 +64,28 @@ PRIVATE = {
     "_core.compiled_text": "_engine.hlo_text",
     "_core.convolutions": "_engine.convolutions",
     "_core.dataflow": "_engine.dataflow",
+    "_core.files": "_io.files",
     "_core.fixed_values": "_engine.constant_propagation",
     "_core.jax_internals": "_engine.jax_internals",
     "_core.kernels": "_engine.kernels",
     "_core.lanes": "_engine.lanes",
     "_core.linearity": "_engine.linearity",
+    "_core.moved": "_compat.moved",
+    "_core.nccl_tests": "_io.nccl_tests",
+    "_core.numerals": "_io.numerals",
     "_core.rows_read": "_engine.rows_read",
     "_core.shuffles": "_engine.shuffles",
+    "_core.text_blocks": "_io.text_blocks",
+    "_core.texts": "_io.texts",
+    "_core.traces": "_io.csv_tables",
+    "_core.units": "_io.units",
     "_core.work": "_engine.hlo_cost",
     "_methods.packing": "_engine.packing",
     "oracles.forward_pass": "_engine.forward_pass",
+    "run._checkpoints": "run._storage.checkpointing",
+    "run._folder": "run._storage.run_folder",
+    "run._history": "run._storage.measurements",
+    "run._old_rules": "_compat.old_rules",
 }
 """{former name: present name} of private modules, which the variants that users have copied may import."""
 _FORMER = {former: home.replace("*", former) for home, all_former in HOMES.items() for former in all_former.split()}
@@ -88,7 +100,7 @@ BESIDE = {
 ELSEWHERE = {
     "cli.train": "cli.flags cli.sweep",
     "run": "run._launch run._dry_runs run._program",
-    "run._folder": "_core.descriptions",
+    "run._storage.run_folder": "_core.descriptions",
     "topologies": "_core.products",
 }
 """{module: further modules with names that it used to have}."""

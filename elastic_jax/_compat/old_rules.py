@@ -18,7 +18,7 @@ from jax import Array
 from elastic_jax import base
 from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params
-from elastic_jax.run import _changes, _folder
+from elastic_jax.run._storage import changes, run_folder
 
 
 def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
@@ -26,10 +26,10 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     if folder is None:  # such a run may have a step without a module
         return {}
     corrected = getattr(base.module_of(algorithm), "CORRECTED", {})
-    stored = _folder.read_config(folder / _folder.CONFIG) if corrected else None
+    stored = run_folder.read_config(folder / run_folder.CONFIG) if corrected else None
     if stored is None or stored["run"].get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
         return {}
-    record, kept = stored["run"], stored["run"].get(_folder.OLD_RULES, {})
+    record, kept = stored["run"], stored["run"].get(run_folder.OLD_RULES, {})
     arguments = {*record.get("arguments", {}), *record.get("asked", {}).get("arguments", {})}
     return {name: value for name, value in corrected.items() if name not in arguments or name in kept}
 
@@ -75,7 +75,7 @@ def _are_same(one: Algorithm, other: Algorithm, params: Params, data: Any) -> bo
 
     try:
         programs = {
-            _changes.of_function(partial(first_step, each), jax.random.key(0), params, data) for each in (one, other)
+            changes.of_function(partial(first_step, each), jax.random.key(0), params, data) for each in (one, other)
         }
     except (TypeError, ValueError):  # such as the data of a loader, which cannot be traced
         return False

@@ -13,7 +13,7 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from elastic_jax._core import files
+from elastic_jax._io import files
 
 PACKED = {b"\x1f\x8b": gzip.decompress, b"BZh": bz2.decompress, b"\xfd7zXZ\x00": lzma.decompress}
 """{first bytes of a compressed file: function that decompresses it}."""

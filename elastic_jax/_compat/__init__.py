@@ -1,0 +1,1 @@
+"""What keeps the programs and the run folders of earlier versions working."""

@@ -1,0 +1,1 @@
+"""Readers of users' files: paths, encodings, tables, numbers and units."""

@@ -1,0 +1,1 @@
+"""The folder of a run: its record, its measurements and its checkpoints."""
