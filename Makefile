@@ -16,7 +16,7 @@ INSTALL = $(if $(UV),$(UV) pip install --python $(BIN)/python,$(BIN)/python -m p
 # checkouts of a machine share the folder with `.ci/run`.
 PROGRAMS ?= $(or $(if $(filter /%,$(firstword $(XDG_CACHE_HOME))),$(XDG_CACHE_HOME)),$(HOME)/.cache)/elastic_jax_ci/programs
 KEPT = PYTHONDONTWRITEBYTECODE= JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0 \
-	JAX_COMPILATION_CACHE_DIR="$$($(BIN)/python -m elastic_jax._core.compiled_programs "$(PROGRAMS)")"
+	JAX_COMPILATION_CACHE_DIR="$$($(BIN)/python -m elastic_jax._core.compilation_cache "$(PROGRAMS)")"
 # Most of their time goes into compiling small programs that run once: XLA leaves out what takes it longest.
 QUICK = XLA_FLAGS="$$($(BIN)/python -c 'from elastic_jax._engine import jax_internals; print(jax_internals.quick_flags())')"
 

@@ -26,8 +26,8 @@ from jax import Array
 from elastic_jax import clocks, links, optimizers, stacked
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._engine import packing
-from elastic_jax._methods import curvature as curvatures
-from elastic_jax._methods import noise, outer_momentum, rounds, timing
+from elastic_jax._metrics import curvature as curvatures
+from elastic_jax._metrics import noise, outer_momentum, rounds, timing
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -154,7 +154,7 @@ def grad_variance(every: int) -> Metric:
         ζ² = mean over t of (1/n) Σ_i ⟨d_s^i, d_t^i⟩,    σ² = mean over t of 1/(n - 1) Σ_i ‖d_t^i‖² - ζ² n/(n - 1)
 
     The noise of two steps is independent, so that only differences between the f_i remain in ζ². The proof is in
-    `elastic_jax._methods.noise`. Bands come from the means of 10 to 20 blocks of steps, and are NaN before there are
+    `elastic_jax._metrics.noise`. Bands come from the means of 10 to 20 blocks of steps, and are NaN before there are
     10. They do not cover these biases:
 
     - Both assume that ∇f_i - ∇f hardly changes from s to t. With a large step size, or long rounds of local steps, it

@@ -24,7 +24,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked, topologies
-from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
+from elastic_jax._core import arguments, descriptions, limits, products, sparse_matrices
 from elastic_jax._engine import shuffles
 from elastic_jax.base import PyTree
 
@@ -95,12 +95,12 @@ def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = Fals
     return base.Communication(waits=waits, is_sent_first=is_sent_first, cycle=period * mixing.block)
 
 
-def _messages_until_mixed(moment: Any, *, mixing: Mixing, period: int) -> nonzeros.Entries | None:
-    found = nonzeros.listed(mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period)
+def _messages_until_mixed(moment: Any, *, mixing: Mixing, period: int) -> sparse_matrices.Entries | None:
+    found = sparse_matrices.listed(mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period)
     return found and found._replace(values=jnp.where(found.values != 0, 0, -1))
 
 
-@nonzeros.listed_by(_messages_until_mixed)
+@sparse_matrices.listed_by(_messages_until_mixed)
 def _until_mixed(moment: Any, *, mixing: Mixing, period: int) -> Array:
     matrix = mixing.matrix(base.split_key(moment.key).schedule, moment.num_steps // period)
     return jnp.where(matrix != 0, 0, -1)
@@ -122,7 +122,7 @@ def _doubly_stochastic(name: str, matrix: Any) -> np.ndarray:
 
 def _lost_energy(mean_square: np.ndarray) -> float:
     """Return 1 - p for E[WᵀW]: the largest fraction of ‖X - X̄‖² that can remain."""
-    if len(mean_square) > nonzeros.WHOLE:
+    if len(mean_square) > sparse_matrices.WHOLE:
         return topologies.norm_of_deviations((mean_square + mean_square.T) / 2)
     away = mean_square - 1.0 / len(mean_square)
     return float(np.clip(np.linalg.eigvalsh((away + away.T) / 2)[-1], 0.0, None))
@@ -360,7 +360,7 @@ def cycle(matrices: Sequence[Any]) -> Mixing:
     """
     table = arguments.matrices("matrices", matrices, _doubly_stochastic)
     # a block may begin at any position in the cycle
-    factors = [nonzeros.as_factor(matrix) for matrix in table]
+    factors = [sparse_matrices.as_factor(matrix) for matrix in table]
     blocks = (
         reduce(lambda done, factor: factor @ done, factors[first + 1 :] + factors[:first], table[first])
         for first in range(len(table))
@@ -458,17 +458,17 @@ def _mix_cycle(key: Array, num_mixings: Array, rows: PyTree, *, matrices: np.nda
     return lax.switch(num_mixings % len(matrices), branches, rows) if len(branches) > 1 else branches[0](rows)
 
 
-def _constant_entries(key: Array, num_mixings: Array, *, matrix: np.ndarray) -> nonzeros.Entries | None:
+def _constant_entries(key: Array, num_mixings: Array, *, matrix: np.ndarray) -> sparse_matrices.Entries | None:
     return products.entries_in_turn(key, num_mixings, matrices=np.asarray(matrix)[None])
 
 
-@nonzeros.listed_by(_constant_entries)
+@sparse_matrices.listed_by(_constant_entries)
 def _constant_matrix(key: Array, num_mixings: Array, *, matrix: np.ndarray) -> Array:
     del key, num_mixings
     return jnp.asarray(matrix)
 
 
-@nonzeros.listed_by(products.entries_in_turn)
+@sparse_matrices.listed_by(products.entries_in_turn)
 def _cycle_matrix(key: Array, num_mixings: Array, *, matrices: np.ndarray) -> Array:
     del key
     return jnp.asarray(matrices)[num_mixings % len(matrices)]
@@ -573,17 +573,17 @@ def _draw_partners(key: Array, num_mixings: Array, partners: np.ndarray) -> Arra
 
 def _mix_pairs(key: Array, num_mixings: Array, rows: PyTree, *, partners: np.ndarray) -> PyTree:
     n = partners.shape[1]
-    if nonzeros.is_sparse(2 * n, n * n):
+    if sparse_matrices.is_sparse(2 * n, n * n):
         return products.paired(rows, _draw_partners(key, num_mixings, partners))
     return products.product(_pairs_matrix(key, num_mixings, partners=partners), rows)
 
 
-def _pairs_entries(key: Array, num_mixings: Array, *, partners: np.ndarray) -> nonzeros.Entries:
+def _pairs_entries(key: Array, num_mixings: Array, *, partners: np.ndarray) -> sparse_matrices.Entries:
     n = partners.shape[1]
-    return nonzeros.Entries(np.arange(n), _draw_partners(key, num_mixings, partners), np.full(n, 0.5))
+    return sparse_matrices.Entries(np.arange(n), _draw_partners(key, num_mixings, partners), np.full(n, 0.5))
 
 
-@nonzeros.listed_by(_pairs_entries)
+@sparse_matrices.listed_by(_pairs_entries)
 def _pairs_matrix(key: Array, num_mixings: Array, *, partners: np.ndarray) -> Array:
     drawn = _draw_partners(key, num_mixings, partners)
     own = jnp.eye(partners.shape[1])
@@ -772,15 +772,15 @@ def _draw(key: Array, rates: np.ndarray) -> Array:
 
 def _entries(
     key: Array, num_mixings: Array, *, step: float, laplacians: np.ndarray, rates: np.ndarray
-) -> nonzeros.Entries | None:
+) -> sparse_matrices.Entries | None:
     del num_mixings
-    if (edges := nonzeros.of_all(laplacians)) is None:  # it has the diagonal, since every worker has a neighbour
+    if (edges := sparse_matrices.of_all(laplacians)) is None:  # it has the diagonal, since every worker has a neighbour
         return None
     total = products.tensordot(_draw(key, rates).astype(float), jnp.asarray(edges.values), 1)
     return edges._replace(values=jnp.asarray(edges.rows == edges.columns, float) - step * total)
 
 
-@nonzeros.listed_by(_entries)
+@sparse_matrices.listed_by(_entries)
 def _matrix(key: Array, num_mixings: Array, *, step: float, laplacians: np.ndarray, rates: np.ndarray) -> Array:
     del num_mixings
     total = products.tensordot(_draw(key, rates).astype(float), jnp.asarray(laplacians), 1)
@@ -791,7 +791,7 @@ def _mix(
     key: Array, num_mixings: Array, rows: PyTree, *, step: float, laplacians: np.ndarray, rates: np.ndarray
 ) -> PyTree:
     matrix = partial(_matrix, step=step, laplacians=laplacians, rates=rates)
-    if len(laplacians[0]) > 1 and (weights := nonzeros.listed(matrix, key, num_mixings)):
+    if len(laplacians[0]) > 1 and (weights := sparse_matrices.listed(matrix, key, num_mixings)):
         return products.sparse_product(weights, rows)
     return products.product(matrix(key, num_mixings), rows)
 

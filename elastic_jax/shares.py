@@ -25,7 +25,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import stacked, topologies
-from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
+from elastic_jax._core import arguments, descriptions, limits, products, sparse_matrices
 from elastic_jax.base import PyTree
 
 # The type of shares, and the checks of their matrices.
@@ -364,7 +364,7 @@ def _push_to_everybody(key: Array, num_rounds: Array, rows: PyTree) -> tuple[PyT
     return kept, stacked.subtract(stacked.broadcast(stacked.worker_mean(rows), n), kept)
 
 
-@nonzeros.listed_by(products.entries_in_turn)
+@sparse_matrices.listed_by(products.entries_in_turn)
 def _matrix_in_turn(key: Array, num_rounds: Array, *, matrices: np.ndarray) -> Array:
     del key
     return jnp.asarray(matrices)[num_rounds % len(matrices)]
@@ -414,19 +414,19 @@ def _kept_share(num_workers: int) -> float:
 
 def _push(key: Array, num_rounds: Array, rows: PyTree, *, num_workers: int) -> tuple[PyTree, PyTree]:
     del num_rounds
-    if nonzeros.is_sparse(2 * num_workers, num_workers**2):
+    if sparse_matrices.is_sparse(2 * num_workers, num_workers**2):
         sent = products.pushed(rows, _receivers(key, num_workers), 0.5)
     else:
         sent = products.product(_to_others(key, num_workers), rows)
     return stacked.scale(_kept_share(num_workers), rows), sent
 
 
-def _entries(key: Array, num_rounds: Array, *, num_workers: int) -> nonzeros.Entries:
+def _entries(key: Array, num_rounds: Array, *, num_workers: int) -> sparse_matrices.Entries:
     del num_rounds
-    return nonzeros.Entries(_receivers(key, num_workers), np.arange(num_workers), np.full(num_workers, 0.5))
+    return sparse_matrices.Entries(_receivers(key, num_workers), np.arange(num_workers), np.full(num_workers, 0.5))
 
 
-@nonzeros.listed_by(_entries)
+@sparse_matrices.listed_by(_entries)
 def _matrix(key: Array, num_rounds: Array, *, num_workers: int) -> Array:
     del num_rounds
     return _to_others(key, num_workers) + _kept_share(num_workers) * jnp.eye(num_workers)

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._core import arguments, descriptions, limits, nonzeros, products
+from elastic_jax._core import arguments, descriptions, limits, products, sparse_matrices
 from elastic_jax.base import PyTree
 
 # The type of topologies, and how to make one from your own graph or matrix.
@@ -63,7 +63,7 @@ def from_networkx(graph: Any, *, weights: str = "metropolis") -> Topology:
             f"graph = {graph} has an edge from {looped[0]!r} to itself, one of {len(looped)}; it must have none: see "
             "graph.remove_edges_from(list(networkx.selfloop_edges(graph)))"
         )
-    nonzeros.empty(len(graph), bool)  # raises an error if there are too many workers
+    sparse_matrices.empty(len(graph), bool)  # raises an error if there are too many workers
     adjacency = networkx.to_scipy_sparse_array(graph, weight=None, dtype=bool).toarray()
     return from_adjacency(adjacency, weights=weights, name=graph.name or f"from_networkx({len(graph)})")
 
@@ -118,7 +118,7 @@ def from_adjacency(
     matrix = arguments.array("adjacency", adjacency)
     if matrix.dtype != bool or matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or not matrix.size:
         raise ValueError(f"adjacency = {arguments.describe(matrix)}; it must be bool[n, n] with n >= 1")
-    edges = nonzeros.entries(matrix)
+    edges = sparse_matrices.entries(matrix)
     if matrix.diagonal().any() or not matrix[edges.columns, edges.rows].all():
         raise ValueError(f"adjacency of {name} must be symmetric and False on the diagonal")
     _check_connected(edges, len(matrix), f"topology = {name}")
@@ -133,7 +133,7 @@ def _whole(name: str, matrix: Any) -> np.ndarray:
     """Convert a sparse matrix of SciPy to an array."""
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
         raise ValueError(f"{name} = {matrix.dtype}{list(matrix.shape)}; it must be [n, n] with n >= 1")
-    nonzeros.empty(matrix.shape[0], bool)  # raises an error if there are too many workers
+    sparse_matrices.empty(matrix.shape[0], bool)  # raises an error if there are too many workers
     return np.asarray(matrix.toarray())
 
 
@@ -160,10 +160,10 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
         )
     if num_workers is not None and matrix.shape[0] != num_workers:
         raise ValueError(f"{what} has {matrix.shape[0]} workers; it must have num_workers = {num_workers}")
-    weights = nonzeros.entries(matrix)
+    weights = sparse_matrices.entries(matrix)
     if not np.isfinite(weights.values).all():
         raise ValueError(f"{what} has a mixing matrix with an entry {matrix.min()}; all must be finite")
-    if nonzeros.asymmetry(matrix, weights) > ROUNDING:
+    if sparse_matrices.asymmetry(matrix, weights) > ROUNDING:
         raise ValueError(f"{what} has a mixing matrix that is not symmetric")
     sums = matrix.sum(axis=1)
     if np.abs(sums - 1).max() > ROUNDING:
@@ -177,7 +177,7 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
     if outside.size:
         i, j = weights.rows[outside[0]], weights.columns[outside[0]]
         raise ValueError(f"{what} mixes workers {i} and {j}, which are not neighbours")
-    edges = nonzeros.entries(adjacency)
+    edges = sparse_matrices.entries(adjacency)
     _check_connected(edges, len(matrix), what)
     deviation = _norm_of_deviations(matrix, weights)
     if deviation > 1 - ROUNDING:
@@ -236,25 +236,31 @@ def num_messages(topology: Topology) -> np.ndarray:
 def norm_of_deviations(matrix: np.ndarray) -> float:
     """Return ‖W - J‖₂ of any matrix [n, n] whose rows and columns sum to 1."""
     matrix = np.asarray(matrix)
-    return _norm_of_deviations(matrix, None if len(matrix) <= nonzeros.WHOLE else nonzeros.entries(matrix))
+    return _norm_of_deviations(
+        matrix, None if len(matrix) <= sparse_matrices.WHOLE else sparse_matrices.entries(matrix)
+    )
 
 
-def _norm_of_deviations(matrix: np.ndarray, nonzero: nonzeros.Entries | None) -> float:
+def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries | None) -> float:
     """Return ‖W - J‖₂; the non-zeros `nonzero` make it fast for many workers."""
-    if nonzero is not None and len(matrix) > nonzeros.WHOLE and nonzeros.asymmetry(matrix, nonzero) <= ROUNDING:
-        return nonzeros.zeta(matrix, nonzero)
+    if (
+        nonzero is not None
+        and len(matrix) > sparse_matrices.WHOLE
+        and sparse_matrices.asymmetry(matrix, nonzero) <= ROUNDING
+    ):
+        return sparse_matrices.zeta(matrix, nonzero)
     return float(np.linalg.norm(matrix - 1.0 / len(matrix), 2))
 
 
-def _check_connected(edges: nonzeros.Entries, num_workers: int, what: str) -> None:
-    parts = nonzeros.num_parts(edges, num_workers)
+def _check_connected(edges: sparse_matrices.Entries, num_workers: int, what: str) -> None:
+    parts = sparse_matrices.num_parts(edges, num_workers)
     if parts != 1:
         raise ValueError(f"{what} falls into {parts} parts; it must be connected")
 
 
-def _why_not(matrix: np.ndarray, edges: nonzeros.Entries) -> str:
+def _why_not(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
     """Explain why a connected graph does not mix to the mean."""
-    if nonzeros.is_bipartite(edges, len(matrix)) and not matrix.diagonal().any():
+    if sparse_matrices.is_bipartite(edges, len(matrix)) and not matrix.diagonal().any():
         return (
             ": the graph is bipartite and no worker keeps a share, so that the two halves swap their means forever; "
             "give every worker a weight of its own, e.g. (I + W)/2"
@@ -267,13 +273,13 @@ def _why_not(matrix: np.ndarray, edges: nonzeros.Entries) -> str:
 
 def _metropolis(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max(d_i, d_j)), d the degrees: workers need to know only the degrees of their neighbours."""
-    degrees, edges = adjacency.sum(axis=1), nonzeros.entries(adjacency)
+    degrees, edges = adjacency.sum(axis=1), sparse_matrices.entries(adjacency)
     return _with_weights(edges, len(adjacency), 1.0 / (1.0 + np.maximum(degrees[edges.rows], degrees[edges.columns])))
 
 
 def _max_degree(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max_k d_k)."""
-    return _with_weights(nonzeros.entries(adjacency), len(adjacency), 1.0 / (1.0 + adjacency.sum(axis=1).max()))
+    return _with_weights(sparse_matrices.entries(adjacency), len(adjacency), 1.0 / (1.0 + adjacency.sum(axis=1).max()))
 
 
 def _best_constant(adjacency: np.ndarray) -> np.ndarray:
@@ -283,8 +289,8 @@ def _best_constant(adjacency: np.ndarray) -> np.ndarray:
     """
     if len(adjacency) == 1:
         return np.ones((1, 1))
-    smallest, largest = nonzeros.laplacian_extremes(adjacency)
-    return _with_weights(nonzeros.entries(adjacency), len(adjacency), 2.0 / (smallest + largest))
+    smallest, largest = sparse_matrices.laplacian_extremes(adjacency)
+    return _with_weights(sparse_matrices.entries(adjacency), len(adjacency), 2.0 / (smallest + largest))
 
 
 def _fastest(adjacency: np.ndarray) -> np.ndarray:
@@ -312,9 +318,9 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
     return _completed(matrix)
 
 
-def _with_weights(edges: nonzeros.Entries, num_workers: int, weights: np.ndarray | float) -> np.ndarray:
+def _with_weights(edges: sparse_matrices.Entries, num_workers: int, weights: np.ndarray | float) -> np.ndarray:
     """Return the matrix with these weights of edges, and the diagonal that makes rows sum to 1."""
-    matrix = nonzeros.empty(num_workers, float)
+    matrix = sparse_matrices.empty(num_workers, float)
     matrix[edges.rows, edges.columns] = weights
     return _completed(matrix)
 
@@ -346,7 +352,7 @@ MOST_DRAWS = 100
 def complete(num_workers: int, *, weights: str = "metropolis") -> Topology:
     """All workers are neighbours, so W = J."""
     n = arguments.integer("num_workers", num_workers, low=1)
-    if n <= nonzeros.MOST_WORKERS:  # above, that limit is the one to name
+    if n <= sparse_matrices.MOST_WORKERS:  # above, that limit is the one to name
         limits.check_matrices(4, n, {"num_workers": n})  # W, and the row, column and weight of each edge
     return from_adjacency(_complete(n), weights=weights, name=f"complete({n})", grid=(n,))
 
@@ -363,10 +369,10 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
     """A grid with periodic boundaries; worker r · num_columns + c is at row r and column c."""
     rows = arguments.integer("num_rows", num_rows, low=1)
     columns = arguments.integer("num_columns", num_columns, low=1)
-    if rows * columns > nonzeros.MOST_WORKERS:
+    if rows * columns > sparse_matrices.MOST_WORKERS:
         raise ValueError(
             f"num_rows = {rows} and num_columns = {columns} are too many workers for a graph; their product must be at "
-            f"most {nonzeros.MOST_WORKERS}"
+            f"most {sparse_matrices.MOST_WORKERS}"
         )
     here = np.arange(rows * columns)
     row, column = np.divmod(here, columns)
@@ -397,7 +403,7 @@ def exponential(num_workers: int, *, weights: str = "metropolis") -> Topology:
 def star(num_workers: int, *, weights: str = "metropolis") -> Topology:
     """Connect worker 0 with all others."""
     n = arguments.integer("num_workers", num_workers, low=1)
-    adjacency = nonzeros.empty(n, bool)
+    adjacency = sparse_matrices.empty(n, bool)
     adjacency[0, 1:] = adjacency[1:, 0] = True
     return from_adjacency(adjacency, weights=weights, name=f"star({n})")
 
@@ -418,13 +424,13 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
     n = arguments.integer("num_workers", num_workers, low=1)
     rate = arguments.real("rate", rate, low=0.0, high=1.0)
     seed = arguments.integer("seed", seed, low=0)
-    nonzeros.empty(n, bool)  # raises an error if there are too many workers
+    sparse_matrices.empty(n, bool)  # raises an error if there are too many workers
     limits.check_matrices(1, n, {"num_workers": n})
     generator = np.random.default_rng(seed)
     for _ in range(MOST_DRAWS):
         upper = np.triu(generator.random((n, n)) < rate, 1)
         adjacency = upper | upper.T
-        if nonzeros.num_parts(nonzeros.entries(adjacency), n) == 1:
+        if sparse_matrices.num_parts(sparse_matrices.entries(adjacency), n) == 1:
             return from_adjacency(adjacency, weights=weights, name=f"erdos_renyi({n}, {rate:g}, seed={seed})")
     raise ValueError(
         f"rate = {rate} is too small: none of {MOST_DRAWS} random graphs on {n} workers is connected; most are for "
@@ -440,7 +446,7 @@ def _circulant(num_workers: int, distances: list[int]) -> np.ndarray:
 
 def _between(here: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
     """Return bool[n, n]: True between here[k] and each ends[...][k], except from a worker to itself."""
-    adjacency = nonzeros.empty(len(here), bool)
+    adjacency = sparse_matrices.empty(len(here), bool)
     for there in ends:
         adjacency[here, there] = adjacency[there, here] = True
     np.fill_diagonal(adjacency, False)
@@ -448,7 +454,7 @@ def _between(here: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
 
 
 def _complete(num_workers: int) -> np.ndarray:
-    adjacency = ~nonzeros.empty(num_workers, bool)
+    adjacency = ~sparse_matrices.empty(num_workers, bool)
     np.fill_diagonal(adjacency, False)
     return adjacency
 
@@ -463,7 +469,7 @@ def zeta(topology: Topology) -> float:
 
 def spectral_gap(topology: Topology) -> float:
     """Return 1 - max(|λ₂|, |λ_n|) of W, in (0, 1]; 1 with one worker."""
-    if num_workers(topology) > nonzeros.WHOLE:
+    if num_workers(topology) > sparse_matrices.WHOLE:
         return 1.0 - zeta(topology)
     eigenvalues = np.linalg.eigvalsh(topology.mixing_matrix)[::-1]
     return float(1.0 - np.abs(eigenvalues[1:]).max(initial=0.0))
@@ -482,12 +488,12 @@ def laplacian_lambda_2(topology: Topology) -> float:
     """Return λ₂ > 0 of the graph's Laplacian D - A: 2 - 2 cos(2π/n) for a ring; ∞ for n = 1."""
     if num_workers(topology) == 1:
         return float("inf")
-    return nonzeros.laplacian_extremes(np.asarray(topology.adjacency))[0]
+    return sparse_matrices.laplacian_extremes(np.asarray(topology.adjacency))[0]
 
 
 def is_bipartite(topology: Topology) -> bool:
     """Return whether workers form two groups with edges only between them; W then needs a positive diagonal."""
-    return nonzeros.is_bipartite(nonzeros.entries(np.asarray(topology.adjacency)), num_workers(topology))
+    return sparse_matrices.is_bipartite(sparse_matrices.entries(np.asarray(topology.adjacency)), num_workers(topology))
 
 
 # Mixing of stacked parameters: by rolls, by reading only neighbours, or by a matrix product.

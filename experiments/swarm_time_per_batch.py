@@ -49,8 +49,8 @@ from jax import Array, lax
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, compressors, dry_run, figures, links
-from elastic_jax._methods import exchanges
 from elastic_jax._reports.console import page
+from elastic_jax.algorithms.decentralized import _exchanges
 from elastic_jax.bands import Band
 from elastic_jax.problems import quadratic
 from experiments.parts import meeting_times, panels, ratios, record, tables
@@ -209,7 +209,7 @@ def exchange(config: Config, setting: Setting, method: Method) -> float:
 def message_bits(config: Config, bits: int) -> float:
     """Return the bits of all parameters, as the library counts them."""
     quantizer = None if bits == WHOLE else compressors.lattice(2**bits)
-    return exchanges.message_bits(quantizer, jnp.zeros(config.num_params, jnp.float32))
+    return _exchanges.message_bits(quantizer, jnp.zeros(config.num_params, jnp.float32))
 
 
 def seconds(config: Config, setting: Setting, num_workers: int) -> dict[str, np.ndarray]:

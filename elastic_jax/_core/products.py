@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import layouts, nonzeros, pooling
+from elastic_jax._core import layouts, pooling, sparse_matrices
 
 PyTree = Any
 
@@ -55,15 +55,15 @@ def product_or_rolls(
 ) -> PyTree:
     """Implement `topologies.mix` for any matrix [n, n]; or return Σ_j W_ij (x^j - x^i), if its rows sum to 1."""
     matrix, grid = np.asarray(matrix), grid or (len(matrix),)
-    weights = nonzeros.entries(matrix)
+    weights = sparse_matrices.entries(matrix)
     shifts = _shifts(matrix, weights, grid)
     if shifts is not None:
         return jax.tree.map(lambda leaf: _by_rolls(leaf, matrix[0], shifts, grid, is_relative=is_relative), rows)
     n = len(matrix)
     is_new = np.append(True, np.any(matrix[1:] != matrix[:-1], axis=1))  # a group that averages has equal rows
-    if is_grouped := n > 2 * nonzeros.SPARSE and 2 * is_new.sum() <= n:
-        weights = nonzeros.entries(matrix[is_new])
-    is_sparse = is_grouped or nonzeros.is_sparse(len(weights.rows), n * n)
+    if is_grouped := n > 2 * sparse_matrices.SPARSE and 2 * is_new.sum() <= n:
+        weights = sparse_matrices.entries(matrix[is_new])
+    is_sparse = is_grouped or sparse_matrices.is_sparse(len(weights.rows), n * n)
 
     def mixed(leaf: Array) -> Array:
         if not is_sparse:
@@ -82,10 +82,10 @@ def product_or_rolls(
     return _mixed(of_leaf, rows, n, is_sparse=is_sparse)
 
 
-def entries_in_turn(key: Array, number: Array, *, matrices: np.ndarray) -> nonzeros.Entries | None:
+def entries_in_turn(key: Array, number: Array, *, matrices: np.ndarray) -> sparse_matrices.Entries | None:
     """List the entries of one of the matrices [c, n, n], which are used in turn; see `nonzeros.listed_by`."""
     del key
-    found = nonzeros.of_all(matrices)
+    found = sparse_matrices.of_all(matrices)
     return found and found._replace(values=jnp.asarray(found.values)[number % len(matrices)])
 
 
@@ -94,7 +94,7 @@ def product(matrix: Array, rows: PyTree) -> PyTree:
     return _mixed(_by_product, rows, len(matrix), matrix)
 
 
-def sparse_product(weights: nonzeros.Entries, rows: PyTree) -> PyTree:
+def sparse_product(weights: sparse_matrices.Entries, rows: PyTree) -> PyTree:
     """Return W X for the non-zeros of a matrix [n, n], whose values may be traced, and rows [n, ...]."""
     n = len(jax.tree.leaves(rows)[0])
 
@@ -153,18 +153,22 @@ def _by_product(leaf: Array, matrix: np.ndarray | Array) -> Array:
     return tensordot(jnp.asarray(matrix, rows.dtype), rows, 1).astype(leaf.dtype)
 
 
-def _shifts(matrix: np.ndarray, weights: nonzeros.Entries, grid: tuple[int, ...]) -> list[int] | None:
+def _shifts(matrix: np.ndarray, weights: sparse_matrices.Entries, grid: tuple[int, ...]) -> list[int] | None:
     """Return the columns of row 0's non-zeros, if they are few and all rows are shifted copies of it on the grid."""
     shifts = np.flatnonzero(matrix[0]).tolist()
     n = len(matrix)
-    if math.prod(grid) != n or len(shifts) > max(FEW, n // nonzeros.SPARSE) or len(weights.rows) != n * len(shifts):
+    if (
+        math.prod(grid) != n
+        or len(shifts) > max(FEW, n // sparse_matrices.SPARSE)
+        or len(weights.rows) != n * len(shifts)
+    ):
         return None
     here, there = (np.stack(np.unravel_index(place, grid)) for place in (weights.rows, weights.columns))
     offsets = np.ravel_multi_index(tuple((there - here) % np.array(grid)[:, None]), grid)
     return shifts if np.array_equal(matrix[0][offsets], weights.values) else None
 
 
-def _by_entries(leaf: Array, weights: nonzeros.Entries, num_results: int, *, unroll: int = _AT_ONCE) -> Array:
+def _by_entries(leaf: Array, weights: sparse_matrices.Entries, num_results: int, *, unroll: int = _AT_ONCE) -> Array:
     """Return W X for one leaf [n, ...] and the m non-zeros of W [k, n], row by row, at a cost of O(m) rows.
 
     All rows add their first neighbour, then their second, and so on, up to twice the mean degree. What is left belongs
@@ -173,7 +177,7 @@ def _by_entries(leaf: Array, weights: nonzeros.Entries, num_results: int, *, unr
     rows, columns, values = weights
     numbers, m = wide(jnp.asarray(leaf)), len(rows)
     padded = (np if isinstance(values, np.ndarray) else jnp).append(values, np.zeros(1, values.dtype))
-    if not nonzeros.is_sparse(m, num_results * len(leaf)):
+    if not sparse_matrices.is_sparse(m, num_results * len(leaf)):
         chosen = np.full((num_results, len(leaf)), m, np.int32)
         chosen[rows, columns] = np.arange(m)
         return _by_product(leaf, padded[chosen])
@@ -197,7 +201,7 @@ def _by_entries(leaf: Array, weights: nonzeros.Entries, num_results: int, *, unr
     total = lax.scan(add, total, (factors, sources), unroll=unroll)[0]
     if is_left.any():
         hubs, own = np.unique(rows[is_left], return_inverse=True)
-        more = _by_entries(numbers, nonzeros.Entries(own, columns[is_left], values[is_left]), len(hubs))
+        more = _by_entries(numbers, sparse_matrices.Entries(own, columns[is_left], values[is_left]), len(hubs))
         # not `add`: see `layouts.for_scatter`
         total = total.at[hubs].set(total[hubs] + more, indices_are_sorted=True, unique_indices=True)
     return total.astype(leaf.dtype)

@@ -10,7 +10,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base
-from elastic_jax._core import nonzeros
+from elastic_jax._core import sparse_matrices
 from elastic_jax.base import Communication
 from elastic_jax.compressors import Compressor, is_identity
 from elastic_jax.shares import Shares
@@ -33,24 +33,24 @@ def of_shares(shares: Shares, *, delay: int) -> Communication:
     return Communication(waits=waits, max_wait=delay)
 
 
-def _messages_of_neighbours(moment: Any, *, topology: Topology) -> nonzeros.Entries | None:
+def _messages_of_neighbours(moment: Any, *, topology: Topology) -> sparse_matrices.Entries | None:
     del moment
-    found = nonzeros.of_all(np.asarray(topology.mixing_matrix)[None])
+    found = sparse_matrices.of_all(np.asarray(topology.mixing_matrix)[None])
     return found and found._replace(values=jnp.zeros(len(found.rows), jnp.int32))
 
 
-@nonzeros.listed_by(_messages_of_neighbours)
+@sparse_matrices.listed_by(_messages_of_neighbours)
 def _for_neighbours(moment: Any, *, topology: Topology) -> Array:
     del moment
     # not when the algorithm is built: graphs can have 32,768 workers, and few runs measure simulated seconds
     return jnp.asarray(np.where(np.asarray(topology.mixing_matrix) != 0, 0, -1), jnp.int32)
 
 
-def _messages_until_pushed(moment: Any, *, shares: Shares, delay: int) -> nonzeros.Entries | None:
-    found = nonzeros.listed(shares.matrix, base.split_key(moment.key).schedule, moment.num_steps)
+def _messages_until_pushed(moment: Any, *, shares: Shares, delay: int) -> sparse_matrices.Entries | None:
+    found = sparse_matrices.listed(shares.matrix, base.split_key(moment.key).schedule, moment.num_steps)
     return found and found._replace(values=jnp.where(found.values != 0, delay, -1))
 
 
-@nonzeros.listed_by(_messages_until_pushed)
+@sparse_matrices.listed_by(_messages_until_pushed)
 def _until_pushed(moment: Any, *, shares: Shares, delay: int) -> Array:
     return jnp.where(shares.matrix(base.split_key(moment.key).schedule, moment.num_steps) != 0, delay, -1)

@@ -11,7 +11,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._core import arguments, limits, nonzeros
+from elastic_jax._core import arguments, limits, sparse_matrices
 from elastic_jax.base import Communication
 
 
@@ -49,9 +49,9 @@ def moved(communication: Communication, period: int, first_exchange: int | None)
 
 
 def _messages_later(moment: Any, *, waits: Any, steps: int) -> Any:
-    return _later(moment, waits=partial(nonzeros.listed, waits), steps=steps)
+    return _later(moment, waits=partial(sparse_matrices.listed, waits), steps=steps)
 
 
-@nonzeros.listed_by(_messages_later)
+@sparse_matrices.listed_by(_messages_later)
 def _later(moment: Any, *, waits: Any, steps: int) -> Any:
     return waits(moment._replace(num_steps=jnp.maximum(moment.num_steps - steps, 0)))

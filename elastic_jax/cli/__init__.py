@@ -76,14 +76,14 @@ def main(argv: Sequence[str] | None = None) -> None:
     if (shown := tuple(map(texts.visible, argv))) != tuple(argv):
         _parse(shown)  # the parser's errors would repeat control characters as they are
     command = _parse(argv).command
-    from elastic_jax._core import compiled_programs  # imported late, so that --help stays fast
+    from elastic_jax._core import compilation_cache  # imported late, so that --help stays fast
 
     warnings.formatwarning = _format_warning
     if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode all letters
         sys.stdout.reconfigure(errors="backslashreplace")
     # Only process 0 would write to the cache, and GPU jobs are reported to hang if only some processes find a program.
     if not (isinstance(command, Distributed) and command.is_multiprocess()):
-        compiled_programs.keep_by_default()
+        compilation_cache.keep_by_default()
     gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:

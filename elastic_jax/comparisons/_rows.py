@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax._core import arguments, crossings
+from elastic_jax._core import arguments
+from elastic_jax._metrics import crossings
 from elastic_jax.bands import Band
 from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import COSTS, TOTALS

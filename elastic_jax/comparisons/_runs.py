@@ -10,7 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, crossings
+from elastic_jax._core import arguments
+from elastic_jax._metrics import crossings
 from elastic_jax.bands import Band
 from elastic_jax.run import _doubts, _results
 from elastic_jax.run._results import StoredRun

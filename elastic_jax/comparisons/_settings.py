@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from elastic_jax._core import by_name, captured
+from elastic_jax._core import by_name, closures
 
 
 def settings(config: Mapping[str, Any]) -> dict[str, str]:
@@ -35,7 +35,7 @@ def step_size(config: Mapping[str, Any]) -> str:
     texts = [text for text in flags.get("set", []) if text.startswith("optimizer=")]
     if parts is None and texts:  # an earlier version has recorded only the flag
         with contextlib.suppress(ValueError, TypeError):  # today's optax may not have this optimiser
-            parts = captured.transforms(by_name.assignments(texts, flag="--set")["optimizer"])
+            parts = closures.transforms(by_name.assignments(texts, flag="--set")["optimizer"])
     return ", ".join(dict.fromkeys(_rates(parts or [])))
 
 

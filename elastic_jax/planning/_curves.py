@@ -12,8 +12,9 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from elastic_jax import bands
-from elastic_jax._core import arguments, crossings
+from elastic_jax._core import arguments
 from elastic_jax._io import csv_tables, files
+from elastic_jax._metrics import crossings
 from elastic_jax.planning._rows import Row
 from elastic_jax.run import StoredRun, _doubts
 

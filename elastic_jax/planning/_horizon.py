@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from elastic_jax import base
 from elastic_jax._core import limits
-from elastic_jax._methods import timing
+from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm
 
 MOST_WORKERS = limits.MOST_PLANNED_WORKERS

@@ -12,7 +12,7 @@ import jax
 
 from elastic_jax import algorithms, base, links
 from elastic_jax._core import arguments, by_name, descriptions
-from elastic_jax._methods import timing
+from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm, Params
 from elastic_jax.clocks import Clock
 from elastic_jax.periods import Period

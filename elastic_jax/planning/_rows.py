@@ -15,7 +15,7 @@ from jax import Array
 
 from elastic_jax import algorithms, clocks, links
 from elastic_jax._core import arguments
-from elastic_jax._methods import timing
+from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm, Params
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link

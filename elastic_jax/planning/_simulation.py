@@ -19,7 +19,7 @@ from jax import Array, lax
 from elastic_jax import base, keys, metrics
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import jax_internals
-from elastic_jax._methods import timing
+from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax._core import crossings, registry
+from elastic_jax._core import registry
+from elastic_jax._metrics import crossings
 from elastic_jax.run._results import StoredRun
 
 SAME_START = 0.01

@@ -4,7 +4,7 @@ With d_t^i = g_t^i - (1/n) Σ_j g_t^j, and s the step before t in which all work
 
     ζ² = mean over t of (1/n) Σ_i ⟨d_s^i, d_t^i⟩,    σ² = mean over t of 1/(n - 1) Σ_i ‖d_t^i‖² - ζ² n/(n - 1)
 
-`elastic_jax._methods.noise` has the proof, and what biases them.
+`elastic_jax._metrics.noise` has the proof, and what biases them.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ import scipy.fft
 import trajectories
 
 from elastic_jax import compressors, oracles
-from elastic_jax._methods import cosines
 from elastic_jax.algorithms import demo_sgd
+from elastic_jax.algorithms.synchronous import _dct
 
 GRADS = {"bias": np.linspace(-1.0, 2.0, 210).reshape(3, 70), "matrix": np.random.default_rng(0).normal(size=(3, 70, 5))}
 """Constant gradients of three workers, in chunks of 35 and of 35 × 5 parameters."""
@@ -44,11 +44,11 @@ def test_every_parameter_moves_although_few_frequencies_are_sent():
 @pytest.mark.parametrize("shape", [(64, 64), (7, 10), (1, 35), (5, 1)])
 def test_the_transform_is_that_of_scipy(shape):
     rows = np.random.default_rng(0).normal(size=(2, *shape))
-    for ours, theirs in ((cosines.transform, scipy.fft.dctn), (cosines.inverse, scipy.fft.idctn)):
+    for ours, theirs in ((_dct.transform, scipy.fft.dctn), (_dct.inverse, scipy.fft.idctn)):
         expected = theirs(rows, axes=(1, 2), norm="ortho")
         np.testing.assert_allclose(jax.jit(ours, static_argnums=1)(rows, None), expected, rtol=0, atol=1e-13)
 
 
 def test_a_parameter_at_a_zero_of_the_only_frequency_has_no_sign():
     """cos(π k (2 j + 1)/20) is 0 for k = 2 and j = 2 or 7."""
-    assert np.flatnonzero(cosines.inverse(np.eye(10)[2:3], None)[0] == 0).tolist() == [2, 7]
+    assert np.flatnonzero(_dct.inverse(np.eye(10)[2:3], None)[0] == 0).tolist() == [2, 7]

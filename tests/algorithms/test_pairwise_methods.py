@@ -11,8 +11,8 @@ from jax import lax
 
 from elastic_jax import base, clocks, compressors, devices, keys, metrics, run, topologies
 from elastic_jax._engine.jax_internals import jit_fast_compile
-from elastic_jax._methods import exchanges, meetings
 from elastic_jax.algorithms import asynchronous_gossip_sgd, choco_sgd, swarm_sgd
+from elastic_jax.algorithms.decentralized import _exchanges, _meetings
 from elastic_jax.laws import settings
 
 N, D, T = 5, settings.DIMENSION, 60
@@ -66,7 +66,7 @@ def traced(mode, distribution, parallel):
 FORMS = [
     (mode, distribution, parallel)
     for mode in swarm_sgd.MODES
-    for distribution in meetings.DISTRIBUTIONS
+    for distribution in _meetings.DISTRIBUTIONS
     for parallel in (False, True)
 ]
 over_forms = pytest.mark.parametrize("form", FORMS, ids=lambda form: " ".join(map(str, form)))
@@ -144,7 +144,7 @@ def test_workers_with_fewer_steps_start_later_and_all_end_together():
 
 def test_fixed_and_geometric_steps_have_the_same_mean():
     """The mean is H. Geometric numbers have variance H² - H and are at least one."""
-    draw = functools.partial(meetings.draw_steps, local_steps=3)
+    draw = functools.partial(_meetings.draw_steps, local_steps=3)
     fixed = draw(jax.random.key(0), 7, distribution="fixed")
     assert fixed.tolist() == [3] * 7
     found = np.asarray(draw(jax.random.key(0), 40_000, distribution="geometric"))
@@ -155,12 +155,12 @@ def test_fixed_and_geometric_steps_have_the_same_mean():
 
 def test_every_edge_is_equally_likely_in_both_orders():
     """χ² over the directed edges of a star. Two workers are tested with k = 2 in both orders."""
-    drawn = jax.vmap(meetings.edges(topologies.star(4)).draw)(jax.random.split(jax.random.key(1), 6000))
+    drawn = jax.vmap(_meetings.edges(topologies.star(4)).draw)(jax.random.split(jax.random.key(1), 6000))
     workers = np.asarray(drawn[0])
     seen, counts = np.unique(workers, axis=0, return_counts=True)
     assert sorted(map(tuple, seen.tolist())) == [(0, 1), (0, 2), (0, 3), (1, 0), (2, 0), (3, 0)]
     assert np.sum((counts - 1000) ** 2 / 1000) < 25  # 1e-4 quantile of χ² with 5 degrees of freedom
-    two = meetings.edges(topologies.complete(2))
+    two = _meetings.edges(topologies.complete(2))
     assert two.all_active
     assert two.draw(jax.random.key(3))[0].tolist() == [0, 1]
 
@@ -168,7 +168,7 @@ def test_every_edge_is_equally_likely_in_both_orders():
 def test_in_a_matching_of_odd_size_one_worker_rests():
     """Partners are mutual. One of five workers rests, and none of four on a ring."""
     for n, num_resting in ((5, 1), (4, 0)):
-        meeting = meetings.matchings(topologies.complete(n))
+        meeting = _meetings.matchings(topologies.complete(n))
         _, partners = jax.vmap(meeting.draw)(jax.random.split(jax.random.key(2), 50))
         partners = np.asarray(partners)
         here = np.arange(n)
@@ -179,7 +179,7 @@ def test_in_a_matching_of_odd_size_one_worker_rests():
 def test_one_of_each_pair_commits_and_resting_workers_do_not():
     """Each of the two is chosen with probability 1/2."""
     partners = jnp.array([1, 0, 2, 4, 3], jnp.int32)
-    draw = jax.vmap(lambda key: meetings.pick_one_per_pair(key, partners))
+    draw = jax.vmap(lambda key: _meetings.pick_one_per_pair(key, partners))
     chosen = np.asarray(draw(jax.random.split(jax.random.key(0), 2000)))
     assert np.all(chosen[:, 0] ^ chosen[:, 1])
     assert np.all(chosen[:, 3] ^ chosen[:, 4])
@@ -198,19 +198,19 @@ def test_a_meeting_takes_two_nths_of_parallel_time(parallel):
 
 def test_the_spread_of_edges_is_a_fixed_point():
     """G' <= G at G*, and above it only below G*. On a complete graph, p = 1/(n - 1)."""
-    meeting = meetings.edges(topologies.complete(8))
+    meeting = _meetings.edges(topologies.complete(8))
     assert meeting.contraction == pytest.approx(1 / 7)
     for h in (1, 3):
         apart = meeting.apart(h)
         assert meeting.spread(h) == pytest.approx(apart / np.sqrt(8) + h - 1)
         p, b, c = meeting.contraction, 2 * h * np.sqrt(4 / 8), (2 - 4 / 8) * h**2
         assert (1 - p) * apart**2 + b * apart + c == pytest.approx(apart**2)
-    assert meetings.edges(topologies.complete(2)).spread(3) == 2
+    assert _meetings.edges(topologies.complete(2)).spread(3) == 2
 
 
 def test_matchings_of_meetings_and_mixings_agree():
     """`mixings.matchings` and `meetings.matchings` have the same table and the same p."""
-    meeting = meetings.matchings(RING)
+    meeting = _meetings.matchings(RING)
     assert meeting.num_draws == 3
     eigenvalues = np.linalg.eigvalsh(_expected_mixing(meeting))
     assert meeting.contraction == pytest.approx(1 - eigenvalues[-2])
@@ -249,7 +249,7 @@ def _near(distance=0.5, *, is_running=False):
 def test_messages_beyond_the_distance_are_counted():
     """A message counts once, however many of its entries are too far from the receiver's."""
     keys_, rows = jax.random.split(jax.random.key(0), 2), {"a": jnp.array([[0.0, 0.0], [1.0, 0.2]])}
-    found = exchanges.exchange(keys_, rows, rows, (), jnp.array([1, 0], jnp.int32), quantizer=_near())
+    found = _exchanges.exchange(keys_, rows, rows, (), jnp.array([1, 0], jnp.int32), quantizer=_near())
     assert found.num_failures.tolist() == [1, 1]
     assert found.rows["a"].tolist() == [[0.0, 0.2], [1.0, 0.0]]
 
@@ -262,12 +262,12 @@ def test_running_distances_adapt_to_the_observed_ones():
     quantizer = _near(is_running=True)
     keys_, rows = jax.random.split(jax.random.key(0), 2), jnp.array([[0.0], [1.0]])
     partners = jnp.array([1, 0], jnp.int32)
-    distances = exchanges.moved(jnp.zeros(2, jnp.float32), jnp.array([[0.1], [-0.3]]), quantizer=quantizer)
+    distances = _exchanges.moved(jnp.zeros(2, jnp.float32), jnp.array([[0.1], [-0.3]]), quantizer=quantizer)
     np.testing.assert_allclose(distances, [0.2, 0.6], rtol=1e-6)
-    found = exchanges.exchange(keys_, rows, rows, distances, partners, quantizer=quantizer)
+    found = _exchanges.exchange(keys_, rows, rows, distances, partners, quantizer=quantizer)
     assert found.rows.tolist() == [[1.0], [0.0]]  # within the distance 2 · 0.6
     assert found.distances.tolist() == [1.0, 1.0]
-    again = exchanges.exchange(keys_, found.rows, found.rows, 10 * found.distances, partners, quantizer=quantizer)
+    again = _exchanges.exchange(keys_, found.rows, found.rows, 10 * found.distances, partners, quantizer=quantizer)
     assert again.distances.tolist() == [5.0, 5.0]
 
 

@@ -42,10 +42,10 @@ from elastic_jax import (
     stacked,
     topologies,
 )
-from elastic_jax._core import by_name, limits, nonzeros, usual_names
+from elastic_jax._core import by_name, limits, sparse_matrices, usual_names
 from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._io import text_blocks
-from elastic_jax._methods import timing
+from elastic_jax._metrics import timing
 from elastic_jax.cli import _runs
 from elastic_jax.cli.flags import Distributed
 from elastic_jax.planning import _horizon, _rows
@@ -413,7 +413,7 @@ def test_the_page_states_the_limits_of_the_code():
         "any other integer, such as a period": limits.LARGEST,
         "`num_steps`": run.INIT - 1,
         "gradients of a worker in one step; delays drawn from a table": limits.MOST_IN_STEP,
-        "workers of a graph": nonzeros.MOST_WORKERS,
+        "workers of a graph": sparse_matrices.MOST_WORKERS,
         "iterations of `compressors.power`; `every` of `mixings.hierarchical`": limits.MOST_UNROLLED,
         "words of `sequences.chain`": limits.MOST_IN_CHAIN,
         "points of a sweep": limits.MOST_POINTS,

@@ -14,7 +14,7 @@ from matplotlib import colors
 from matplotlib import pyplot as plt
 
 from elastic_jax import bands, comparisons, figures, tables
-from elastic_jax._core import captured
+from elastic_jax._core import closures
 from elastic_jax.comparisons import _settings
 from elastic_jax.run import StoredRun, Sweep
 
@@ -167,7 +167,7 @@ def test_an_accuracy_is_reached_from_below():
     ],
 )
 def test_the_step_size_inside_an_optimizer_is_found(optimizer, parts, size):
-    found = captured.transforms(optimizer)
+    found = closures.transforms(optimizer)
     assert _settings.step_size({"optimizers": {"optimizer": found}}) == size
     if parts is not None:
         assert [part for part in found if not _settings._is_rate(part)] == parts
@@ -179,7 +179,7 @@ def test_a_captured_variable_without_a_value_is_left_out():
     def update(updates, state, params=None):
         return (later if params is None else updates), state
 
-    found = captured.transforms(
+    found = closures.transforms(
         optax.chain(optax.GradientTransformation(optax.identity().init, update), optax.sgd(0.2))
     )
     assert _settings.step_size({"optimizers": {"optimizer": found}}) == "0.2"

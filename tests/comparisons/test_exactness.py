@@ -11,7 +11,7 @@ from commands import exit_status
 from rich.console import Console
 
 from elastic_jax import bands, comparisons, metrics, planning, run, tables
-from elastic_jax._core import crossings
+from elastic_jax._metrics import crossings
 from elastic_jax.algorithms import local_sgd, synchronous_sgd
 from elastic_jax.cli import _to_loss
 from elastic_jax.problems import quadratic

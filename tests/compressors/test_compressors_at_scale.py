@@ -17,8 +17,10 @@ from trees import assert_close
 from elastic_jax import algorithms, compressors, devices, keys, oracles, reads, run
 from elastic_jax._core import descriptions, layouts
 from elastic_jax._engine import hlo_text, kernels
-from elastic_jax._methods import cosines, exchanges, hooks, senders
+from elastic_jax._methods import senders
 from elastic_jax.algorithms import swarm_sgd, synchronous_sgd
+from elastic_jax.algorithms.decentralized import _exchanges
+from elastic_jax.algorithms.synchronous import _dct, _hooks
 from elastic_jax.compressors import entrywise, low_rank
 from elastic_jax.compressors.compressor import scoped
 from elastic_jax.run._footprint import compile_loop
@@ -133,7 +135,7 @@ def test_leaves_are_gathered_one_after_the_other():
 
 
 def _hook(compressor, num_steps, rows):
-    factors = hooks.start(jax.random.key(0), jax.tree.map(lambda leaf: leaf[0], rows), compressor)
+    factors = _hooks.start(jax.random.key(0), jax.tree.map(lambda leaf: leaf[0], rows), compressor)
     return compressor.all_reduce.mean(rows, factors, jnp.int32(num_steps))[0]
 
 
@@ -146,11 +148,11 @@ def _over_senders(rows):
 def _exchanged(rows):
     keys, near = jax.random.split(jax.random.key(0), 1), jax.tree.map(lambda leaf: 1.01 * leaf, rows)
     distances, partners = jnp.ones(1, jnp.float32), jnp.zeros(1, jnp.int32)
-    return exchanges.exchange(keys, rows, near, distances, partners, quantizer=compressors.lattice(16)).rows
+    return _exchanges.exchange(keys, rows, near, distances, partners, quantizer=compressors.lattice(16)).rows
 
 
 AROUND = {
-    "the transform of DeMo": (2, partial(cosines.transform, divisor=None)),
+    "the transform of DeMo": (2, partial(_dct.transform, divisor=None)),
     "the mean over senders": (2, _over_senders),
     "the ring of float16": (2, partial(_hook, compressors.float16(), 1)),
     "the factors of PowerSGD": (2, partial(_hook, compressors.power_sgd(2), 0)),

@@ -12,7 +12,7 @@ import zstandard
 from commands import exit_status
 
 from elastic_jax import processes
-from elastic_jax._core import compiled_programs
+from elastic_jax._core import compilation_cache
 
 HALF = len(zlib.compress(bytes(range(256)))) // 2
 
@@ -29,11 +29,11 @@ def write(folder, name, entry, age=0):
 @pytest.mark.parametrize("pack", [zlib.compress, zstandard.compress])
 def test_a_truncated_entry_is_deleted_and_complete_ones_stay(tmp_path, pack):
     """A killed process can leave a truncated entry, which JAX would try to read again and again."""
-    folder = compiled_programs.ready(tmp_path)
+    folder = compilation_cache.ready(tmp_path)
     whole = write(folder, "whole", pack(bytes(range(256))))
     half = write(folder, "half", pack(bytes(range(256)))[:HALF])
     other = write(folder, "other", b"no entry").rename(folder / "notes.txt")
-    assert compiled_programs.ready(tmp_path) == folder
+    assert compilation_cache.ready(tmp_path) == folder
     assert whole.exists()
     assert not half.exists()
     assert other.exists()
@@ -41,43 +41,43 @@ def test_a_truncated_entry_is_deleted_and_complete_ones_stay(tmp_path, pack):
 
 def test_only_new_entries_are_read(tmp_path, monkeypatch):
     """The folder may hold a gigabyte."""
-    folder = compiled_programs.ready(tmp_path)
+    folder = compilation_cache.ready(tmp_path)
     read = []
-    monkeypatch.setattr(compiled_programs, "_can_be_unpacked", lambda entry: read.append(entry) or True)
+    monkeypatch.setattr(compilation_cache, "_can_be_unpacked", lambda entry: read.append(entry) or True)
     write(folder, "first", b"first")
-    compiled_programs.ready(tmp_path)
+    compilation_cache.ready(tmp_path)
     assert read == [b"first"]
     write(folder, "second", b"second")
     os.utime(folder / "first-cache", (1, 1))
-    compiled_programs.ready(tmp_path)
+    compilation_cache.ready(tmp_path)
     assert read == [b"first", b"second"]
 
 
 def test_the_least_recently_used_entries_are_deleted_first(tmp_path, monkeypatch):
     """Each entry counts at least `MIN_BYTES`."""
-    monkeypatch.setattr(compiled_programs, "MAX_BYTES", 2 * compiled_programs.MIN_BYTES)
-    folder = compiled_programs.ready(tmp_path)
+    monkeypatch.setattr(compilation_cache, "MAX_BYTES", 2 * compilation_cache.MIN_BYTES)
+    folder = compilation_cache.ready(tmp_path)
     paths = [write(folder, str(age), zlib.compress(b""), age=age) for age in (300, 100, 200)]
-    compiled_programs.ready(tmp_path)
+    compilation_cache.ready(tmp_path)
     assert [path.exists() for path in paths] == [False, True, True]
 
 
 def test_a_huge_entry_does_not_replace_the_others(tmp_path, monkeypatch):
     """It is the newest one, so the others would be deleted first."""
-    monkeypatch.setattr(compiled_programs, "MAX_BYTES", 2 * compiled_programs.MIN_BYTES)
-    folder = compiled_programs.ready(tmp_path)
+    monkeypatch.setattr(compilation_cache, "MAX_BYTES", 2 * compilation_cache.MIN_BYTES)
+    folder = compilation_cache.ready(tmp_path)
     old = write(folder, "old", zlib.compress(b""), age=100)
-    huge = write(folder, "huge", zlib.compress(bytes(2 * compiled_programs.MIN_BYTES), level=0))
-    compiled_programs.ready(tmp_path)
+    huge = write(folder, "huge", zlib.compress(bytes(2 * compilation_cache.MIN_BYTES), level=0))
+    compilation_cache.ready(tmp_path)
     assert old.exists()
     assert not huge.exists()
 
 
 def test_another_processor_has_another_folder(tmp_path, monkeypatch):
     """It cannot execute programs that were compiled for another one."""
-    folder = compiled_programs.ready(tmp_path)
-    monkeypatch.setattr(compiled_programs.platform, "machine", lambda: "another")
-    assert compiled_programs.ready(tmp_path) != folder
+    folder = compilation_cache.ready(tmp_path)
+    monkeypatch.setattr(compilation_cache.platform, "machine", lambda: "another")
+    assert compilation_cache.ready(tmp_path) != folder
 
 
 def kept_by(tmp_path, **environment):
@@ -114,10 +114,10 @@ def test_a_home_that_is_not_writable_is_accepted(tmp_path):
 def kept(tmp_path, monkeypatch):
     """Return a function that gives the folder that `keep_by_default` sets, as in a new process with this home."""
     monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
-    monkeypatch.setattr(compiled_programs, "sys", type("Process", (), {"modules": {}, "platform": sys.platform}))
+    monkeypatch.setattr(compilation_cache, "sys", type("Process", (), {"modules": {}, "platform": sys.platform}))
 
     def folder():
-        compiled_programs.keep_by_default()
+        compilation_cache.keep_by_default()
         chosen = os.environ.pop("JAX_COMPILATION_CACHE_DIR", None)
         return chosen and Path(chosen)
 
@@ -149,7 +149,7 @@ def test_a_folder_that_others_could_read_is_closed_and_keeps_its_programs(kept):
 @pytest.mark.parametrize("level", range(5))
 @pytest.mark.parametrize("permissions", [0o777, 0o770, 0o702])
 def test_a_folder_that_others_can_change_is_not_used(level, permissions, kept, monkeypatch):
-    monkeypatch.setattr(compiled_programs, "_is_own_group", lambda _: False)
+    monkeypatch.setattr(compilation_cache, "_is_own_group", lambda _: False)
     folder = kept()
     place = [folder, *folder.parents][level]
     place.chmod(permissions)
@@ -160,7 +160,7 @@ def test_a_folder_that_others_can_change_is_not_used(level, permissions, kept, m
 
 @pytest.mark.parametrize("permissions", [0o1777, 0o775])
 def test_a_sticky_folder_and_a_private_group_are_accepted_only_above_the_cache(permissions, kept, monkeypatch):
-    monkeypatch.setattr(compiled_programs, "_is_own_group", lambda _: True)
+    monkeypatch.setattr(compilation_cache, "_is_own_group", lambda _: True)
     folder = kept()
     folder.parents[2].chmod(permissions)
     assert kept() == folder

@@ -17,8 +17,8 @@ from trajectories import FIRST_OF_FAMILIES
 from trees import assert_same
 
 from elastic_jax import algorithms, base, clocks, devices, links, members, metrics, oracles, run, schedules
-from elastic_jax._core import nonzeros
-from elastic_jax._methods import timing
+from elastic_jax._core import sparse_matrices
+from elastic_jax._metrics import timing
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd, parameter_server_sgd
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.quick_keys import quick_key
@@ -142,7 +142,7 @@ def _kept(workers):
 
 
 def _arrived(workers):
-    messages = nonzeros.Entries(workers, workers - 1, jnp.zeros(5, jnp.int32))
+    messages = sparse_matrices.Entries(workers, workers - 1, jnp.zeros(5, jnp.int32))
     return timing._one_by_one(jnp.full((1, 4), -9.0), links.link(), jnp.arange(1.0, 5), jnp.ones(4), 0, messages)
 
 

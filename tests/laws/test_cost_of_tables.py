@@ -11,7 +11,7 @@ import pytest
 
 from elastic_jax import algorithms, base, delays, metrics, oracles, run, stacked
 from elastic_jax._engine import hlo_cost
-from elastic_jax._methods import channels
+from elastic_jax.algorithms.asynchronous import _channels
 from elastic_jax.run._footprint import compile_loop
 
 N, D = 48, 1000
@@ -78,7 +78,7 @@ def test_messages_that_are_added_one_by_one_give_the_product(monkeypatch, seeds)
         return run.run(late(9, fifo=False), params, data, progress=False, **options).state.received_params
 
     one_by_one = final()
-    monkeypatch.setattr(channels, "FEW_SLOTS", 100)
+    monkeypatch.setattr(_channels, "FEW_SLOTS", 100)
     np.testing.assert_allclose(one_by_one, final(), rtol=0, atol=1e-13)
 
 
@@ -94,7 +94,7 @@ def test_messages_that_are_added_one_by_one_can_be_differentiated(monkeypatch):
         return jax.jit(jax.grad(final))(jnp.linspace(0, 1, D))
 
     one_by_one = gradient()
-    monkeypatch.setattr(channels, "FEW_SLOTS", 100)
+    monkeypatch.setattr(_channels, "FEW_SLOTS", 100)
     np.testing.assert_allclose(one_by_one, gradient(), rtol=1e-12)
 
 

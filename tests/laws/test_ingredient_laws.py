@@ -28,7 +28,7 @@ from elastic_jax import (
 )
 from elastic_jax._core import descriptions, opt_states
 from elastic_jax._engine.jax_internals import jit_fast_compile
-from elastic_jax._methods import servers
+from elastic_jax.algorithms.local import _servers
 from proofs_check import live
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -181,7 +181,7 @@ def test_a_leaf_is_frozen_if_it_can_never_move(way):
 
 def test_a_rounded_mean_at_the_server_is_noticed(monkeypatch):
     """Negative control."""
-    monkeypatch.setattr(servers, "average", lambda weights, rows, _: stacked.weighted_sum(weights, rows))
+    monkeypatch.setattr(_servers, "average", lambda weights, rows, _: stacked.weighted_sum(weights, rows))
     with pytest.raises(AssertionError, match="Not equal"):
         test_an_outer_adam_does_not_move_entries_without_updates("presets.fedadam")
 

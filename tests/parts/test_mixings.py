@@ -14,10 +14,10 @@ from in_ci import partly_in_ci
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import algorithms, clocks, links, metrics, mixings, oracles, shares, topologies
-from elastic_jax._core import nonzeros
+from elastic_jax._core import sparse_matrices
 from elastic_jax._engine import collectives
 from elastic_jax._engine.jax_internals import jit_fast_compile
-from elastic_jax._methods import timing
+from elastic_jax._metrics import timing
 from elastic_jax.algorithms import noloco_sgd
 from proofs_check import cases
 
@@ -414,7 +414,7 @@ def test_many_groups_are_averaged_like_few(variant, argument, name, monkeypatch)
         return jax.jit(lambda state: algorithm.step(KEY, state, jnp.sin(jnp.arange(N * 1.0))))(state)
 
     found = run()
-    monkeypatch.setattr(nonzeros, "SPARSE", N)
+    monkeypatch.setattr(sparse_matrices, "SPARSE", N)
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-13), found, run())
 
 
@@ -436,7 +436,7 @@ def test_a_device_receives_less_than_twice_its_own_rows(argument, name):
 
 
 def test_a_large_cycle_contracts_as_its_dense_product_does():
-    n = 2 * nonzeros.WHOLE
+    n = 2 * sparse_matrices.WHOLE
     first, second, third = shares.directed_ring(n).matrices[0], irregular(n).mixing_matrix, with_hubs(n).mixing_matrix
     blocks = third @ second @ first, first @ third @ second, second @ first @ third
     lost = max(np.linalg.norm(block - 1 / n, 2) ** 2 for block in blocks)

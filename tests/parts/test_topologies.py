@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from in_ci import partly_in_ci
 
 from elastic_jax import mixings, oracles, topologies
-from elastic_jax._core import descriptions, nonzeros
+from elastic_jax._core import descriptions, sparse_matrices
 from elastic_jax.algorithms import gossip_sgd
 
 ALL = {
@@ -324,10 +324,10 @@ def test_constants_of_large_graphs_agree_with_a_dense_decomposition(name, monkey
     matrix, n = topology.mixing_matrix, topologies.num_workers(topology)
     laplacian = np.diag(topologies.degrees(topology)) - topology.adjacency.astype(float)
     expected = np.abs(np.linalg.eigvalsh(matrix - 1 / n)).max()
-    monkeypatch.setattr(nonzeros, "WHOLE", 10)
-    for restarts in (nonzeros._RESTARTS, 1):
-        monkeypatch.setattr(nonzeros, "_RESTARTS", restarts)
-        monkeypatch.setattr(nonzeros, "_NORMS", {})
+    monkeypatch.setattr(sparse_matrices, "WHOLE", 10)
+    for restarts in (sparse_matrices._RESTARTS, 1):
+        monkeypatch.setattr(sparse_matrices, "_RESTARTS", restarts)
+        monkeypatch.setattr(sparse_matrices, "_NORMS", {})
         assert topologies.zeta(topology) == pytest.approx(expected, abs=1e-13)
         assert topologies.spectral_gap(topology) == pytest.approx(1 - expected, abs=1e-13)
         assert topologies.laplacian_lambda_2(topology) == pytest.approx(
@@ -338,20 +338,20 @@ def test_constants_of_large_graphs_agree_with_a_dense_decomposition(name, monkey
     )
 
 
-@pytest.mark.parametrize("n", [1, 2, 7, 129, nonzeros.WHOLE, nonzeros.WHOLE + 1])
+@pytest.mark.parametrize("n", [1, 2, 7, 129, sparse_matrices.WHOLE, sparse_matrices.WHOLE + 1])
 def test_components_are_those_of_networkx(n):
     """A path has the longest distances; edges may be given in one direction only."""
     for graph in (networkx.path_graph(n), networkx.empty_graph(n), networkx.gnm_random_graph(n, n // 2, seed=0)):
-        edges = nonzeros.entries(np.triu(networkx.to_numpy_array(graph)))
-        assert nonzeros.num_parts(edges, n) == networkx.number_connected_components(graph)
+        edges = sparse_matrices.entries(np.triu(networkx.to_numpy_array(graph)))
+        assert sparse_matrices.num_parts(edges, n) == networkx.number_connected_components(graph)
 
 
 def test_the_norm_of_a_graph_is_computed_once(monkeypatch):
     """This holds for any number of parts that the graph passes through on its way to an algorithm."""
     found = []
-    largest = nonzeros._largest
-    monkeypatch.setattr(nonzeros, "_NORMS", {})
-    monkeypatch.setattr(nonzeros, "_largest", lambda *given: found.append(given[0].shape) or largest(*given))
+    largest = sparse_matrices._largest
+    monkeypatch.setattr(sparse_matrices, "_NORMS", {})
+    monkeypatch.setattr(sparse_matrices, "_largest", lambda *given: found.append(given[0].shape) or largest(*given))
     oracle = oracles.from_loss(lambda x, batch: jnp.sum((x - batch) ** 2))
     algorithm = gossip_sgd.build(oracle, num_workers=2100, mixing=mixings.constant(topologies.torus(42, 50)))
     zeta = 0.6 + 0.4 * np.cos(2 * np.pi / 50)

@@ -72,7 +72,7 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     assert listed == {
         "elastic_jax._reports",
         "elastic_jax._reports.console",
-        "elastic_jax._core.compiled_programs",
+        "elastic_jax._core.compilation_cache",
         "elastic_jax._core.limits",
     }
     assert names & set(SLOW) == {"jax"}

@@ -29,8 +29,8 @@ MODULES = {name: path for name, path in PROJECT.items() if name.startswith("elas
 FILES = list(MODULES.values())
 
 PARTS = (
-    "_methods barriers clocks compensations compressors crashes data deadlines delays devices drops links members "
-    "mixings oracles periods problems reads schedules shares topologies"
+    "_methods _metrics barriers clocks compensations compressors crashes data deadlines delays devices drops links "
+    "members mixings oracles periods problems reads schedules shares topologies"
 )
 LEVELS = {
     "_compat.moved": -1,
@@ -121,10 +121,10 @@ def test_algorithms_do_not_import_each_other():
 
 def test_every_file_of_algorithms_is_registered():
     """Each file belongs to one line in the registry. A file that is not registered is not a variant."""
-    files = {path.stem for path in (HOME / "algorithms").rglob("*.py") if path.stem != "__init__"}
+    files = {path.stem for path in (HOME / "algorithms").rglob("*.py") if not path.stem.startswith("_")}
     assert files == set(VARIANTS)
     for family, members in algorithms.families().items():
-        assert {path.stem for path in (HOME / "algorithms" / family).glob("*.py")} - {"__init__"} == set(members)
+        assert {path.stem for path in (HOME / "algorithms" / family).glob("[!_]*.py")} == set(members)
 
 
 over_variants = pytest.mark.parametrize("module", VARIANTS.values(), ids=VARIANTS)

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 from elastic_jax import algorithms, base, devices, metrics, oracles, run
-from elastic_jax._methods import noise
+from elastic_jax._metrics import noise
 from elastic_jax.algorithms import outer_optimizer_sgd, synchronous_sgd
 from elastic_jax.problems import log_cosh, quadratic
 

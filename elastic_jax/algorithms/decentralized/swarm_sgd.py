@@ -47,8 +47,9 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, compressors, stacked, topologies
-from elastic_jax._core import arguments, nonzeros
-from elastic_jax._methods import bounds, exchanges, frozen, meetings, options
+from elastic_jax._core import arguments, sparse_matrices
+from elastic_jax._methods import bounds, frozen, options
+from elastic_jax.algorithms.decentralized import _exchanges, _meetings
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
@@ -90,7 +91,7 @@ def init(
     params: Params,
     *,
     optimizer: optax.GradientTransformation,
-    meeting: meetings.Meetings,
+    meeting: _meetings.Meetings,
     local_steps: int,
     distribution: str,
     mode: str,
@@ -99,7 +100,7 @@ def init(
 ) -> State:
     """Initial state: every worker starts from `params` [...]; the first pair is drawn."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
-    workers, partners, remaining = meetings.draw_turn(key, meeting, local_steps, distribution)
+    workers, partners, remaining = _meetings.draw_turn(key, meeting, local_steps, distribution)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         next_workers=workers,
@@ -122,7 +123,7 @@ def step(
     *,
     oracle: Oracle,
     optimizer: optax.GradientTransformation,
-    meeting: meetings.Meetings,
+    meeting: _meetings.Meetings,
     local_steps: int,
     distribution: str,
     mode: str,
@@ -131,7 +132,7 @@ def step(
 ) -> tuple[State, Info]:
     """One local step of each worker that meets next, and the meeting when all are done: the equations of the module."""
     keys, workers, partners = base.split_key(key), state.next_workers, state.next_partners
-    is_active, is_due, upcoming = meetings.advance(keys.schedule, state, meeting, local_steps, distribution)
+    is_active, is_due, upcoming = _meetings.advance(keys.schedule, state, meeting, local_steps, distribution)
 
     # read: v^i = x^i
     own = _take(state, meeting)
@@ -146,7 +147,7 @@ def step(
     def meet() -> tuple[State, Array]:
         kept, sent = _offered(stepped, mode)
         sender_keys = stacked.worker_keys(keys.messages, workers)
-        received = exchanges.exchange(sender_keys, sent, kept, stepped.distances, partners, quantizer=quantizer)
+        received = _exchanges.exchange(sender_keys, sent, kept, stepped.distances, partners, quantizer=quantizer)
         average = stacked.scale(0.5, stacked.add(kept, received.rows))
         merged = _merged(keys.schedule, stepped, average, mode)
         return merged._replace(distances=received.distances), received.num_failures
@@ -166,7 +167,7 @@ def step(
         updates=updates,
         weights=weights,
         staleness=state.num_steps - own.meeting_steps,
-        bits_sent=jnp.where(is_met, exchanges.message_bits(quantizer, stacked.first(views)), 0.0),
+        bits_sent=jnp.where(is_met, _exchanges.message_bits(quantizer, stacked.first(views)), 0.0),
         elapsed=jnp.sum(is_met) / num_workers,
         shift=None if is_conserved else stacked.weighted_sum(weights, change),
         num_failures=num_failures,
@@ -186,7 +187,7 @@ def consistency_bound(
     params: Params,
     *,
     step_size: StepSize | None,
-    meeting: meetings.Meetings,
+    meeting: _meetings.Meetings,
     local_steps: int,
     distribution: str,
     mode: str,
@@ -256,9 +257,9 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
     arguments.flag("parallel", parallel)
-    meeting = meetings.matchings(topology) if parallel else meetings.edges(topology)
+    meeting = _meetings.matchings(topology) if parallel else _meetings.edges(topology)
     local_steps = arguments.integer("local_steps", local_steps, low=1)
-    arguments.one_of("distribution", distribution, meetings.DISTRIBUTIONS)
+    arguments.one_of("distribution", distribution, _meetings.DISTRIBUTIONS)
     arguments.one_of("mode", mode, MODES)
     quantizer = None if quantizer is None else compressors.check(quantizer, has_reference=True, name="quantizer")
     return base.bind(
@@ -267,7 +268,7 @@ def build(
         num_workers=num_workers,
         optimizer=optimizer,
         quantizer=quantizer,
-        has_distances=exchanges.has_distances(quantizer),
+        has_distances=_exchanges.has_distances(quantizer),
         step_size=size,
         meeting=meeting,
         local_steps=local_steps,
@@ -283,13 +284,13 @@ _OF_WAITING = "the view of a worker that waits for its partner is x, the mean of
 _OF_WORKERS = ("local_params", "base_params", "last_batches", "distances", "meeting_steps", "opt_states")
 
 
-def _take(state: State, meeting: meetings.Meetings) -> State:
+def _take(state: State, meeting: _meetings.Meetings) -> State:
     """Return the state with only the rows of the k workers that meet next."""
     rows = None if meeting.all_active else state.next_workers
     return state._replace(**{name: stacked.take_rows(getattr(state, name), rows) for name in _OF_WORKERS})
 
 
-def _put(state: State, meeting: meetings.Meetings, own: State) -> State:
+def _put(state: State, meeting: _meetings.Meetings, own: State) -> State:
     """Write back the rows of `_take`."""
     rows = None if meeting.all_active else state.next_workers
     fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(own, name)) for name in _OF_WORKERS}
@@ -301,7 +302,7 @@ def _moved(own: State, updates: PyTree, opt_states: PyTree, is_active: Array | N
     if is_active is not None:
         updates = stacked.only_rows(is_active, updates)
         opt_states = stacked.where_rows(is_active, opt_states, own.opt_states)
-    distances = exchanges.moved(own.distances, updates, quantizer=quantizer)
+    distances = _exchanges.moved(own.distances, updates, quantizer=quantizer)
     return own._replace(local_params=stacked.add(own.local_params, updates), opt_states=opt_states, distances=distances)
 
 
@@ -319,17 +320,17 @@ def _merged(key: Array, own: State, average: PyTree, mode: str) -> State:
     live = stacked.add(average, batch)
     if mode == "lagged":
         return own._replace(local_params=live, base_params=live, last_batches=batch)
-    is_committing = meetings.pick_one_per_pair(jax.random.fold_in(key, 2), own.next_partners)
+    is_committing = _meetings.pick_one_per_pair(jax.random.fold_in(key, 2), own.next_partners)
     return own._replace(local_params=live, base_params=stacked.where_rows(is_committing, live, average))
 
 
-def _messages(moment: Any) -> nonzeros.Entries:
+def _messages(moment: Any) -> sparse_matrices.Entries:
     """Return 0 for the partner of each worker, which sends only when they meet."""
     workers, partners = moment.state.next_workers, moment.state.next_partners
-    return nonzeros.Entries(workers, workers[partners], jnp.zeros_like(workers))
+    return sparse_matrices.Entries(workers, workers[partners], jnp.zeros_like(workers))
 
 
-@nonzeros.listed_by(_messages)
+@sparse_matrices.listed_by(_messages)
 def _waits(moment: Any) -> Array:
     workers, partners, _ = _messages(moment)
     n = stacked.num_rows(moment.state.local_params)

@@ -40,7 +40,8 @@ from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, arrays
-from elastic_jax._methods import bounds, frozen, options, servers, timetables
+from elastic_jax._methods import bounds, frozen, options, timetables
+from elastic_jax.algorithms.local import _servers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -95,7 +96,7 @@ def init(
 
 
 @frozen.kept_in("local_params", "server_params")
-@options.around(servers.around_round)  # adds `server_optimizer`
+@options.around(_servers.around_round)  # adds `server_optimizer`
 def step(
     key: Array,
     state: State,
@@ -126,14 +127,14 @@ def step(
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
-    pulled = servers.pulled(grads, state, proximal)
+    pulled = _servers.pulled(grads, state, proximal)
     updates, own_states = stacked.update_optimizers(optimizer, pulled, own_states, views, losses)
     y = stacked.add(views, updates)
 
     # communicate, every H steps: x^i = Σ_S q_j y^j, for the participants of the next round
     def serve() -> tuple[Array, PyTree]:
         drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
-        return drawn, stacked.broadcast(servers.average(weights, y, state), num_sampled)
+        return drawn, stacked.broadcast(_servers.average(weights, y, state), num_sampled)
 
     participants, x = lax.cond(is_due, serve, lambda: (workers, y))
     bits = jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)), 0.0)

@@ -39,7 +39,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, mixings, stacked
-from elastic_jax._core import arguments, nonzeros, products
+from elastic_jax._core import arguments, products, sparse_matrices
 from elastic_jax._methods import averagings, bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Unmixed
 
@@ -327,6 +327,6 @@ def _levels(moment: Any, *, size: int, every: int, first: int | None) -> list[tu
 def _group_means(rows: PyTree, num_groups: int) -> PyTree:
     """Return the mean of each group of consecutive rows: [n, ...] -> [G, ...]."""
     n = stacked.num_rows(rows)
-    if nonzeros.is_sparse(n, num_groups * n):
+    if sparse_matrices.is_sparse(n, num_groups * n):
         return jax.tree.map(partial(products.group_sums, np.full((num_groups, n // num_groups), num_groups / n)), rows)
     return stacked.pooled_sum(jnp.asarray(np.kron(np.eye(num_groups), np.full(n // num_groups, num_groups / n))), rows)

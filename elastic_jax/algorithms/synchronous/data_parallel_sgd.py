@@ -37,7 +37,7 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import hooks
+from elastic_jax.algorithms.synchronous import _hooks
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {}
@@ -73,7 +73,7 @@ def init(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
-        factors=hooks.start(key, params, compressor),
+        factors=_hooks.start(key, params, compressor),
         grad_memories=stacked.broadcast(stacked.zeros(params), num_workers) if error_feedback else (),
     )
 
@@ -102,7 +102,7 @@ def step(
 
     # communicate: w^i = e^i + g^i, m^i = C(w^i), e^i = w^i - m^i, ḡ = (1/n) Σ m^i
     unsent = stacked.add(state.grad_memories, grads) if error_feedback else grads
-    mean, sent, factors, bits = hooks.average(key_messages, unsent, state, compressor, warmup_steps)
+    mean, sent, factors, bits = _hooks.average(key_messages, unsent, state, compressor, warmup_steps)
     memories = stacked.subtract(unsent, sent) if error_feedback else ()
 
     # apply: x = x - α ḡ
@@ -187,5 +187,5 @@ def build(
         error_feedback=arguments.flag("error_feedback", error_feedback),
         warmup_steps=arguments.integer("warmup_steps", warmup_steps, low=0, high=2**31 - 1),
         step_size=size,
-        communication=hooks.communication(compressor),
+        communication=_hooks.communication(compressor),
     )

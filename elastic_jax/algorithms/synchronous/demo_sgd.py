@@ -39,7 +39,8 @@ from jax import Array
 
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import communications, cosines, senders
+from elastic_jax._methods import communications, senders
+from elastic_jax.algorithms.synchronous import _dct
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
@@ -97,13 +98,13 @@ def step(
     momenta = stacked.add(stacked.scale(momentum, state.momenta), grads)
 
     # communicate: q^i = C(DCT(m^i)), m^i = m^i - DCT⁻¹(q^i), q̄ = Σ_i q^i / n_t
-    frequencies = cosines.transform(momenta, chunk_size)
+    frequencies = _dct.transform(momenta, chunk_size)
     messages = compressors.compress_rows(compressor, stacked.worker_keys(key_messages, workers), frequencies)
-    sent = cosines.inverse(messages, chunk_size)
+    sent = _dct.inverse(messages, chunk_size)
     mean = senders.mean(weights, messages, compressor=compressor, mean_over=mean_over)
 
     # apply: x = x - α sign(DCT⁻¹(q̄))
-    direction = stacked.first(cosines.inverse(stacked.broadcast(mean, 1), chunk_size))
+    direction = stacked.first(_dct.inverse(stacked.broadcast(mean, 1), chunk_size))
     signs = stacked.like(jax.tree.map(jnp.sign, direction), state.params)
     loss = jnp.mean(losses)
     update, opt_state = stacked.update_optimizer(optimizer, signs, state.opt_state, state.params, loss)

@@ -40,7 +40,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import base, processes
 from elastic_jax._compat import moved
-from elastic_jax._core import captured, checksums, descriptions
+from elastic_jax._core import checksums, closures, descriptions
 from elastic_jax._core.descriptions import as_record
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import jit_fast_compile
@@ -432,7 +432,7 @@ class Records(NamedTuple):
             "arguments": _arguments(self.algorithm, bound, responses),
             "measures": {name: as_record(metric) for name, metric in self.metrics},
             "metrics": {name: descriptions.as_data(metric) for name, metric in self.metrics},
-            "optimizers": {name: captured.transforms(value) for name, value in optimizers.items()},
+            "optimizers": {name: closures.transforms(value) for name, value in optimizers.items()},
         }
 
     def defaults(self, number: int) -> dict[str, Any]:

@@ -18,7 +18,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, nonzeros, pooling, products
+from elastic_jax._core import arguments, pooling, products, sparse_matrices
 from elastic_jax._methods.options import Step
 from elastic_jax.base import Communication, Info, Oracle, PyTree
 from elastic_jax.members import MemberModel
@@ -77,7 +77,7 @@ def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree
     weights = weights / weights.sum(axis=1, keepdims=True)
 
     def means(rows: PyTree) -> PyTree:
-        if nonzeros.is_sparse(len(groups), len(weights) * len(groups)):
+        if sparse_matrices.is_sparse(len(groups), len(weights) * len(groups)):
             return jax.tree.map(lambda leaf: jnp.repeat(products.group_sums(weights, leaf), size, axis=0), rows)
         matrix = np.where(groups == np.unique(groups)[:, None], weights.ravel(), 0.0)
         return stacked.take_slots(stacked.weighted_sum(jnp.asarray(matrix), rows), jnp.asarray(groups))

@@ -29,7 +29,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base
-from elastic_jax._core import arguments, layouts, nonzeros
+from elastic_jax._core import arguments, layouts, sparse_matrices
 from elastic_jax.base import Algorithm, Communication
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -228,16 +228,20 @@ def _count(is_counted: Array, dtype: Any) -> Array:
     return jnp.maximum(jnp.sum(is_counted, axis=1, dtype=dtype), 1)
 
 
-def _messages(waits: Any, moment: Any) -> nonzeros.Entries:
+def _messages(waits: Any, moment: Any) -> sparse_matrices.Entries:
     """Return receivers, senders and their entry of `waits`: a list [m] if they are few, else [n, 1], [1, n], [n, n]."""
     workers = jnp.arange(moment.algorithm.num_workers, dtype=jnp.int32)
     # with few workers, a maximum over all pairs is faster than a scatter
-    if nonzeros.is_sparse(2 * len(workers), len(workers) ** 2) and (found := nonzeros.listed(waits, moment)):
-        return nonzeros.Entries(*(jnp.asarray(each, jnp.int32) for each in found))
-    return nonzeros.Entries(workers[:, None], workers[None], waits(moment))
+    if sparse_matrices.is_sparse(2 * len(workers), len(workers) ** 2) and (
+        found := sparse_matrices.listed(waits, moment)
+    ):
+        return sparse_matrices.Entries(*(jnp.asarray(each, jnp.int32) for each in found))
+    return sparse_matrices.Entries(workers[:, None], workers[None], waits(moment))
 
 
-def _one_by_one(arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, messages: nonzeros.Entries) -> Array:
+def _one_by_one(
+    arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, messages: sparse_matrices.Entries
+) -> Array:
     """Let each worker wait for the messages that it needs: a^j + L + q^j/B."""
     (receivers, senders, waits), num_rows = messages, len(arrivals)
     is_awaited = (waits >= 0) & _at(bits > 0, senders) & (receivers != senders)
@@ -250,7 +254,7 @@ def _one_by_one(arrivals: Array, link: Link, sent: Array, bits: Array, t: Array,
     return jnp.maximum(arrivals, jnp.max(arrived, axis=1)[None])
 
 
-def _message_seconds(link: Link, bits: Array, messages: nonzeros.Entries, is_awaited: Array) -> Any:
+def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries, is_awaited: Array) -> Any:
     """Return L + q^j/B of each message; all that leave a group of the link share its uplink."""
     receivers, senders, _ = messages
     if link.inner is None:

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import stacked
-from elastic_jax._methods import noise
+from elastic_jax._metrics import noise
 from elastic_jax.base import Algorithm, Info, Params, PyTree, Stacked
 
 

@@ -1,6 +1,6 @@
 """Folders in which JAX keeps compiled programs, so that later processes need not compile them again.
 
-    python -m elastic_jax._core.compiled_programs FOLDER
+    python -m elastic_jax._core.compilation_cache FOLDER
 
 prepares the folder for this machine's processor in FOLDER, and prints its path for JAX_COMPILATION_CACHE_DIR.
 """

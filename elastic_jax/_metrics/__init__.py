@@ -1,0 +1,1 @@
+"""The computations behind `metrics`, and the reading of measured curves."""
