@@ -18,7 +18,7 @@ PROGRAMS ?= $(or $(if $(filter /%,$(firstword $(XDG_CACHE_HOME))),$(XDG_CACHE_HO
 KEPT = PYTHONDONTWRITEBYTECODE= JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0 \
 	JAX_COMPILATION_CACHE_DIR="$$($(BIN)/python -m elastic_jax._core.compilation_cache "$(PROGRAMS)")"
 # Most of their time goes into compiling small programs that run once: XLA leaves out what takes it longest.
-QUICK = XLA_FLAGS="$$($(BIN)/python -c 'from elastic_jax._engine import jax_internals; print(jax_internals.quick_flags())')"
+QUICK = XLA_FLAGS="$$($(BIN)/python -c 'from elastic_jax._engine import xla; print(xla.quick_flags())')"
 
 # uv compiles no modules. Where Python keeps none either, as in many containers, every start would compile all of them: so
 # those that most commands need are imported once.

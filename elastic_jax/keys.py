@@ -8,21 +8,12 @@ accelerators, so that a draw is one fused kernel.
 
 from __future__ import annotations
 
-import math
-from functools import partial
-
 import jax
-import jax.numpy as jnp
-import numpy as np
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import _engine
-from elastic_jax._core import layouts, tracing
-from elastic_jax._engine.jax_internals import define_prng_impl
-
-KEY_PARITY = np.uint32(0x1BD11BDA)
-ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
-DTYPES = {8: jnp.uint8, 16: jnp.uint16, 32: jnp.uint32, 64: jnp.uint64}
+from elastic_jax._core import tracing
+from elastic_jax._engine.threefry import UNROLLED, UNROLLED_FOR_INIT
 
 
 def unrolled(key: Array, *, for_init: bool = False) -> Array:
@@ -43,62 +34,3 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
     if is_wanted and is_counted and jax.random.key_impl(key) == "threefry2x32":
         return jax.random.wrap_key_data(jax.random.key_data(key), impl=UNROLLED_FOR_INIT if for_init else UNROLLED)
     return key
-
-
-@jax.jit  # so that the rounds are traced and lowered once for all draws of one shape
-def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
-    """Threefry-2x32, 20 rounds: key uint32[2] and counters uint32[...] to two times uint32[...]."""
-    schedule = (key[0], key[1], key[0] ^ key[1] ^ KEY_PARITY)
-    first, second = high + schedule[0], low + schedule[1]
-    for group in range(5):
-        for rotation in ROTATIONS[group % 2]:
-            # `lax` functions trace these hundred operations in half the time of `+`, `<<`, `|` and `^`
-            first = lax.add(first, second)
-            left = lax.shift_left(second, np.uint32(rotation))
-            right = lax.shift_right_logical(second, np.uint32(32 - rotation))
-            second = lax.bitwise_xor(first, lax.bitwise_or(left, right))
-        first = first + schedule[(group + 1) % 3]
-        second = second + schedule[(group + 2) % 3] + np.uint32(group + 1)
-    return first, second
-
-
-def _counted(key: Array, shape: tuple[int, ...]) -> tuple[Array, Array]:
-    """Apply Threefry to 0, 1, 2, ... in the order of the entries of `shape`."""
-    is_split = layouts.devices_per_worker(layouts.mesh_of(key)) > 1
-    low = layouts.places(shape) if is_split else lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
-    return _threefry(key, jnp.zeros_like(low), low)
-
-
-def _seed(seed: Array) -> Array:
-    return jax.random.key_data(jax.random.key(seed, impl="threefry2x32"))
-
-
-def _split(key: Array, shape: tuple[int, ...]) -> Array:
-    return jnp.stack(_counted(key, shape), axis=-1)
-
-
-@partial(jax.jit, inline=True)  # outside of a program, it compiles one instead of three
-def _fold_in(key: Array, data: int) -> Array:
-    low = jnp.asarray(data, jnp.uint32)
-    return jnp.stack(_threefry(key, jnp.zeros_like(low), low))
-
-
-def _fold_in_apart(key: Array, data: int) -> Array:
-    # Without the barrier, XLA repeats this computation in the kernel of each draw, which takes long to compile.
-    return lax.optimization_barrier(_fold_in(key, data))
-
-
-def _random_bits(key: Array, bit_width: int, shape: tuple[int, ...]) -> Array:
-    if math.prod(shape) >= 2**32:
-        raise ValueError(f"shape = {shape} has {math.prod(shape)} entries; one draw has at most 2^32 - 1")
-    high, low = _counted(key, shape)
-    if bit_width == 64:
-        return (high.astype(jnp.uint64) << np.uint64(32)) | low.astype(jnp.uint64)
-    return (high ^ low).astype(DTYPES[bit_width])
-
-
-_define = partial(define_prng_impl, key_shape=(2,), seed=_seed, split=_split, random_bits=_random_bits)
-UNROLLED = _define(fold_in=_fold_in, name="unrolled_threefry2x32", tag="ufry")
-"""Threefry-2x32 with its rounds written out."""
-UNROLLED_FOR_INIT = _define(fold_in=_fold_in_apart, name="unrolled_threefry2x32_for_init", tag="ifry")
-"""The same, for a program that draws each array once."""

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import base, compressors, crashes, delays, drops
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import cases, planted, trajectory
 from proofs_check.cases import Case

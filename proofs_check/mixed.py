@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import mixings
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import cases, claims, missing_messages, statistics, trajectory, watched
 from proofs_check.cases import Case

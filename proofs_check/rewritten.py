@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax._engine.jax_internals import JaxprEqn, Literal, bind, called_program, parts_of_scan
+from elastic_jax._engine.jax_internals import JaxprEqn, Literal
+from elastic_jax._engine.jaxprs import bind, called_program, parts_of_scan
 from proofs_check import traced
 
 Rule = Callable[[JaxprEqn, list[Any]], Sequence[Any]]

@@ -19,7 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._engine.jax_internals import JaxprEqn, Literal, bind
+from elastic_jax._engine.jax_internals import JaxprEqn, Literal
+from elastic_jax._engine.jaxprs import bind
 from proofs_check import rewritten, traced
 
 EXAGGERATION = 256

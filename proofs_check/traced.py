@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._engine.jax_internals import JaxprEqn, Literal, called_program, parts_of_scan
+from elastic_jax._engine.jax_internals import JaxprEqn, Literal
+from elastic_jax._engine.jaxprs import called_program, parts_of_scan
 
 ANY = 3
 """The degree of what is not a polynomial of degree 0, 1 or 2."""

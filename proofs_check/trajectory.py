@@ -20,7 +20,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._engine.jax_internals import QUICK, jit_fast_compile
+from elastic_jax._engine.xla import QUICK, jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, Info, Problem, PyTree
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import two_samples

@@ -13,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from trees import assert_close
 
 from elastic_jax import algorithms, base, devices, oracles
-from elastic_jax._engine.jax_internals import QUICK, jit_fast_compile, known_options
+from elastic_jax._engine.xla import QUICK, jit_fast_compile, known_options
 from elastic_jax.laws.quick_keys import quick_keys
 
 NUM_WORKERS = 8

@@ -13,7 +13,7 @@ import numpy as np
 import reference
 
 from elastic_jax import algorithms, base, figures
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.problems import quadratic
 
 NUM_WORKERS, NUM_GRADIENTS, NUM_POINTS, NUM_SEEDS, STEP_SIZE = 8, 1600, 50, 10, 0.1

@@ -115,7 +115,11 @@ BESIDE = {
 }
 """{former name: present name} of modules and packages outside the library; the first that fits a name counts."""
 ELSEWHERE = {
+    "_engine.jax_internals": "_engine.jaxprs _engine.xla",
     "cli.train": "cli.flags cli.sweep",
+    "laws": "laws._contract laws._global_step laws._messages laws._precision",
+    "run._loop": "run._execution run._feed run._first_lanes run._peers run._start",
+    "schedules": "schedules._assigning schedules._groups schedules._recorded schedules._waiting",
     "run": "run._launch run._dry_runs run._program",
     "run._storage.run_folder": "_core.descriptions",
     "topologies": "_core.products",

@@ -45,10 +45,10 @@ from elastic_jax._engine.jax_internals import (
     Jaxpr,
     JaxprEqn,
     conv_general_dilated_p,
-    equations,
     eval_jaxpr,
     jaxprs_in_params,
 )
+from elastic_jax._engine.jaxprs import equations
 
 MAX_PARTS = 64
 """Convolutions with more groups are not split, since each part adds about 0.04 s of compile time."""

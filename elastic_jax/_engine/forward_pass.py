@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from elastic_jax._engine import dataflow, jax_internals
+from elastic_jax._engine import dataflow, jaxprs
 from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
 from elastic_jax.base import Params, PyTree
 
@@ -57,7 +57,7 @@ def trace(loss: Callable[..., Any], params: Params, batch: PyTree, *, takes_key:
     try:
         with jax.disable_jit(False):
             whole, result = jax.make_jaxpr(loss, return_shape=True)(*shapes)
-            program = jax_internals.without_dead_code(whole).jaxpr
+            program = jaxprs.without_dead_code(whole).jaxpr
     except Exception:
         return None
     return Pass(program, len(jax.tree.leaves(params)), len(jax.tree.leaves(batch)), result)
@@ -92,8 +92,8 @@ def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
 def normalises_by_batch(traced: Pass) -> bool:
     """Return whether a flax `BatchNorm` uses the statistics of the batch."""
     return any(
-        {"BatchNorm.__call__", "_compute_stats"} <= jax_internals.callers(equation, "flax")
-        for equation in jax_internals.equations(traced.program)
+        {"BatchNorm.__call__", "_compute_stats"} <= jaxprs.callers(equation, "flax")
+        for equation in jaxprs.equations(traced.program)
         if equation.primitive.name == "reduce_sum"
     )
 
@@ -137,11 +137,11 @@ def _shape(equation: Any) -> tuple[int, ...]:
 
 
 def _draws(equation: JaxprEqn) -> bool:
-    return equation.primitive.name == "random_bits" or jax_internals.random_function(equation) == "_bernoulli"
+    return equation.primitive.name == "random_bits" or jaxprs.random_function(equation) == "_bernoulli"
 
 
 def _is_dropout(equation: JaxprEqn) -> bool:
-    return jax_internals.random_function(equation) == "_bernoulli" and bool(jax_internals.callers(equation, "flax"))
+    return jaxprs.random_function(equation) == "_bernoulli" and bool(jaxprs.callers(equation, "flax"))
 
 
 def _statistics(params: Params) -> dict[int, str]:

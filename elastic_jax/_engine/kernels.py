@@ -19,7 +19,8 @@ from jax import Array, lax
 
 from elastic_jax import _engine
 from elastic_jax._core import layouts
-from elastic_jax._engine.jax_internals import Tracer, equations
+from elastic_jax._engine.jax_internals import Tracer
+from elastic_jax._engine.jaxprs import equations
 
 LARGEST_STACKED = 2**14
 """Number of entries up to which a leaf may be stacked with others."""

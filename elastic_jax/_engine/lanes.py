@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import jax
 from jax import Array
 
-from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Var, bind, called_program, parts_of_scan
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Var
+from elastic_jax._engine.jaxprs import bind, called_program, parts_of_scan
 
 
 class Flow(NamedTuple):

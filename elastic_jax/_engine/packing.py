@@ -21,7 +21,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax._core import descriptions
-from elastic_jax._engine.jax_internals import Jaxpr, Tracer, equations
+from elastic_jax._engine.jax_internals import Jaxpr, Tracer
+from elastic_jax._engine.jaxprs import equations
 from elastic_jax.base import PyTree, Shards
 
 is_requested = ContextVar("is_requested", default=False)

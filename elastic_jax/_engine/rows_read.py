@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._engine import jax_internals
+from elastic_jax._engine import jaxprs
 from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn, Literal
 
 
@@ -46,8 +46,8 @@ def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
     """Return the results of an equation; None if all are unknown."""
     name, params = equation.primitive.name, equation.params
     if not any(each is None or isinstance(each, Table) for each in operands):
-        return jax_internals.bind(equation, operands)
-    if (inner := jax_internals.called_program(equation)) is not None:
+        return jaxprs.bind(equation, operands)
+    if (inner := jaxprs.called_program(equation)) is not None:
         return follow(inner, operands)
     if not _has_table(operands):
         return None
@@ -55,7 +55,7 @@ def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
         if any(_has_table(follow(branch, operands[1:])) for branch in params["branches"]):
             raise UnknownRowsError(name)
     elif name == "scan":
-        constants = operands[jax_internals.parts_of_scan(equation)[0]]
+        constants = operands[jaxprs.parts_of_scan(equation)[0]]
         changing = operands[len(constants) :]
         if _has_table(changing) or _has_table(follow(params["jaxpr"], constants + [None] * len(changing))):
             raise UnknownRowsError(name)

@@ -35,7 +35,7 @@ from elastic_jax import (
 )
 from elastic_jax._core import arguments, by_name, descriptions, layouts, limits, registry
 from elastic_jax._engine import packing
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import files, texts, units
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem

@@ -21,7 +21,7 @@ from jax import Array
 from elastic_jax import base, delays, keys, metrics, oracles, reads, stacked
 from elastic_jax._core.tracing import traced_once
 from elastic_jax._engine import hlo_cost
-from elastic_jax._engine.jax_internals import AS_USUAL, known_options
+from elastic_jax._engine.xla import AS_USUAL, known_options
 from elastic_jax._methods import view_gaps
 from elastic_jax.laws import traffic
 from elastic_jax.laws.cases import Case

@@ -13,7 +13,7 @@ from jax import lax
 
 from elastic_jax import base
 from elastic_jax._core.tracing import usual_keys
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws import settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.quick_keys import quick_key

@@ -19,7 +19,8 @@ from jax.sharding import AxisType, Mesh
 from elastic_jax import base, compressors, devices, metrics, oracles, stacked
 from elastic_jax._core import layouts
 from elastic_jax._engine import collectives
-from elastic_jax._engine.jax_internals import QUICK, jit_fast_compile, known_options, spare_cpu_devices
+from elastic_jax._engine.jax_internals import spare_cpu_devices
+from elastic_jax._engine.xla import QUICK, jit_fast_compile, known_options
 from elastic_jax.laws.cases import PARTS, Case, of_module
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.laws.runs import DoesNotApply

@@ -23,7 +23,8 @@ from jax import Array, lax
 
 from elastic_jax import _engine, stacked
 from elastic_jax._engine import convolutions
-from elastic_jax._engine.jax_internals import compile_collectives_again, equations
+from elastic_jax._engine.jax_internals import compile_collectives_again
+from elastic_jax._engine.jaxprs import equations
 from elastic_jax.base import PyTree
 
 STRATEGIES = ("auto", "vmap", "unrolled", "map", "pmap")

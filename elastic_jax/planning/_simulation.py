@@ -18,7 +18,7 @@ from jax import Array, lax
 
 from elastic_jax import base, keys, metrics
 from elastic_jax._core.tracing import or_usual_keys
-from elastic_jax._engine import jax_internals
+from elastic_jax._engine import jax_internals, jaxprs, xla
 from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.clocks import Clock
@@ -193,7 +193,7 @@ def _compiled(
 
     first = jax.eval_shape(start)
     num_own = len(jax.tree.leaves(first[0]))
-    step, is_needed, (has_losses, has_gradients) = jax_internals.needed_part(
+    step, is_needed, (has_losses, has_gradients) = jaxprs.needed_part(
         jax.make_jaxpr(partial(_step, algorithm, cases, key))(first, _DATA), num_own
     )
     if has_gradients:
@@ -210,7 +210,7 @@ def _compiled(
     def needed() -> list[Array]:
         return [leaf for leaf, is_kept in zip(jax.tree.leaves(start()), is_needed, strict=True) if is_kept]
 
-    leaves, program = jax_internals.jit_fast_compile(needed)(), jax.jit(steps)
+    leaves, program = xla.jit_fast_compile(needed)(), jax.jit(steps)
     constants, before = jax.device_put(step.consts), [0.0] * len(_Sums._fields)
 
     def take(number: int) -> _Sums:

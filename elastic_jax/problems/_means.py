@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._engine import forward_pass, jax_internals
+from elastic_jax._engine import forward_pass, xla
 from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import Weighted
@@ -81,7 +81,7 @@ def fault(
     """
     rows = _pairs(examples)
     pairs = jax.tree.map(lambda leaf: leaf[rows], examples)
-    tried = jax_internals.jit_fast_compile(lambda x, pairs: lax.map(partial(_tried, loss, measure, x), pairs))
+    tried = xla.jit_fast_compile(lambda x, pairs: lax.map(partial(_tried, loss, measure, x), pairs))
     found = None
     with contextlib.suppress(Exception):  # the loss may need a batch of another size
         found = jax.tree.map(lambda leaf: np.asarray(leaf, np.float64), tried(_random(shapes), pairs))

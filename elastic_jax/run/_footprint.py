@@ -15,12 +15,12 @@ from elastic_jax import base, devices, keys, oracles, stacked
 from elastic_jax._core import arguments, layouts
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
-from elastic_jax._engine.jax_internals import for_large_arrays
+from elastic_jax._engine.xla import for_large_arrays
 from elastic_jax._io import units
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program, _seeds
-from elastic_jax.run._loop import is_host_fed
+from elastic_jax.run._feed import is_host_fed
 from elastic_jax.run._program import SMALL_STATE_BYTES, check_metrics
 
 

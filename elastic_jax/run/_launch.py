@@ -22,12 +22,16 @@ from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
-from elastic_jax._engine.jax_internals import selects_among_kinds
+from elastic_jax._engine.jaxprs import selects_among_kinds
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _dry_runs, _gathering, _program, _reading, _seeds
+from elastic_jax.run._execution import execute, resume
+from elastic_jax.run._feed import Feed
+from elastic_jax.run._first_lanes import shapes_of, start_lane
 from elastic_jax.run._footprint import share
-from elastic_jax.run._loop import Feed, Loop, execute, resume, shapes_of, start_lane, together
+from elastic_jax.run._loop import Loop
+from elastic_jax.run._peers import together
 from elastic_jax.run._program import (
     SMALL_STATE_BYTES,
     Program,

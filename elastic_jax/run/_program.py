@@ -17,7 +17,9 @@ from elastic_jax import base, devices, stacked
 from elastic_jax._core import arguments, arrays, limits
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax._engine import lanes
-from elastic_jax._engine.jax_internals import Var, in_place, jit_fast_compile, pruned
+from elastic_jax._engine.jax_internals import Var
+from elastic_jax._engine.jaxprs import pruned
+from elastic_jax._engine.xla import in_place, jit_fast_compile
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
 from elastic_jax.run import _reference

@@ -26,7 +26,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import processes, stacked
-from elastic_jax._engine import jax_internals, packing, rows_read
+from elastic_jax._engine import jax_internals, jaxprs, packing, rows_read, xla
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
@@ -146,7 +146,7 @@ def _next_core(program: Program, given: Given) -> tuple[Core, dict[str, PyTree]]
 @partial(jax.jit, static_argnums=0, inline=True)
 def _workers(program: Program, given: Given) -> list[Array]:
     """Return the rows that the next step and its measurements read, int32[k] for each leaf of the data."""
-    traced = jax_internals.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(given))
+    traced = jaxprs.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(given))
     if traced.effects:  # they would happen twice
         raise rows_read.UnknownRowsError("effects")
     tables = [rows_read.Table([]) for _ in jax.tree.leaves(given.data)]
@@ -167,7 +167,7 @@ def _foresee(program: Program, given: Given) -> list[Array]:
         return jax.tree.map(write, found, _workers(program, own)), _next_core(program, own)[0]
 
     carry = [jnp.zeros((HORIZON, len(workers)), jnp.int32) for workers in now], given.core
-    step, is_needed, is_read = jax_internals.needed_part(jax.make_jaxpr(take_step)(*carry, given.data), len(now))
+    step, is_needed, is_read = jaxprs.needed_part(jax.make_jaxpr(take_step)(*carry, given.data), len(now))
     if any(is_read):
         return [workers[None] for workers in now]
     needed = [leaf for leaf, is_in in zip(jax.tree.leaves(carry), is_needed, strict=True) if is_in]
@@ -178,7 +178,7 @@ def _foresee(program: Program, given: Given) -> list[Array]:
 
 @lru_cache(maxsize=32)
 def _compiled(program: Program) -> Callable[..., Any]:
-    return jax.jit(partial(_advance, program), donate_argnums=(0, 1, 3), compiler_options=jax_internals.in_place())
+    return jax.jit(partial(_advance, program), donate_argnums=(0, 1, 3), compiler_options=xla.in_place())
 
 
 def _advance(program: Program, *arguments: Any) -> tuple[Core, dict[str, PyTree], PyTree, Array]:
@@ -206,5 +206,5 @@ def _advance(program: Program, *arguments: Any) -> tuple[Core, dict[str, PyTree]
         return *_program.advance(program, *own)[:2], table
 
     start = given.core, given.buffers, given.data
-    core, buffers, table = lax.while_loop(jax_internals.pruned(should_continue), take_step, start)
+    core, buffers, table = lax.while_loop(jaxprs.pruned(should_continue), take_step, start)
     return core, buffers, table, jnp.copy(core.num_steps)

@@ -12,13 +12,8 @@ from jax import Array
 from elastic_jax import costs, stacked
 from elastic_jax._core.tracing import traced_once
 from elastic_jax._engine import lanes
-from elastic_jax._engine.jax_internals import (
-    ClosedJaxpr,
-    JaxprEqn,
-    conv_general_dilated_p,
-    equations,
-    jaxprs_in_params,
-)
+from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn, conv_general_dilated_p, jaxprs_in_params
+from elastic_jax._engine.jaxprs import equations
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
 from elastic_jax.run._start import first_state

@@ -29,8 +29,9 @@ from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
+from elastic_jax.run._feed import is_host_fed
+from elastic_jax.run._first_lanes import shapes_of
 from elastic_jax.run._launch import launch
-from elastic_jax.run._loop import is_host_fed, shapes_of
 from elastic_jax.run._results import Result, Sweep
 from elastic_jax.run._storage import run_folder
 

@@ -7,7 +7,7 @@ from functools import partial
 import numpy as np
 from jax import Array
 
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims, rounding
 from proofs_check.own import evaluation
 from proofs_check.own.evaluation import Sides

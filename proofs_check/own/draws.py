@@ -23,8 +23,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._engine import jax_internals
-from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, bind
+from elastic_jax._engine import jax_internals, jaxprs
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer
+from elastic_jax._engine.jaxprs import bind
 from proofs_check import rewritten
 from proofs_check.own import marked_keys
 
@@ -85,7 +86,7 @@ def within(cells: Cells, most_shared: int, run: Callable[..., Any], *arguments: 
 def _traced(run: Callable[..., Any], arguments: Sequence[Any], walk: _Walk) -> Any:
     closed, shapes = jax.make_jaxpr(run, return_shape=True)(*arguments)
     # numbers that nothing depends on, such as the time of a clock that no worker waits for, must not count
-    program = jax_internals.without_dead_code(closed)
+    program = jaxprs.without_dead_code(closed)
     results = walk.through(program, jax.tree.leaves(arguments))
     return jax.tree.unflatten(jax.tree.structure(shapes), list(map(walk.plain, results)))
 
@@ -259,7 +260,7 @@ class _Walk:
         return walk.cells, results, walk.uses
 
     def _scan(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-        constants, first, inputs = (operands[part] for part in jax_internals.parts_of_scan(equation))
+        constants, first, inputs = (operands[part] for part in jaxprs.parts_of_scan(equation))
 
         def step(carry: tuple[Any, list[Any]], row: list[Any]) -> tuple[Any, Any]:
             cells, results, uses = self._inside(equation.params["jaxpr"], carry[0], [*constants, *carry[1], *row])
@@ -310,7 +311,7 @@ def _draws(equation: JaxprEqn) -> bool:
 
 def _sampler(equation: JaxprEqn) -> str:
     """Return "random_bits", "_uniform" or "_randint" for these operations of `jax.random`, and else ""."""
-    name = jax_internals.random_function(equation) or equation.primitive.name
+    name = jaxprs.random_function(equation) or equation.primitive.name
     is_known = name == "random_bits" or (name in ("_uniform", "_randint") and len(equation.invars) == 3)
     return name if is_known and _is_key(equation.invars[0]) else ""
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax._engine.jax_internals import QUICK
+from elastic_jax._engine.xla import QUICK
 
 Variables = dict[str, Any]
 """The free arrays of a search, by name, such as those of `members.raw`."""

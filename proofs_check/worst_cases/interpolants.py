@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.own.functions import Family
 from proofs_check.worst_cases import interpolation
 from proofs_check.worst_cases.interpolation import Interpolant

@@ -37,7 +37,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import arguments
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.worst_cases import simplex
 
 BLOCK = 64

@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._engine.jax_internals import JaxprEqn, bind
+from elastic_jax._engine.jax_internals import JaxprEqn
+from elastic_jax._engine.jaxprs import bind
 from proofs_check import rewritten
 
 MAX_SIZE = 64

@@ -21,7 +21,7 @@ from jax import Array, lax
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import base
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import traced

@@ -29,7 +29,7 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import arguments
-from elastic_jax._engine import jax_internals
+from elastic_jax._engine import jax_internals, xla
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
 
@@ -206,7 +206,7 @@ def _compiled(algorithm: Algorithm, keys: jax.ShapeDtypeStruct, num_layers: int)
     """Compile `_run`; return the reason as text if a step calls the oracle more than once, or is not linear."""
     run, num_steps = partial(_run, algorithm=algorithm, num_layers=num_layers), len(keys) - 1
     vectors = _vectors(1 + num_steps * num_slots(algorithm, num_layers))[0]
-    options = jax_internals.with_users_flags(jax_internals.known_options(jax_internals.QUICK))
+    options = xla.with_users_flags(xla.known_options(xla.QUICK))
     program = jax.jit(run, compiler_options=options).trace(keys, vectors)
     num_calls = _num_calls(program.jaxpr.jaxpr)
     if not num_calls:

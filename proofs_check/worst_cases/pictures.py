@@ -17,7 +17,7 @@ from matplotlib.ticker import MaxNLocator
 from matplotlib.transforms import blended_transform_factory
 
 from elastic_jax import figures
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import texts
 from proofs_check import claims, report
 from proofs_check.own import functions

@@ -21,7 +21,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 from scipy import optimize
 
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.worst_cases import free_runs
 from proofs_check.worst_cases.free_runs import Outcome, Problem, Variables
 

@@ -18,7 +18,7 @@ from jax import Array
 
 from elastic_jax import delays
 from elastic_jax._core import arguments
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import files
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, paths

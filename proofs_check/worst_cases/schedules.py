@@ -20,7 +20,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import descriptions
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from elastic_jax.delays import DelayModel
 from proofs_check import claims

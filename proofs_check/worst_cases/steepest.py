@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.worst_cases import interpolation, similar
 from proofs_check.worst_cases.cycles import Cycle
 

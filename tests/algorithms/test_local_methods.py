@@ -12,7 +12,7 @@ from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import base, clocks, compressors, members, metrics, oracles, run
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import (
     asynchronous_elastic_averaging_sgd,
     cocod_sgd,

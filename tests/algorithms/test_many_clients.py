@@ -14,7 +14,8 @@ from in_ci import partly_in_ci
 from elastic_jax import algorithms, keys, metrics, mixings, oracles, presets, stacked
 from elastic_jax._core import arguments
 from elastic_jax._engine import hlo_cost, shuffles
-from elastic_jax._engine.jax_internals import jit_fast_compile, without_dead_code
+from elastic_jax._engine.jaxprs import without_dead_code
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import federated_averaging_sgd, local_sgd, scaffold_sgd
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run._footprint import compile_loop

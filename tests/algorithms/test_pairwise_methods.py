@@ -10,7 +10,7 @@ import pytest
 from jax import lax
 
 from elastic_jax import base, clocks, compressors, devices, keys, metrics, run, topologies
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import asynchronous_gossip_sgd, choco_sgd, swarm_sgd
 from elastic_jax.algorithms.decentralized import _exchanges, _meetings
 from elastic_jax.laws import settings

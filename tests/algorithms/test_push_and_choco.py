@@ -12,7 +12,7 @@ from in_ci import partly_in_ci
 from trajectories import QUADRATIC, states
 
 from elastic_jax import base, compressors, mixings, oracles, shares, topologies
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import choco_sgd, gossip_sgd, push_sum_sgd
 
 NUM_DRAWS = 64

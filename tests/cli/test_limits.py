@@ -43,7 +43,7 @@ from elastic_jax import (
     topologies,
 )
 from elastic_jax._core import by_name, limits, sparse_matrices, usual_names
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import text_blocks
 from elastic_jax._metrics import timing
 from elastic_jax.cli import _runs

@@ -15,7 +15,7 @@ from elastic_jax._core import arguments
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.problems import log_cosh, logistic, mlp, quadratic, sequences, supervised, transformer
 from elastic_jax.run import _launch
-from elastic_jax.run._loop import Feed
+from elastic_jax.run._feed import Feed
 
 VARIANTS = algorithms.variants()
 N = 4

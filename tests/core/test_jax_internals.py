@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 from jax import lax
 
-from elastic_jax._engine.jax_internals import in_place
+from elastic_jax._engine import xla
+from elastic_jax._engine.xla import in_place
 
 HOME = pathlib.Path(importlib.util.find_spec("elastic_jax").origin).parent
 INTERNALS = HOME / "_engine/jax_internals.py"
@@ -76,26 +77,22 @@ def test_other_uses_are_noticed(text):
 
 def test_unknown_compiler_options_are_left_out():
     """A new release may remove some. A wrong value for an existing option is still an error."""
-    from elastic_jax._engine import jax_internals
-
     options = {"xla_backend_optimization_level": 0, "xla_cpu_is_no_option": True}
-    assert jax_internals.known_options(options) == {"xla_backend_optimization_level": 0}
+    assert xla.known_options(options) == {"xla_backend_optimization_level": 0}
     with pytest.raises(jax.errors.JaxRuntimeError, match="not a valid int32"):
-        jax_internals.known_options({"xla_backend_optimization_level": "high"})
-    doubled = jax_internals.jit_fast_compile(lambda x, *, factor: factor * x, options=options, static_argnames="factor")
+        xla.known_options({"xla_backend_optimization_level": "high"})
+    doubled = xla.jit_fast_compile(lambda x, *, factor: factor * x, options=options, static_argnames="factor")
     np.testing.assert_array_equal(doubled(jnp.arange(3.0), factor=2), [0.0, 2.0, 4.0])
 
 
 def test_xla_accepts_the_flags_in_the_documentation():
     """XLA does not start with an unknown flag."""
-    from elastic_jax._engine import jax_internals
-
     root = pathlib.Path(__file__).parents[2]
     pages = [*root.glob("docs/*.md"), root / "README.md"]
     flags = {flag for page in pages for flag in re.findall(r"--(xla_\w+)=(\w+)", page.read_text(encoding="utf-8"))}
     assert ("xla_gpu_deterministic_ops", "true") in flags
     options = {name: {"true": True, "false": False}.get(value, value) for name, value in flags}
-    assert jax_internals.known_options(options) == options
+    assert xla.known_options(options) == options
 
 
 ORDERED, SMALL_LOOPS = "xla_cpu_copy_insertion_use_region_analysis", "small-while-loop-hoisting"

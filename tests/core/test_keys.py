@@ -7,6 +7,7 @@ import pytest
 from in_ci import partly_in_ci
 
 from elastic_jax import keys, run
+from elastic_jax._engine import threefry
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.problems import quadratic
 
@@ -44,7 +45,7 @@ def test_a_wrong_rotation_is_noticed(monkeypatch):
     key = jax.random.key(0)
     jax.clear_caches()
     with monkeypatch.context() as planted:
-        planted.setattr(keys, "ROTATIONS", (keys.ROTATIONS[0], (17, 29, 16, 25)))
+        planted.setattr(threefry, "ROTATIONS", (threefry.ROTATIONS[0], (17, 29, 16, 25)))
         assert not np.array_equal(jax.random.bits(keys.unrolled(key), (4,)), jax.random.bits(key, (4,)))
     jax.clear_caches()
     assert np.array_equal(jax.random.bits(keys.unrolled(key), (4,)), jax.random.bits(key, (4,)))
@@ -52,7 +53,7 @@ def test_a_wrong_rotation_is_noticed(monkeypatch):
 
 def test_a_new_unrolled_key_has_the_data_of_its_seed():
     for seed in (0, 5, 2**40 + 7):
-        made = jax.random.key(seed, impl=keys.UNROLLED)
+        made = jax.random.key(seed, impl=threefry.UNROLLED)
         np.testing.assert_array_equal(jax.random.key_data(made), jax.random.key_data(jax.random.key(seed)))
 
 

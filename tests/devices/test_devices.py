@@ -20,7 +20,7 @@ from in_ci import partly_in_ci
 from jax.sharding import AxisType, Mesh, PartitionSpec
 
 from elastic_jax import algorithms, base, devices, mixings, oracles, topologies
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import gossip_sgd
 from elastic_jax.base import Stacked, StackedSlots
 

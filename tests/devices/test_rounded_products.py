@@ -11,7 +11,7 @@ from jax import lax
 from jax.extend.core import primitives
 
 from elastic_jax import algorithms, metrics, oracles, problems, run
-from elastic_jax._engine.jax_internals import equations
+from elastic_jax._engine.jaxprs import equations
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import live

@@ -23,7 +23,7 @@ import pytest
 from elastic_jax import algorithms, clocks, devices, metrics, oracles, run, stacked
 from elastic_jax._core import arrays, limits
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
-from elastic_jax.run import _launch, _loop, _program
+from elastic_jax.run import _first_lanes, _launch, _loop, _program
 from elastic_jax.run._storage import checkpointing
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -115,7 +115,7 @@ def test_a_run_starts_resumes_and_ends_with_its_share(name, seeds, tmp_path, mon
         assert share <= max(peaks) <= 1.5 * share
         assert share == (seeds or 1) * {"no mesh": 14, "4 x 1": 5, "2 x 2": 4}[name] * stacked.num_bytes(PARAMS)
     with monkeypatch.context() as patch:  # a resumed run does not even create a first state
-        patch.setattr(_loop, "_placed", pytest.fail)
+        patch.setattr(_first_lanes, "_placed", pytest.fail)
         found = train(mesh, num_steps=3, run_dir=tmp_path, seeds=seeds)
     np.testing.assert_equal(*devices.gather([found.state, train(mesh, num_steps=3, seeds=seeds).state]))
 

@@ -7,7 +7,7 @@ import pytest
 
 import experiments
 from elastic_jax import base, clocks
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.problems import logistic
 from experiments import ef21_against_classic, fedbuff_local_steps, local_gd_floors, proxskip_rounds
 from experiments.parts import regressions, sparse_gradients

@@ -27,7 +27,7 @@ from elastic_jax import (
     stacked,
 )
 from elastic_jax._core import descriptions, opt_states
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms.local import _servers
 from proofs_check import live
 

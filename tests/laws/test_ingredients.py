@@ -10,7 +10,7 @@ import pytest
 from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, problems, run, stacked
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from laws import ingredients
 
 pytestmark = pytest.mark.usefixtures("as_users_run")

@@ -10,7 +10,7 @@ import pytest
 from in_ci import partly_in_ci
 
 from elastic_jax import laws
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws import runs
 from elastic_jax.oracles import strategies
 from laws.cases import DEFAULTS

@@ -16,8 +16,8 @@ from trees import assert_close
 
 from elastic_jax import base, devices, oracles
 from elastic_jax._core import descriptions
-from elastic_jax._engine import convolutions, jax_internals
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine import convolutions, jax_internals, jaxprs
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.oracles import strategies
 from elastic_jax.problems import cnn
@@ -268,7 +268,7 @@ def test_an_oracle_only_reads_the_rows_of_the_batch(options):
         jaxpr = jax.make_jaxpr(oracle)(keys, views, shards, jnp.array(active, jnp.int32))
         sizes = [
             out.aval.size
-            for each in jax_internals.equations(jaxpr.jaxpr)
+            for each in jaxprs.equations(jaxpr.jaxpr)
             for out in each.outvars
             if not list(jax_internals.jaxprs_in_params(each.params))
         ]

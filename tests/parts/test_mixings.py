@@ -16,7 +16,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from elastic_jax import algorithms, clocks, links, metrics, mixings, oracles, shares, topologies
 from elastic_jax._core import sparse_matrices
 from elastic_jax._engine import collectives
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._metrics import timing
 from elastic_jax.algorithms import noloco_sgd
 from proofs_check import cases

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from elastic_jax import data, stacked
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.problems import augmentation, cnn, wide_resnet
 
 PADDING = 2

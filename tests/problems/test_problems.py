@@ -12,8 +12,8 @@ import pytest
 from in_ci import partly_in_ci
 
 from elastic_jax import data, problems
-from elastic_jax._engine.jax_internals import jit_fast_compile
 from elastic_jax._engine.packing import Packed
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Constants, Problem
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.problems import finite_sum, log_cosh, logistic, nonconvex_logistic, quadratic

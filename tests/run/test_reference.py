@@ -16,9 +16,9 @@ from commands import exit_status
 from jax import lax
 from trees import assert_close, assert_same
 
-from elastic_jax import _engine, algorithms, compressors, data, devices, keys, metrics, oracles, problems, run
+from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run
 from elastic_jax._core import usual_names
-from elastic_jax._engine import convolutions, kernels, shuffles
+from elastic_jax._engine import convolutions, kernels, shuffles, threefry
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.data.feeding import Batches
 from elastic_jax.oracles import strategies
@@ -179,7 +179,7 @@ SYNCHRONOUS = Job("synchronous_sgd")
 SAMPLED = Job("federated_averaging_sgd", {"num_sampled": 4}, num_workers=32)
 SPARSE = {"compressor": compressors.random_k(0.5)}
 BUGS = {
-    "keys": (SYNCHRONOUS, (keys, "KEY_PARITY", np.uint32(1))),
+    "keys": (SYNCHRONOUS, (threefry, "KEY_PARITY", np.uint32(1))),
     "sampling": (SAMPLED._replace(num_workers=320), changed(shuffles, "argsort_at", lambda places: places // 2)),
     "convolutions": (SYNCHRONOUS._replace(model=convolving), changed(convolutions, "_convolve", lambda x: 1.001 * x)),
     "groups of workers": (

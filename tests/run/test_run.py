@@ -25,7 +25,8 @@ from elastic_jax import algorithms, base, data, devices, metrics, oracles, run
 from elastic_jax.algorithms import delayed_sgd, local_sgd, parameter_server_sgd
 from elastic_jax.problems import mlp
 from elastic_jax.run import _launch, _program
-from elastic_jax.run._loop import Feed, Loop
+from elastic_jax.run._feed import Feed
+from elastic_jax.run._loop import Loop
 
 NUM_WORKERS = 4
 CENTERS = jnp.arange(NUM_WORKERS * 3, dtype=jnp.float64).reshape(NUM_WORKERS, 3) / 7

@@ -15,7 +15,7 @@ from jax import lax
 from elastic_jax import algorithms, base, compressors, metrics, oracles, run
 from elastic_jax._core import limits
 from elastic_jax._engine import lanes
-from elastic_jax._engine.jax_internals import equations
+from elastic_jax._engine.jaxprs import equations
 from elastic_jax.algorithms import adasync_sgd, ia2_sgd, local_sgd, outer_optimizer_sgd, scaffnew_sgd, synchronous_sgd
 from elastic_jax.run import _launch, _loop, _program, _seeds
 

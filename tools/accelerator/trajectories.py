@@ -11,7 +11,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import algorithms, base, data, keys, problems
-from elastic_jax._engine import jax_internals
+from elastic_jax._engine import xla
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.benchmarks import relaxed
 from elastic_jax.problems import language_model, quadratic
@@ -68,7 +68,7 @@ def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, si
     # the kind of keys that `run.run` uses
     state, key = algorithm.init(jax.random.key(1), params), keys.unrolled(jax.random.key(2))
 
-    @(jax_internals.jit_fast_compile if size == "small" else jax.jit)
+    @(xla.jit_fast_compile if size == "small" else jax.jit)
     def steps(state: Any, data: Any, key: Array) -> Any:
         def step(state: Any, t: Array) -> Any:
             state, info = algorithm.step(base.step_key(key, t), state, data)

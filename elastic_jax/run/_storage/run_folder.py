@@ -43,7 +43,7 @@ from elastic_jax._compat import moved
 from elastic_jax._core import checksums, closures, descriptions
 from elastic_jax._core.descriptions import as_record
 from elastic_jax._engine import packing
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import files
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, Problem, PyTree

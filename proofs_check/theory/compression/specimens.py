@@ -13,7 +13,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import compressors, problems
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Problem, PyTree
 from elastic_jax.compressors import Compressor

@@ -32,7 +32,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import base, mixings, topologies
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from proofs_check import cases, mixed, record, statistics
 from proofs_check.record import Check, Comparison

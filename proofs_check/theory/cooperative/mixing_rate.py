@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import mixings, topologies
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.mixings import Mixing

@@ -29,7 +29,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.finite_sums import planted, runs

@@ -19,7 +19,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, clocks, deadlines
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, settings

@@ -40,7 +40,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import compressors
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.compressors import Compressor
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check.claims import Bug, Bugs, Claim, Recording

@@ -16,7 +16,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, topologies
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Oracle, PyTree
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, settings, trajectory

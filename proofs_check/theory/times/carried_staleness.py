@@ -32,7 +32,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, schedules
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.schedules import Schedule

@@ -42,7 +42,7 @@ import scipy  # its parts are imported when they are first used
 from jax import Array
 
 from elastic_jax import clocks
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.clocks import Clock
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, trajectory

@@ -18,7 +18,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import arguments
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from proofs_check import cases, evidence
 from proofs_check.own import evaluation

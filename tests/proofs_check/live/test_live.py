@@ -33,7 +33,7 @@ from elastic_jax import (
     shares,
     stacked,
 )
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.problems import quadratic
 from proofs_check import live, planted

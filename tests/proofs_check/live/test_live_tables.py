@@ -14,7 +14,7 @@ import pytest
 
 from elastic_jax import algorithms, base, compressors, delays, devices, oracles, reads, run, stacked
 from elastic_jax._engine import hlo_cost
-from elastic_jax._engine.jax_internals import AS_USUAL, known_options
+from elastic_jax._engine.xla import AS_USUAL, known_options
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run._footprint import compile_loop
 from elastic_jax.run._storage import checkpointing

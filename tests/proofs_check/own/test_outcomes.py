@@ -10,7 +10,7 @@ from jax import lax
 from jax.random import bernoulli, fold_in, permutation, randint, uniform
 
 from elastic_jax import algorithms, compressors, crashes, delays, drops
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Constants
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, members, outcomes, paths

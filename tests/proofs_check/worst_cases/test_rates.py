@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import proofs_check
-from elastic_jax._engine.jax_internals import jit_fast_compile
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims, listing, trajectory
 from proofs_check.cases import Case
 from proofs_check.own import evaluation, functions, members

@@ -1,0 +1,106 @@
+"""The options of XLA's compiler that the library sets. JAX does not guarantee them, so unknown ones are left out."""
+
+from __future__ import annotations
+
+import functools
+import os
+import shlex
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+
+QUICK = {
+    "xla_backend_optimization_level": 0,
+    "xla_cpu_use_fusion_emitters": False,
+    "xla_cpu_parallel_codegen_split_count": 1,
+}
+"""Options with which XLA compiles small programs in a third of the time, but to slower code."""
+AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
+"""The options of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
+
+
+DISABLED = "xla_disable_hlo_passes"
+
+
+def jit_fast_compile(
+    function: Callable[..., Any], *, options: Mapping[str, Any] = QUICK, **jit_options: Any
+) -> Callable[..., Any]:
+    """Like `jax.jit`, for a program that runs once on few numbers, so that compiling takes longer than running.
+
+    Args:
+        function: as `jax.jit` takes it.
+        options: of XLA's compiler; those that the installed version does not know, or the user has set, are left out.
+        **jit_options: of `jax.jit`.
+    """
+
+    @functools.cache
+    def compiled() -> Any:
+        # determined in the first call, since asking XLA starts the backend, which fixes the number of devices
+        return jax.jit(function, compiler_options=with_users_flags(known_options(options)), **jit_options)
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return compiled()(*args, **kwargs)
+
+    return call
+
+
+def quick_flags() -> str:
+    """Return `QUICK` in the format of the environment variable XLA_FLAGS, for all programs of a process."""
+    return " ".join(f"--{name}={str(value).lower()}" for name, value in known_options(QUICK).items())
+
+
+def for_large_arrays(num_entries: int) -> dict[str, Any]:
+    """Return the options that XLA needs for a program in which a device has an array with so many entries.
+
+    One of its passes counts the entries of a matrix-vector product in 32 bits, and aborts the process (JAX 0.10.2).
+    """
+    return with_users_flags({DISABLED: "gemv-rewriter"}) if num_entries >= 2**31 else {}
+
+
+def in_place() -> dict[str, Any]:
+    """Return the options with which XLA writes a row of a table in place, even if a step also reads the old table.
+
+    By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
+    or a metric is enough to break. With these options it orders the write after the reads.
+
+    A later pass that forgets this order gives wrong results without an error, as that for small loops does. So the
+    options are not used on accelerators, whose passes have not been tested with it.
+    """
+    ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
+    if not ordered or jax.default_backend() != "cpu":
+        return {}
+    options = with_users_flags({**ordered, DISABLED: "small-while-loop-hoisting"})
+    return options if DISABLED in options else {}
+
+
+def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options so that they override nothing in XLA_FLAGS: disabled passes are joined, others left out."""
+    text = os.environ.get("XLA_FLAGS", "").strip()
+    if text and not text.startswith("-") and os.path.isfile(text):  # XLA reads the flags from this file
+        text = Path(text).read_text(encoding="utf-8")
+    flags = [flag.lstrip("-").partition("=")[::2] for flag in shlex.split(text)]
+    names = {name for name, _ in flags}
+    kept = {name: value for name, value in options.items() if name not in names and name != DISABLED}
+    if DISABLED in options and "xla_enable_hlo_passes_only" not in names:  # XLA refuses to have both
+        kept[DISABLED] = ",".join([*(value for name, value in flags if name == DISABLED and value), options[DISABLED]])
+    return kept
+
+
+def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of XLA's compiler options that the installed version supports; this starts the backend."""
+    return {name: value for name, value in options.items() if _is_known(name, value)}
+
+
+@functools.cache
+def _is_known(name: str, value: Any) -> bool:
+    """Test an option by compiling with it, since XLA does not list its options."""
+    try:
+        jax.jit(lambda: 0, compiler_options={name: value}).lower().compile()
+    except jax.errors.JaxRuntimeError as error:
+        if "No such compile option" in str(error):
+            return False
+        raise
+    return True

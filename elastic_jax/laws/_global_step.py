@@ -1,0 +1,226 @@
+"""Laws about the global parameters: the limit, the global step, mass, and the distance of views."""
+
+from __future__ import annotations
+
+import functools
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.flatten_util import ravel_pytree
+
+from elastic_jax import algorithms, base, compressors, stacked
+from elastic_jax._core.tracing import usual_keys
+from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax.laws import runs, settings
+from elastic_jax.laws.cases import Case
+from elastic_jax.laws.runs import DoesNotApply
+from elastic_jax.laws.settings import STEP_SIZE
+
+
+def law_sgd_limit(case: Case) -> None:
+    """At its limit, the variant equals synchronous SGD, step by step, in all settings."""
+    expected = _synchronous_sgd(case.num_workers, usual_keys.value)
+    runs.agree(runs.run(case).params[:, 1:], expected, "the limit is not synchronous SGD", axes="setting step")
+
+
+@functools.cache
+def _synchronous_sgd(num_workers: int, _kind_of_keys: bool) -> np.ndarray:
+    """Return x_1, ..., x_T of an independent synchronous SGD: [b, T, d] for the batch of `run`."""
+    keys, data = runs.batch_of(num_workers)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    unravel = jax.vmap(ravel_pytree(settings.params())[1])
+
+    def sgd(params: jax.Array, t: jax.Array, keys: jax.Array, data: Any) -> tuple[jax.Array, jax.Array]:
+        key = base.split_key(base.step_key(keys, t)).samples
+        views = unravel(jnp.tile(params, (num_workers, 1)))
+        _, grads = settings.oracle(stacked.worker_keys(key, workers), views, data, workers)
+        new_params = params - STEP_SIZE * sum(settings.flatten_rows(grads)) / num_workers
+        return new_params, new_params
+
+    def one_run(keys: jax.Array, data: Any) -> jax.Array:
+        steps = jnp.arange(runs.NUM_STEPS, dtype=jnp.int32)
+        return lax.scan(lambda params, t: sgd(params, t, keys, data), jnp.zeros(settings.DIMENSION), steps)[1]
+
+    return np.asarray(jit_fast_compile(jax.vmap(one_run))(keys, data))
+
+
+def law_cooperative(case: Case) -> None:
+    """With the arguments in `COOPERATIVE`, the variant equals `cooperative_sgd`, row by row and step by step."""
+    if not hasattr(case.module, "COOPERATIVE"):
+        raise DoesNotApply("the variant does not declare when it equals `cooperative_sgd`")
+    keys, data = runs.batch_of(case.num_workers)
+    keys, data = jax.tree.map(lambda leaf: leaf[runs.FIRST_SAMPLES], (keys, data))
+    plain = {"num_workers": case.num_workers, "step_size": STEP_SIZE}
+    for own, general in case.module.COOPERATIVE:
+        special = case.module.build(settings.oracle, **plain, **own)
+        reference = algorithms.variant("cooperative_sgd").build(settings.oracle, **plain, **general(case.num_workers))
+        own_run, reference_run = (_rows(algorithm, keys, data) for algorithm in (special, reference))
+        for what, first, second in zip(("rows", "x", "weights"), own_run, reference_run, strict=True):
+            runs.agree(first, second, f"{what} of {case.name} at {own}")
+        assert np.abs(np.diff(own_run[0], axis=0)).max() > 0, "nothing moves"
+
+
+def _rows(algorithm: base.Algorithm, keys: jax.Array, data: Any) -> list[np.ndarray]:
+    """Return all rows [T, r, d], with anchors and auxiliary rows last, x_t [T, d] and the weights [T, n]."""
+
+    def body(state: Any, t: jax.Array) -> tuple[Any, Any]:
+        state, info = algorithm.step(base.step_key(keys, t), state, data)
+        rows = [settings.flatten_rows(state.local_params)]
+        if hasattr(state, "anchor_params"):
+            rows.append(settings.flatten(state.anchor_params)[None])
+        if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
+            rows.append(settings.flatten_rows(state.auxiliary_params))
+        return state, (jnp.concatenate(rows), settings.flatten(algorithm.global_params(state)), info.weights)
+
+    start = algorithm.init(keys[0], settings.params())
+    compiled = jit_fast_compile(lambda state: lax.scan(body, state, jnp.arange(runs.NUM_STEPS)))
+    return [np.asarray(leaf) for leaf in compiled(start)[1]]
+
+
+def law_global_step(case: Case) -> None:
+    """x_{t+1} = x_t + Σ_k weights_k updates_k + shift, in every step of every setting."""
+    params, info = runs.run(case)
+    change = np.einsum("btk,btkd->btd", info.weights, info.updates) + info.shift
+    hint = (
+        "either an update is partly lost or counted twice, for example in a memory, or your method also moves x by "
+        "something else: pass that to `base.info` as `shift`"
+    )
+    law = "x does not move by Σ w u + shift"
+    runs.agree(np.diff(params, axis=1), change, law, axes="setting step coordinate", hint=hint)
+
+
+OWN_UPDATES = "if that is your method, describe its updates in `base.bind(..., update_rule=...)`"
+"""The remedy if updates are not -α g."""
+
+
+def law_updates(case: Case) -> None:
+    """Updates are -α times the gradients, or C of that with a lossy compressor, whose error is within its δ."""
+    _needs_plain_sgd(case)
+    info = runs.run(case).info
+    uncompressed = -STEP_SIZE * info.grads
+    if case.is_by_layers:
+        _updates_by_layers(case, info.updates[runs.BOUNDED :], uncompressed[runs.BOUNDED :])
+        return
+    if not case.loses_mass:
+        axes = "setting step worker coordinate"
+        runs.agree(info.updates, uncompressed, "the update is not -α g", axes=axes, hint=OWN_UPDATES)
+        return
+    compressor: compressors.Compressor = case.arguments["compressor"]
+    kept = compressor.contraction_factor(settings.params())
+    assert kept is not None
+    residual, total = np.sum((info.updates - uncompressed) ** 2, -1), np.sum(uncompressed**2, -1)
+    if compressor.is_pathwise:
+        assert np.all(residual <= (1 - kept) * total + runs.ROUNDING), "more is lost than the compressor may lose"
+    else:
+        noise = (residual - (1 - kept) * total)[runs.BOUNDED :].mean((1, 2))
+        assert noise.mean() <= runs.Z * noise.std() / math.sqrt(noise.size), "more is lost than the compressor may lose"
+    assert np.any(residual > runs.ROUNDING), "nothing is lost: this is not C(-α g)"
+    unravel = ravel_pytree(settings.params())[1]
+    flat = uncompressed[runs.FIRST_SAMPLES].reshape(-1, settings.DIMENSION)
+    rows = jax.vmap(unravel)(jnp.asarray(flat))
+    first, second = (
+        settings.flatten_rows(
+            compressors.compress_rows(compressor, jax.random.split(jax.random.key(seed), len(flat)), rows)
+        )
+        for seed in (0, 1)
+    )
+    if np.array_equal(first, second):  # the compressor is deterministic
+        runs.agree(info.updates[runs.FIRST_SAMPLES].reshape(flat.shape), first, "the update is not C(-α g)")
+
+
+def _needs_plain_sgd(case: Case) -> None:
+    if not case.is_plain:
+        raise DoesNotApply("the optimiser is not SGD with a constant step size")
+    if (rule := case.build().update_rule) is not None:
+        raise DoesNotApply(f"the updates are not -α g, but {rule}")
+
+
+def _updates_by_layers(case: Case, updates: np.ndarray, whole: np.ndarray) -> None:
+    """Each layer is -α g times a factor: 0 up to some layer, then 1, or a common factor with mean 1."""
+    factors = layers_of(updates * whole).sum(-1) / layers_of(whole**2).sum(-1)
+    sizes = [leaf.size for leaf in jax.tree.leaves(settings.params())]
+    runs.agree(updates, np.repeat(factors, sizes, axis=-1) * whole, "a layer of the update is not a multiple of -α g")
+    is_reached = factors != 0
+    assert np.all(is_reached[..., 1:] >= is_reached[..., :-1]), "a layer is reached before one that comes after it"
+    assert not is_reached.all(), "nothing is missing: these are not layers"
+    if case.loses_mass:
+        runs.agree(factors, is_reached, "a layer that is reached is not -α g")
+        return
+    largest_factors = factors.max(axis=2, keepdims=True)
+    runs.agree(
+        factors, np.where(is_reached, largest_factors, 0.0), "workers that reached a layer have different factors"
+    )
+    _is_mean(factors.mean(axis=2).reshape(-1, len(sizes)), 1.0, "the factor of a layer is not 1 on average")
+
+
+def layers_of(flat: np.ndarray) -> np.ndarray:
+    """Split [..., d] into layers [..., L, size of the largest], padded with 0."""
+    sizes = [leaf.size for leaf in jax.tree.leaves(settings.params())]
+    parts = np.split(flat, np.cumsum(sizes)[:-1], axis=-1)
+    pads = [[(0, 0)] * (flat.ndim - 1) + [(0, max(sizes) - size)] for size in sizes]
+    return np.stack([np.pad(part, pad) for part, pad in zip(parts, pads, strict=True)], axis=-2)
+
+
+def _is_mean(values: np.ndarray, expected: Any, law: str) -> None:
+    """Raise an error unless the mean over the first axis is within runs.Z standard errors of the expected value."""
+    errors = values.std(axis=0) / math.sqrt(len(values))
+    off = np.abs(values.mean(axis=0) - expected)
+    assert np.all(off <= runs.Z * errors + runs.ROUNDING), (
+        f"{law}: off by {off.max():.3g}, {runs.Z} standard errors {errors.max():.3g}"
+    )
+
+
+def law_mass(case: Case) -> None:
+    """The weighted updates of all workers and the shifts add up to x: nothing is lost or counted twice.
+
+    Each worker moves its own coordinate. If gradients enter by layers, the law holds on average: for constant gradients
+    g, x_T is x_0 - α T g.
+    """
+    _needs_plain_sgd(case)
+    if case.loses_mass:
+        raise DoesNotApply("the variant declares that updates are partly lost, by a compressor or missing layers")
+    if case.is_by_layers:
+        drift = runs.BOUNDED + runs.NUM_SEEDS * [name for name, *_ in settings.bounded(case.num_workers)].index("drift")
+        params, info = jax.tree.map(lambda leaf: leaf[drift : drift + runs.NUM_SEEDS], runs.run(case))
+        generated = STEP_SIZE * runs.NUM_STEPS * info.grads[0, 0, 0]
+        assert np.all(generated != 0), "no worker has contributed"
+        _is_mean(params[:, -1], -generated, "mass on average")
+        return
+    params, info = runs.run(case).batch(runs.ROLL_CALL)
+    generated, shifted = np.zeros(settings.DIMENSION), np.zeros(settings.DIMENSION)
+    for t in range(runs.NUM_STEPS):
+        np.add.at(generated, info.workers[t], info.weights[t])
+        shifted += info.shift[t]
+        runs.agree(params[t + 1], shifted - generated, f"mass after step {t + 1}", hint=OWN_UPDATES)
+    assert np.all(generated[: case.num_workers] >= 0)
+    if not generated.any():
+        assert runs.run(case).info.weights.any(), "no worker has contributed"
+        raise DoesNotApply(f"x waits for a slow worker, and has not moved in the first {runs.NUM_STEPS} steps")
+
+
+def law_consistency(case: Case) -> dict[str, float]:
+    """E‖x_t - v_t^i‖² <= `consistency_bound` in three settings.
+
+    Returns:
+        The ratio of measured value and bound in each setting.
+    """
+    algorithm = case.build()
+    params, info = runs.run(case)
+    distances = np.sum((params[:, :-1, None] - info.views) ** 2, -1)
+    ratios = {}
+    for index, (name, _, constants) in enumerate(settings.bounded(case.num_workers)):
+        bound = algorithm.consistency_bound(constants, settings.params())
+        if bound is None:
+            raise DoesNotApply("the variant does not have a bound here")
+        seeds = slice(runs.BOUNDED + index * runs.NUM_SEEDS, runs.BOUNDED + (index + 1) * runs.NUM_SEEDS)
+        mean, error = distances[seeds].mean(0), distances[seeds].std(0) / math.sqrt(runs.NUM_SEEDS)
+        assert np.all(mean - runs.Z * error <= bound + runs.ROUNDING), (
+            f"{name}: E‖x - v‖² = {mean.max():.4g} is above the bound {bound:.4g}"
+        )
+        ratios[name] = float(mean.max() / bound) if bound > 0 else 1.0
+    assert max(ratios.values()) > 1e-3, f"the bound is vacuous: measured / bound = {ratios}"
+    return ratios

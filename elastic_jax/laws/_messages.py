@@ -1,0 +1,264 @@
+"""Laws about reads and messages: ages of views, delays, periods, bits."""
+
+from __future__ import annotations
+
+import jax
+import numpy as np
+
+from elastic_jax import base, compressors, periods
+from elastic_jax._methods import cuts, view_gaps
+from elastic_jax.laws import cost, dependence, runs, settings, traffic
+from elastic_jax.laws._global_step import layers_of
+from elastic_jax.laws.cases import Case
+from elastic_jax.laws.runs import DoesNotApply
+
+
+def law_ages(case: Case) -> None:
+    """If a view is a past x_s, its `staleness` is t - s.
+
+    Gradients are noisy and differ between workers, so a view does not equal a past x_s by chance. There are two
+    exceptions. A view that misses a coordinate of an old write looks younger if that write did not change it. And a
+    view looks older if workers have sent nothing since x_s, because x has moved only by what they keep.
+    """
+    params, info = runs.run(case).batch(runs.FIRST_SAMPLES)
+    judged = 0
+    for t, (views, staleness) in enumerate(zip(info.views, info.staleness, strict=True)):
+        assert np.all((staleness >= 0) & (staleness <= t)), f"step {t}: staleness {staleness}"
+        distances = np.abs(params[: t + 1] - views[:, None]).max(-1)
+        for age, is_past in zip(staleness, distances <= runs.ROUNDING * (1 + t), strict=True):
+            shown = t - np.flatnonzero(is_past)
+            if not shown.size or (age > shown.max() and np.any(params[t - age + 1] == params[t - age])):
+                continue
+            if age < shown.min() and not info.bits_sent[t - shown.min() : t - age].any():
+                continue
+            assert age in shown, (
+                f"step {t}: staleness {age}, the view shows {shown}; pass the ages of views in steps to `base.info` as "
+                "`staleness`"
+            )
+            judged += 1
+    if not judged:
+        raise DoesNotApply("no view is a past x, so ages cannot be determined")
+
+
+def law_marks(case: Case) -> None:
+    """If views differ from x_t, a field of `State` is marked with the reason, and the views are what the mark says.
+
+    This is checked for views that are earlier x, as a whole or leaf by leaf, and for those whose mean is x.
+    """
+    params, info = runs.run(case).batch(runs.FIRST_SAMPLES)
+    is_used = info.workers >= 0
+    if np.all(np.abs(info.views - params[:-1, None])[is_used] <= runs.ROUNDING):
+        raise DoesNotApply("all views are x_t")
+    reasons = view_gaps.with_params(case.build(), settings.params())
+    if instruction := view_gaps.unmarked(reasons):
+        raise DoesNotApply(instruction)
+    if reasons == {base.mark(base.Late)}:
+        past = params[np.maximum(np.arange(runs.NUM_STEPS)[:, None] - info.staleness, 0)]
+        runs.agree(info.views[is_used], past[is_used], "a view is not x of `staleness` steps ago, as `Late` says")
+    elif reasons == {base.mark(base.LateLeaves)}:
+        _has_late_leaves(params, info)
+    elif reasons == {base.mark(base.Unmixed)} and info.workers.shape[1] == case.num_workers and is_used.all():
+        mean = np.einsum("tk,tkd->td", info.weights, info.views)
+        runs.agree(mean, params[:-1], "x is not the mean of the views, as `Unmixed` says", axes="step coordinate")
+    else:
+        raise DoesNotApply("views with these marks are checked by `elastic-jax prove` and `train --prove`")
+
+
+def _has_late_leaves(params: np.ndarray, info: base.Info) -> None:
+    """Raise an error unless each leaf of a view is that of an earlier x, the oldest one of `staleness` steps ago."""
+    for t, (views, staleness) in enumerate(zip(info.views, info.staleness, strict=True)):
+        distances = np.abs(layers_of(params[t::-1, None] - views)).max(-1)  # by age, worker and leaf
+        is_past = distances <= runs.ROUNDING * (1 + t)
+        for age, leaves in zip(staleness, is_past.swapaxes(0, 1), strict=True):
+            assert leaves[: age + 1].any(axis=0).all(), (
+                f"step {t}: a leaf of a view is not that of the last {age} steps, as `LateLeaves` says"
+            )
+            assert leaves[age].any(), f"step {t}: no leaf of a view is `staleness` = {age} steps old"
+
+
+def law_unused_slots(case: Case) -> int:
+    """An unused slot has weight, staleness and bits 0, and the view x_t.
+
+    Returns:
+        The number of unused slots.
+    """
+    params, info = runs.run(case)
+    is_unused = info.workers < 0
+    assert np.all(info.workers[is_unused] == -1), "a worker has a number below -1"
+    for name in ("weights", "staleness", "bits_sent", "num_failures"):
+        assert not np.any(getattr(info, name)[is_unused]), f"{name} of an unused slot is not 0"
+    runs.agree((info.views - params[:, :-1, None])[is_unused], 0.0, "the view of an unused slot is not x")
+    assert not np.all(is_unused, axis=-1).any(), "a step without active workers"
+    if not is_unused.any():
+        raise DoesNotApply("all slots are used in every step")
+    return int(is_unused.sum())
+
+
+def law_delays(case: Case) -> None:
+    """The oldest view or unseen write is τ steps old; with a constant delay, all are, after the first steps."""
+    model = case.arguments.get("delays", case.arguments.get("reads"))
+    if model is None:
+        raise DoesNotApply("the variant does not have a delay model here")
+    staleness = runs.run(case).info.staleness
+    assert staleness.max() == model.max_delay, f"the largest staleness is {staleness.max()}, not {model.max_delay}"
+    if getattr(model, "mean", None) == model.max_delay:
+        assert np.all(staleness[:, model.max_delay :] == model.max_delay), "a constant delay is not constant"
+
+
+def law_period(case: Case) -> None:
+    """A worker sees the updates of others after its own steps H, 2H, ... and never in between.
+
+    If a variant marks a field of its `State` as `Learnt`, it keeps adding what it learnt then, by the same amount in
+    each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D, and with `first_exchange` they begin at that
+    step. Gradients that are averaged, in a warm-up or in a group, are seen at once. A worker's own updates may have
+    traces of others at any time, for example from moments that are averaged with other periods.
+    """
+    given = dict(case.arguments)
+    if given.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
+        given = base.hyper_parameters(case.build()) | given  # with the defaults, and what follows from these
+    period = given.get("period", given.get("local_steps"))
+    first, size = given.get("first_group_exchange") or given.get("first_exchange"), given.get("group_size", 1)
+    if period is None:
+        raise DoesNotApply("the variant does not have a period here")
+    info = runs.run(case).batch(runs.ROLL_CALL).info
+    goes_on = case.has_mark(base.Learnt)
+    changes, exchanges = set[tuple[int, int]](), set[tuple[int, int]]()
+    for worker in range(case.num_workers):
+        group, is_own = worker // size * size + np.arange(size), info.workers == worker
+        views, updates = (np.delete(rows[is_own], group, axis=1) for rows in (info.views, info.updates))
+        moves = np.diff(views, axis=0)
+        seen = {own for own in _changes(moves, goes_on=goes_on) if own > given.get("warmup_steps", 0)}
+        changes |= {(worker, own) for own in seen}
+        unexplained = (moves - updates[:-1]) / np.abs(views).max(initial=1)
+        exchanges |= {(worker, own) for own in _changes(unexplained, goes_on=goes_on) if own in seen}
+    changes = exchanges or changes  # if updates are the only way in which others are seen, they must keep the period
+    if isinstance(period, periods.Period):
+        ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first)
+        early = sorted((worker, own) for worker, own in changes if own not in ends and own - goes_on not in ends)
+        what = f"in {ends}"
+    else:
+        lengths, what = np.broadcast_to(period, case.num_workers), f"multiples of {period}"
+        parts, overlap = given.get("num_fragments", 1), given.get("overlap", 0)
+        arrivals = np.arange(1, parts + 1)[:, None] * lengths // parts + overlap
+        if first is not None:
+            arrivals, what = arrivals - lengths // parts + first, f"{first} plus {what}"
+        since = {(i, own): own - arrivals[:, i] for i, own in changes}
+        early = sorted(at for at, steps in since.items() if np.all((steps < 0) | (steps % lengths[at[0]] > goes_on)))
+        needed = lengths + (first or 0)
+        num_taken = np.bincount(info.workers[info.workers >= 0], minlength=case.num_workers)
+        if not changes and np.sum(num_taken > needed) < min(2, case.num_workers):
+            raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
+    assert not early, (
+        f"others become visible to (worker, after its steps) {early}, which are not {what}; in between, a view may "
+        "move only by the worker's `updates` in `base.info`, and by a constant from a field marked `Learnt[...]`"
+    )
+    assert changes or case.num_workers == 1 or given.get("merge") == 1, "workers never learn of each other"
+
+
+def _changes(moves: np.ndarray, *, goes_on: bool) -> list[int]:
+    """Return the steps whose moves [t, d] are not 0, or, with `goes_on`, differ from those of the step before."""
+    if goes_on:
+        moves = np.diff(moves, axis=0, prepend=0 * moves[:1])
+    return [int(step) + 1 for step in np.flatnonzero(np.any(~(np.abs(moves) <= runs.ROUNDING), axis=1))]
+
+
+def law_bits(case: Case) -> None:
+    """In each step, a worker sends a whole number of messages with exactly the declared number of bits.
+
+    If messages are sent in fragments, one after the other, `num_fragments` of them form a message. Variants declare the
+    bits that they send in addition to the parameters as `BITS_BESIDE`. If gradients enter by layers, a message consists
+    of exactly these layers. If the module declares that `bits_sent` depends on the gradients, and does not declare
+    `message_bits`, messages may have any size. A compressor acts after `warmup_steps`.
+    """
+    message_bits = case.build().message_bits
+    if "bits_sent" in case.adaptive_fields and message_bits is None:
+        bits = runs.run(case).info.bits_sent
+        assert np.all((bits >= 0) & (bits == np.round(bits))), f"{np.unique(bits)} are not numbers of bits"
+        assert bits.any(), "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
+        return
+    if case.is_by_layers:
+        results = runs.run(case).info
+        sizes = np.array([8 * leaf.nbytes for leaf in jax.tree.leaves(settings.params())])
+        expected = np.any(layers_of(results.updates[runs.BOUNDED :]), axis=-1) @ sizes
+        np.testing.assert_array_equal(
+            results.bits_sent[runs.BOUNDED :], expected, "bits are not those of the layers sent"
+        )
+        return
+    compressor = case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity()))
+    bits = runs.run(case).info.bits_sent.astype(float)
+    if "compressor" in case.arguments and (warmup_steps := case.arguments.get("warmup_steps", 0)):
+        first, bits = bits[:, :warmup_steps], bits[:, warmup_steps:]
+        assert np.all(first == compressors.identity().bits(settings.params())), "the warm-up is not uncompressed"
+    bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
+    if message_bits is not None:
+        bits_per_message = message_bits(settings.params())
+    num_fragments = case.arguments.get("num_fragments", 1)
+    if case.arguments.get("fragments") is not None:  # rows of a leaf are compressed as a leaf of their own
+        choice, num_fragments = cuts.check(case.arguments["fragments"], num_fragments)
+        leaves = jax.tree.leaves(settings.params())
+        bits_per_message = sum(
+            compressor.bits([leaves[index] if rows is None else leaves[index][rows] for index, rows in pieces.items()])
+            for pieces in cuts.pieces(settings.params(), choice, num_fragments)
+        )
+    if num_fragments > 1:
+        sendings = bits[np.any(bits, axis=(1, 2))][:, np.any(bits, axis=(0, 2))]
+        num_complete = sendings.shape[1] // num_fragments * num_fragments
+        bits = sendings[:, :num_complete].reshape(len(sendings), -1, num_fragments, bits.shape[2])
+        assert bits.all(), "a fragment is missing"
+        bits = bits.sum(axis=2)
+    messages = bits / bits_per_message
+    assert np.all(messages == np.round(messages)), (
+        f"{np.unique(bits)} bits are not multiples of {bits_per_message}; if messages have another size, pass "
+        "`message_bits` to `base.bind`, or declare the bits in addition to the parameters in the module: BITS_BESIDE"
+    )
+    assert messages.min() >= 0
+    assert messages.max() <= max(1, case.num_workers), f"{messages.max()} messages of one worker in one step"
+    assert messages.max() > 0, "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
+
+
+def law_dependence(case: Case) -> None:
+    """A step in which the state of a worker begins to depend on another worker has sent bits, and enough of them.
+
+    One worker's gradients are changed, and the views of the others and their rows of all `Stacked` fields are watched.
+    These stay the same until bits are sent, and then change in no more independent ways than the bits have room for
+    numbers. So a field that is averaged without being counted is found even if others are sent in the same step.
+    """
+    if case.build().num_workers == 1:
+        raise DoesNotApply("there is only one worker")
+    fault = next(dependence.faults(case), None)
+    assert fault is None, f"{fault}; add all that a worker sends to `bits_sent` of `base.info`"
+
+
+def law_traffic(case: Case) -> None:
+    """On a mesh, devices exchange what the method sends, or one dense average, however many workers there are.
+
+    In a step in which the method sends nothing, nothing large moves between workers. An algorithm for which this is
+    impossible gives the reason as `extra_traffic`; if it does so without need, the law is broken, too.
+    """
+    faults = list(traffic.faults(case))
+    for fault, reason in faults:
+        assert reason, (
+            f"{fault} (P: its share of the parameters). Mark the fields of `State` with a row for each worker as "
+            "`Stacked`; if the traffic cannot be avoided, say why: base.bind(..., extra_traffic=...)"
+        )
+    if faults:
+        raise DoesNotApply(f"extra traffic is declared: {faults[0][1]}")
+    reason = case.build().extra_traffic
+    assert not reason, f"extra_traffic = {reason!r} is declared, but devices exchange no more than they may"
+
+
+def law_cost(case: Case) -> None:
+    """A step costs what its gradients and messages need, however many workers wait and however long delays may be.
+
+    Its bytes and operations do not grow like n, or like the longest delay, times the size of the model; also with
+    metrics and seeds. An algorithm that needs such work gives the reason as `extra_cost`; if it does so without need,
+    the law is broken, too.
+    """
+    reason = None
+    for fault, reason in cost.faults(case):
+        assert reason, f"{fault}. {cost.ADVICE}"
+    if reason:
+        raise DoesNotApply(f"extra cost is declared: {reason}")
+    reason = cost.measure(case, cost.WORKERS[1]).algorithm.extra_cost
+    has_fixed_delay = case.arguments.keys() & cost.LATE.keys()  # which may be what the declaration is about
+    assert not reason or has_fixed_delay, f"extra_cost = {reason!r} is declared, but a step costs no more than it may"

@@ -1,0 +1,189 @@
+"""Executing a run from its start or newest checkpoint: when it is saved, and how it ends early."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import warnings
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from elastic_jax import devices, processes, stacked
+from elastic_jax._core import arrays, layouts
+from elastic_jax._reports import console
+from elastic_jax.base import Params, PyTree
+from elastic_jax.run._loop import Loop
+from elastic_jax.run._program import Core
+from elastic_jax.run._results import Diverged, Interrupted, Result
+from elastic_jax.run._storage.checkpointing import Checkpoints, Deferred
+
+GATHERED_BYTES = 2**20
+"""Size up to which every process gets the final parameters whole, although the devices of a worker share them."""
+
+
+def _is_small(tree: PyTree) -> bool:
+    return stacked.num_bytes(tree) <= arrays.SMALL_BYTES
+
+
+def execute(
+    loop: Loop,
+    checkpoints: Checkpoints | None,
+    checkpoint_every: int | None,
+    on_divergence: str,
+    progress: bool,
+    strategy: str | None,
+    watch: Callable[[int, dict[str, PyTree]], None] | None = None,
+) -> Result:
+    """Run chunks until the end, a divergence or an interruption; then save."""
+    every, mesh = checkpoint_every or loop.num_steps, loop.program.mesh
+    is_shown = progress and processes.writes(mesh)
+    with console.interrupts() as interruption, contextlib.ExitStack() as shown:
+        bar = shown.enter_context(console.Bar(loop.num_steps, loop.done, is_shown=is_shown))
+        compile_seconds = 0.0
+        if loop.done < loop.num_steps:  # a finished run needs no program
+            with console.counting_seconds("compiling", is_shown=is_shown):
+                compile_seconds = loop.compile(None if checkpoints is None else checkpoints.prepare)
+        start, is_stopped = time.perf_counter(), False
+        while loop.done < loop.num_steps and loop.divergence is None:
+            is_stopped = bool(processes.exchange(mesh, (interruption.name is not None,)).any())
+            if is_stopped:
+                break
+            try:
+                loop.proceed(limit=(loop.done // every + 1) * every)
+                loop.drain()
+                measured = {} if watch is None else loop.history.news() | loop.carried()
+                loop.history.flush()
+                bar.update(loop.done)
+                if watch is not None:
+                    watch(loop.done, measured)
+            except BaseException:
+                if processes.num_in(mesh) == 1:  # saving needs all processes
+                    _save_partial(loop, checkpoints)
+                raise
+            if checkpoints is not None and loop.divergence is None and loop.done % every == 0:
+                _save(loop, checkpoints)
+        # a diverged run is not saved: it would only diverge again
+        if checkpoints is not None and loop.divergence is None and loop.done:
+            _save(loop, checkpoints)
+        seconds = time.perf_counter() - start
+        shown.close()
+        if checkpoints is not None:
+            with console.counting_seconds("saving the last checkpoint", is_shown=is_shown):
+                checkpoints.wait()
+    result = _result(loop, seconds, compile_seconds, strategy)
+    if result.num_failures:
+        warnings.warn(
+            f"{result.num_failures} messages were decoded wrongly, since sender and receiver were farther apart than "
+            "the quantiser allows; use a larger distance or margin, more levels or a smaller step size",
+            RuntimeWarning,
+            stacklevel=4,
+        )
+    if loop.divergence is not None and on_divergence == "raise":
+        raise Diverged(loop.divergence, result)
+    if is_stopped:
+        saved = "nothing is saved, since there is no run_dir; the run so far is in .result"
+        if checkpoints is not None:
+            saved = f"saved in {checkpoints.folder}; start it again with the same run_dir to resume"
+        cause = interruption.name or "another process was stopped"
+        raise Interrupted(f"{cause} after {loop.done} of {loop.num_steps} steps: {saved}", result)
+    return result
+
+
+def _save(loop: Loop, checkpoints: Checkpoints) -> None:
+    checkpoints.save(loop.done, loop.cores(), {"feed": loop.feed.state_at(loop.done)})
+    loop.history.mark(loop.done)
+
+
+def _save_partial(loop: Loop, checkpoints: Checkpoints | None) -> None:
+    """Save before an error ends the run; if this fails, too, only the first error is reported."""
+    if checkpoints is None or not loop.done or loop.divergence is not None:
+        return
+    with contextlib.suppress(Exception):
+        if any(int(core.num_steps) != loop.done for core in loop.cores()):
+            return  # the error came within a chunk, maybe between two seeds
+        loop.drain()
+        loop.history.flush()
+        _save(loop, checkpoints)
+        checkpoints.wait()
+
+
+def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> None:
+    """Restore the newest checkpoint, if there is one, and drop later measurements.
+
+    Args:
+        loop: before its first step.
+        checkpoints: of its folder.
+        progress: whether to report slow operations on the terminal.
+    """
+    is_shown = progress and processes.writes(loop.program.mesh)
+    with console.counting_seconds("reading the last checkpoint", is_shown=is_shown):
+        _restore_newest(loop, checkpoints)
+
+
+def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
+    def create() -> list[Core]:
+        return [lane.core if lane.create is None else lane.create() for lane in loop.lanes]
+
+    checkpoint = checkpoints.restore(Deferred(loop.cores(), create))
+    done = 0 if checkpoint is None else checkpoint[0]
+    if done > loop.num_steps:
+        raise ValueError(
+            f"num_steps = {loop.num_steps}, but the run in {checkpoints.folder} has already taken {done} steps; it "
+            "must be at least that"
+        )
+    loop.history.load(done, loop.num_steps - 1)
+    if checkpoint is not None:
+        loop.go_to(*checkpoint, checkpoints.notes(done).get("feed"))
+
+
+def _stack_states(*states: PyTree) -> PyTree:
+    """Return the states of the seeds as one, [S, ...]; large ones are deleted leaf by leaf, to make room for it."""
+    if not _is_small(states):
+        return jax.tree.map(_stack_and_delete, *states)
+    if (numbers := arrays.in_memory(states)) is None:
+        return _stack_on_device(*states)
+    return jax.tree.map(lambda *leaves: jax.device_put(np.stack(leaves)), *numbers)
+
+
+def _stack_and_delete(*leaves: Array) -> Array:
+    whole: Array = jax.block_until_ready(_stack_on_device(*leaves))
+    for leaf in leaves:
+        leaf.delete()
+    return whole
+
+
+@jax.jit  # one program for all leaves
+def _stack_on_device(*states: PyTree) -> PyTree:
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)
+
+
+def _final(loop: Loop, strategy: str | None) -> tuple[PyTree, Params]:
+    """Return the current state and parameters, of one run or of all seeds."""
+    states = [core.state for core in loop.cores()]
+    state = _stack_states(*states) if strategy == "loop" else states[0]
+    read = loop.program.algorithm.global_params
+    return state, read(state) if strategy is None else jax.vmap(read)(state)
+
+
+def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
+    state, params = _final(loop, strategy)
+    mesh = loop.program.mesh
+    # if no devices share a worker, each has held a whole set of parameters anyway
+    has_room = layouts.devices_per_worker(mesh) == 1 or stacked.num_bytes(params) <= GATHERED_BYTES
+    if processes.num_in(mesh) > 1 and has_room:  # so that they can be combined with local arrays
+        params = jax.tree.map(lambda leaf: jnp.asarray(devices.gather(leaf)), params)
+    return Result(
+        state=state,
+        params=params,
+        history=loop.history.read(),
+        num_steps=loop.done,
+        seconds=seconds,
+        compile_seconds=compile_seconds,
+        divergence=loop.divergence,
+        seed_strategy=strategy,
+        num_failures=sum(int(core.num_failures) for core in loop.cores()),
+    )

@@ -1,0 +1,150 @@
+"""The data of a run, which stay on the device or come as one batch for each step.
+
+If the iterator of the batches has `get_state` and `set_state`, as those of `data.batches` and grain do, a resumed run
+restores its position from the checkpoint. For other iterators it skips the batches that were already used. Of
+`data.batches`, only some rows may be needed: see `_reading`.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh
+
+from elastic_jax import devices, processes
+from elastic_jax._core import arguments, checksums, layouts
+from elastic_jax.base import PyTree
+from elastic_jax.data.feeding import Batches
+
+
+class Feed:
+    """Source of the data for the next step, which are in `data`."""
+
+    def __init__(self, data: Any, mesh: Mesh | None) -> None:
+        """Accept a tree of arrays, or an iterator or other iterable (such as a data loader) that yields such trees.
+
+        Raises:
+            TypeError, ValueError: a leaf is not an array of numbers, or an iterator is empty.
+        """
+        self._mesh = mesh
+        self.is_host_fed = is_host_fed(data)
+        self.batches: Iterator[PyTree] = iter(data) if self.is_host_fed else iter(())
+        self._num_given = 0
+        has_state = all(callable(getattr(self.batches, name, None)) for name in ("get_state", "set_state"))
+        self._stateful: Any = self.batches if has_state else None
+        self.has_rows = type(self.batches) is Batches
+        """True if single rows of any batch can be read."""
+        self._state_before: Any = None
+        """State of the iterator before it returned the batch in `data`."""
+        self.data: PyTree = None
+        self._shapes: PyTree = None
+        if self.is_host_fed:
+            self.proceed()
+        else:
+            data = arguments.arrays("data", data)
+            self.data = jax.tree.map(jnp.asarray, data) if mesh is None else devices.place_data(data, mesh)
+
+    def proceed(self, num_batches: int = 1) -> None:
+        """Skip `num_batches` - 1 batches, and start the transfer of the next one to the device.
+
+        Raises:
+            TypeError: that batch differs from the first one in structure, shapes or dtypes.
+            ValueError: there are no more batches.
+        """
+        for _ in range(num_batches):
+            if self._stateful is not None:
+                self._state_before = self._stateful.get_state()
+            try:
+                batch = next(self.batches)
+            except StopIteration:
+                raise ValueError(
+                    f"data ended after {self._num_given} batches; it must have one for each step"
+                ) from None
+            self._num_given += 1
+        name = f"data, batch {self._num_given - 1}"
+        # copy it at once: a loader may reuse the memory while the transfer or the step is running
+        batch = jax.tree.map(np.array, arguments.arrays(name, batch))
+        if self._shapes is None:
+            self._shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), batch)
+        arguments.like(name, batch, self._shapes, "batch 0")
+        if self._mesh is None:
+            self.data = jax.device_put(batch)
+        else:
+            place = devices.place_data if processes.num_in(self._mesh) == 1 else devices.place_own
+            self.data = place(batch, self._mesh)
+            if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
+                _check_shared_rows(name, self.data)
+
+    def rows(self, step: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
+        """Read `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""
+        batches: Batches = self._stateful
+        batches.rows(batches.get_state()["next_index"] - self._num_given + step, workers, out)
+
+    def pass_to(self, step: int) -> None:
+        """Move the iterator as if it had given the batches up to that of `step`; only if the feed `has_rows`."""
+        index = self._stateful.get_state()["next_index"] - self._num_given + step
+        self._state_before, self._num_given = {"next_index": index}, step + 1
+        self._stateful.set_state({"next_index": index + 1})
+
+    def state_at(self, num_steps: int) -> Any:
+        """Return the iterator state before the batch of step `num_steps`, which must be that in `data` or the next one.
+
+        The state is plain data for a checkpoint; None if the iterator has no state, or one that cannot be recorded.
+        """
+        if self._stateful is None or processes.num_in(self._mesh) > 1:  # each process has its own, but only one writes
+            return None
+        state = self._state_before if self._num_given > num_steps else self._stateful.get_state()
+        record = {"bytes": state.decode("latin-1")} if isinstance(state, bytes) else {"plain": state}
+        try:
+            return json.loads(json.dumps(record))
+        except (TypeError, ValueError):
+            return None
+
+    def go_to(self, num_steps: int, state: Any = None) -> None:
+        """Put the batch of step `num_steps` into `data`; call this before any batch but the first was requested.
+
+        Args:
+            num_steps: number of steps already taken.
+            state: from `state_at`; None if the checkpoint has none.
+        """
+        if self._stateful is not None and state is not None and self._restore_state(state):
+            self._num_given = num_steps
+            self.proceed()
+        elif isinstance(self._state_before, dict) and self._state_before.get("next_index") == num_steps:
+            self._num_given = num_steps + 1  # the caller has already moved the iterator to this batch
+        else:
+            self.proceed(num_steps)
+
+    def _restore_state(self, state: dict[str, Any]) -> bool:
+        try:
+            self._stateful.set_state(state["bytes"].encode("latin-1") if "bytes" in state else state["plain"])
+        except Exception:  # libraries raise different errors for the state of another pipeline
+            return False
+        return True
+
+
+def _check_shared_rows(name: str, batch: PyTree) -> None:
+    """Raise a `ValueError` if processes that share a worker have passed different rows for it."""
+    for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
+        if leaf.is_fully_addressable:
+            continue
+        # if one group has all devices, the leaf is not split, and each process knows only its own checksum
+        sums = [zlib.crc32(text.encode()) >> 1 for text in checksums.of_copies(leaf)]
+        if len(np.unique(processes.exchange(leaf.sharding.mesh, sums))) > 1:
+            raise ValueError(
+                f"{name}{jax.tree_util.keystr(path)} differs between processes that share a worker; each must pass all "
+                "rows of the workers in devices.own_workers(num_workers, mesh)"
+            )
+
+
+def is_host_fed(data: Any) -> bool:
+    """Return whether `data` come batch by batch: they are iterable, and neither an array nor a tree."""
+    if isinstance(data, Iterator):
+        return True
+    return hasattr(data, "__iter__") and not hasattr(data, "shape") and jax.tree_util.all_leaves([data])

@@ -1,0 +1,101 @@
+"""The lanes of a run before its first step, created where they belong."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from elastic_jax import devices
+from elastic_jax.base import Params, PyTree
+from elastic_jax.run import _program
+from elastic_jax.run._loop import Lane
+from elastic_jax.run._program import Core, Program, Shapes
+from elastic_jax.run._start import first_state
+
+
+def start_lane(
+    program: Program,
+    given: Shapes,
+    keys: Array,
+    init_keys: Array,
+    params: Params,
+    *,
+    axes: Any = None,
+    is_small: bool = False,
+    is_resumed: bool = False,
+) -> Lane:
+    """Return a lane before its first step.
+
+    One program creates it, once and where it belongs, since no device need have room for all of it.
+
+    Args:
+        program: of the lane.
+        given: shapes of the results of one of its steps.
+        keys: of its steps.
+        init_keys: of `init`.
+        params: what `init` gets; it is only read.
+        axes: the seed axes of `params`; None if all seeds start the same.
+        is_small: whether copying the state takes less time than compiling that program; it counts without a mesh.
+        is_resumed: if so, the core has only shapes and shardings, until `resume` reads it.
+    """
+    mesh = program.mesh
+    if mesh is None and is_small and not is_resumed:
+        state = _first_state(program, axes, keys, init_keys, jax.device_put(params))
+        return Lane(keys, *_program.start(program, given, state))
+    leaves, treedef = jax.tree.flatten(given)
+    first_core = _first_core(program, axes, treedef, tuple(leaves))
+    if mesh is None:
+        placed, buffers = None, _program.make(program.metrics, given.values)
+    else:
+        placed = devices.shardings(jax.eval_shape(first_core, *shapes_of((keys, init_keys, params))), mesh)
+        buffers = _zeros_on(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))
+        keys, init_keys = devices.replicate((keys, init_keys), mesh)
+
+    def create() -> Core:
+        core: Core = jax.jit(first_core, out_shardings=placed)(keys, init_keys, _placed(params, mesh))
+        return jax.block_until_ready(core)  # so that the parameters are released before the next lane gets them
+
+    if not is_resumed:
+        return Lane(keys, create(), buffers)
+    core = shapes_of(jax.eval_shape(first_core, *shapes_of((keys, init_keys, params))))
+    if placed is not None:
+        core = jax.tree.map(lambda leaf, sharding: leaf.update(sharding=sharding), core, placed)
+    return Lane(keys, core, buffers, create)
+
+
+def shapes_of(tree: PyTree) -> PyTree:
+    """Return the shapes and dtypes of the leaves, without the devices that they are on."""
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), tree)
+
+
+def _first_state(program: Program, axes: Any, keys: Array, init_keys: Array, params: Params) -> PyTree:
+    create = partial(first_state, program.algorithm)
+    return (jax.jit(jax.vmap(create, (0, 0, axes))) if program.is_batched else create)(keys, init_keys, params)
+
+
+@lru_cache(maxsize=32)
+def _first_core(program: Program, axes: Any, treedef: Any, given: tuple[Any, ...]) -> Callable[..., Core]:
+    """Return `first_core(keys, init_keys, params)`: the same object for all lanes, so that it is compiled once."""
+
+    def first_core(keys: Array, init_keys: Array, params: Params) -> Core:
+        state = _first_state(program, axes, keys, init_keys, params)
+        return _program.start(program, jax.tree.unflatten(treedef, given), state, is_owned=True)[0]
+
+    return first_core
+
+
+def _placed(params: Params, mesh: Mesh | None) -> Params:
+    """Return the parameters on the mesh; without a copy if they are there already, however they are split."""
+    meshes = (getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(params))
+    return params if mesh is None or all(each == mesh for each in meshes) else devices.place(params, mesh)
+
+
+def _zeros_on(mesh: Mesh, shapes: PyTree) -> PyTree:
+    everywhere = NamedSharding(mesh, PartitionSpec())
+    return jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=everywhere), shapes)

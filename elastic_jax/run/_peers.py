@@ -1,0 +1,46 @@
+"""Errors in runs of several processes: if one process fails, all end, with a message that says how to resume."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import jax
+from jax.sharding import Mesh
+
+from elastic_jax import processes
+from elastic_jax.run._results import Diverged, Interrupted
+
+NO_ANSWER = re.compile(r"gloo|nccl|barrier|coordination.service|connection (closed|reset)", re.IGNORECASE)
+"""Matches messages of JAX, XLA and orbax that mean that another process does not respond."""
+
+
+@contextmanager
+def together(mesh: Mesh | None, folder: Path | None) -> Iterator[None]:
+    """If an error occurs in this process, end it without waiting for the others, and make them end, too.
+
+    Divergence and interruption are noticed by all processes alike, and end the run in the normal way.
+
+    Raises:
+        processes.PeerLostError: in the remaining processes.
+    """
+    if processes.num_in(mesh) == 1:
+        yield
+        return
+    try:
+        yield
+    except (Diverged, Interrupted):
+        raise
+    except BaseException as error:
+        processes.abort_at_exit()
+        if not NO_ANSWER.search(str(error)):
+            raise
+        advice = "Nothing was saved, since there is no run_dir"
+        if folder is not None:
+            advice = f"Start all of them again with run_dir = {folder} to resume from the last checkpoint"
+        reason = str(error).partition("\n")[0][:200]
+        raise processes.PeerLostError(
+            f"process {jax.process_index()} is aborting, since another process has ended. {advice} ({reason})"
+        ) from error

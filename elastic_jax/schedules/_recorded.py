@@ -1,0 +1,180 @@
+"""Schedules as tables: recorded from another schedule or read from a log, and replayed bit for bit."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax import keys
+from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._core.arrays import native
+from elastic_jax._core.tracing import or_usual_keys
+from elastic_jax._io import csv_tables
+from elastic_jax.base import PyTree
+from elastic_jax.schedules._schedule import Round, Schedule
+
+COLUMNS = ("seconds", "worker")
+READ = "read"
+
+
+@or_usual_keys
+def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: float = 0.0) -> Round:
+    """Record the rounds of a schedule as a table: leaves [T, ...], NumPy arrays. This needs no parameters.
+
+    Args:
+        schedule: any schedule.
+        key: of the schedule.
+        num_rounds: T >= 1.
+        message_seconds: time that each gradient takes in addition to computing it.
+    """
+    arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
+    num_rounds = arguments.integer("num_rounds", num_rounds, low=1)
+    sizes = {"num_rounds": num_rounds, "num_awaited": schedule.num_awaited}
+    limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, limits.of_device)
+    seconds = arguments.real("message_seconds", message_seconds, low=0.0)
+
+    def advance(state: PyTree, t: Array) -> tuple[PyTree, Round]:
+        return schedule.next_round(jax.random.fold_in(key, t + 1), state, t, seconds)
+
+    def run(key: Array) -> Round:
+        start = schedule.init(jax.random.fold_in(key, 0), seconds)
+        return lax.scan(advance, start, jnp.arange(num_rounds, dtype=jnp.int32))[1]
+
+    return jax.tree.map(np.asarray, jax.jit(run)(keys.unrolled(key)))
+
+
+@descriptions.part(name="schedules.replay")
+def replay(table: Round, *, num_workers: int) -> Schedule:
+    """Replay a table as a schedule; after its last round all values are NaN.
+
+    Args:
+        table: of `record`, or of `from_csv`: leaves [T, ...].
+        num_workers: n.
+
+    Raises:
+        TypeError, ValueError: an unknown worker, a gradient at future parameters, or seconds < 0.
+    """
+    arguments.instance("table", table, Round, "e.g. schedules.record(schedule, key, 100)")
+    n = arguments.integer("num_workers", num_workers, low=1)
+    leaves: list[Any] = [native(np.asarray(leaf)) for leaf in table]
+    table = Round(*leaves)
+    staleness = np.arange(len(table.workers), dtype=np.int32)[:, None] - table.read_steps
+    _check(table, staleness, n)
+    num_slots = 0 if not staleness.any() else 1 + int(max(table.slots.max(), table.kept_slots.max()))
+    return Schedule(
+        init=_nothing,
+        next_round=partial(_next_recorded, table=table),
+        num_workers=n,
+        num_awaited=table.workers.shape[1],
+        num_slots=num_slots,
+        may_repeat=bool(table.repeats.any()),
+        state_bytes=0,
+        staleness_second_moment=float(staleness.max()) ** 2,
+    )
+
+
+def from_csv(path: str | os.PathLike[str], *, num_workers: int, num_awaited: int = 1) -> Schedule:
+    """Read a schedule from a log file that has a line for each gradient, in order of arrival.
+
+    Columns: `seconds` since the start; `worker` (0, 1, ...); and optionally `read`, the number of updates that had been
+    applied to the parameters at which the gradient was computed. Without `read`, a worker is assumed to read the
+    parameters when its previous gradient arrives, and after the update if that gradient completes one. Other columns
+    are ignored, and so are lines at the end that do not complete an update.
+
+    Args:
+        path: the file, with a line of headings.
+        num_workers: n.
+        num_awaited: K, the number of gradients in an update.
+
+    Raises:
+        FileNotFoundError: the file does not exist.
+        ValueError: a line is wrong (its number is given), e.g. a time is smaller than the one before, or a worker
+            unknown.
+    """
+    n = arguments.integer("num_workers", num_workers, low=1)
+    k = arguments.integer("num_awaited", num_awaited, low=1)
+    workers, reads, times = _read(path, n, k)
+    num_rounds = len(workers) // k
+    if not num_rounds:
+        raise ValueError(f"{path} has {len(workers)} lines; it must have at least num_awaited = {k}")
+    workers, reads, times = (values[: num_rounds * k].reshape(num_rounds, k) for values in (workers, reads, times))
+    elapsed = np.empty(num_rounds, np.float32)  # few and small arrays, since a log may be large
+    elapsed[0] = times[0, -1]
+    np.subtract(times[1:, -1], times[:-1, -1], out=elapsed[1:])
+    del times
+    repeats = np.zeros(workers.shape, np.int32)
+    if k > 1:
+        reads = np.take_along_axis(reads, np.argsort(workers, axis=1, kind="stable"), axis=1)
+        workers.sort(axis=1)
+        for place in range(1, k):
+            repeats[:, place] = (repeats[:, place - 1] + 1) * (workers[:, place] == workers[:, place - 1])
+    updates = np.arange(1, num_rounds + 1, dtype=np.int32)[:, None]
+    depth = int((updates - reads).max())  # x_s is stored in slot s mod depth
+    leaves: list[Any] = [workers, reads, reads % depth, updates % depth, updates, repeats, elapsed]
+    return replay(Round(*leaves), num_workers=n)
+
+
+def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> tuple[np.ndarray, ...]:
+    """Return the worker, the step that it has read, and the seconds of each line."""
+    table = csv_tables.Table(path, f"the columns {COLUMNS}")
+    seconds = csv_tables.Column(
+        ("seconds",),
+        low=0,
+        valid="a finite number >= 0",
+        aliases="(arrival[_ ]?)?time|elapsed",
+        units=csv_tables.SECONDS,
+    )
+    read = csv_tables.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
+    times, workers, *reads = table.read(table.find(seconds, csv_tables.workers(num_workers), read))
+    for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
+        problem = f"seconds = {times[row]:g} is less than {times[row - 1]:g} in the line before"
+        raise table.error(row, f"{problem}; times must not decrease")
+    if not reads:
+        return workers, _last_reads(workers, num_awaited), times
+    for row in np.flatnonzero(reads[0] > np.arange(len(times), dtype=np.int32) // num_awaited)[:1]:
+        raise table.error(row, f"read = {reads[0][row]}; it must be an integer in [0, {row // num_awaited}]")
+    return workers, reads[0], times
+
+
+def _last_reads(workers: np.ndarray, num_awaited: int) -> np.ndarray:
+    """Return the number of updates that each worker has read, if it reads when its previous gradient arrives."""
+    order = np.argsort(workers, kind="stable").astype(np.int32)
+    is_same = np.diff(workers[order]) == 0
+    reads = np.zeros(len(workers), np.int32)
+    reads[order[1:]] = (order[:-1] + 1) // num_awaited * is_same
+    return reads
+
+
+def _check(table: Round, staleness: np.ndarray, num_workers: int) -> None:
+    shape = table.workers.shape
+    if len(shape) != 2 or not table.workers.size or table.read_steps.shape != shape or len(table.elapsed) != shape[0]:
+        raise ValueError(f"table has workers {list(shape)}; it must be int32[T, K], as `record` makes it")
+    if table.workers.min() < 0 or table.workers.max() >= num_workers:
+        wrong = table.workers[(table.workers < 0) | (table.workers >= num_workers)][0]
+        raise ValueError(f"table has the worker {wrong}; it must be in [0, {num_workers - 1}]")
+    if staleness.min() < 0 or table.read_steps.min() < 0:
+        t, place = (int(index) for index in np.argwhere((staleness < 0) | (table.read_steps < 0))[0])
+        raise ValueError(
+            f"table has a gradient of update {t} at x_{table.read_steps[t, place]}; it must be one of x_0, ..., x_{t}"
+        )
+    if not np.all(np.isfinite(table.elapsed) & (table.elapsed >= 0)):
+        t = int(np.flatnonzero(~(np.isfinite(table.elapsed) & (table.elapsed >= 0)))[0])
+        raise ValueError(f"table has elapsed = {table.elapsed[t]} in round {t}; it must be >= 0")
+
+
+def _nothing(key: Array, message_seconds: float) -> tuple[()]:
+    del key, message_seconds
+    return ()
+
+
+def _next_recorded(
+    key: Array, state: tuple[()], t: Array, message_seconds: float, *, table: Round
+) -> tuple[Any, Round]:
+    del key, message_seconds
+    return state, jax.tree.map(lambda leaf: jnp.asarray(leaf).at[t].get(mode="fill"), table)

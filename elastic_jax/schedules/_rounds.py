@@ -1,0 +1,78 @@
+"""The parameters and gradients of a round."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+
+from elastic_jax import stacked
+from elastic_jax._core import layouts
+from elastic_jax.base import PyTree
+from elastic_jax.schedules._schedule import Round, Schedule
+
+
+def read(schedule: Schedule, found: Round, t: Array, params: PyTree, snapshots: PyTree) -> PyTree:
+    """Return the views v^i: x_t, or the stored parameters if a worker read earlier: [...] and [C, ...] -> [K, ...]."""
+    now = stacked.broadcast(params, schedule.num_awaited)
+    if not schedule.num_slots:
+        return now
+    return stacked.where_rows(found.read_steps == t, now, stacked.take_rows(snapshots, found.slots))
+
+
+def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params: PyTree, snapshots: PyTree) -> PyTree:
+    """Store x_t or x_{t+1} for workers that read after this round: [C, ...] -> [C, ...]."""
+    if not schedule.num_slots:
+        return snapshots
+    if (m := len(found.kept_slots)) > 2 * schedule.num_awaited:  # one for each worker who may read; most repeat a slot
+        slots, places = layouts.for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
+        last = jnp.full(schedule.num_slots, -1, jnp.int32).at[slots].max(places)
+        is_kept, is_new = last >= 0, found.next_reads[last] > t
+        # x_{t+1} first: it depends on the rows that were read, so that XLA need not keep a copy of them
+        return stacked.fill_rows(stacked.fill_rows(snapshots, is_kept & is_new, new_params), is_kept & ~is_new, params)
+
+    def put(place: Array, slots: PyTree) -> PyTree:
+        is_new = found.next_reads[place] > t
+        row = jax.tree.map(lambda new, old: jnp.where(is_new, new, old), new_params, params)
+        return stacked.put_row(slots, found.kept_slots[place], row)
+
+    return lax.fori_loop(0, m, put, snapshots)
+
+
+def gradients(
+    oracle: Any, key: Array, schedule: Schedule, found: Round, views: PyTree, data: PyTree
+) -> tuple[Array, PyTree]:
+    """Return losses [K] and gradients [K, ...] of a round; several gradients of one worker use different samples.
+
+    An oracle takes n gradients to be those of workers 0, ..., n - 1. If they may not be, it is called twice, with half
+    of them each; or, if halves do not divide over a mesh, once with each of them twice.
+    """
+    n, k = schedule.num_workers, schedule.num_awaited
+    keys = stacked.worker_keys(key, found.workers + n * found.repeats)
+    if k != n or not schedule.may_repeat:
+        return oracle(keys, views, data, found.workers)
+    if k // 2 % layouts.num_groups(layouts.mesh_of(views)):  # every device would compute all gradients of a half
+        twice = jax.tree.map(lambda leaf: jnp.repeat(leaf, 2, axis=0), (keys, views, found.workers))
+        return jax.tree.map(lambda leaf: leaf[::2], oracle(*twice[:2], data, twice[2]))
+    parts = []
+    for part in (slice(0, k // 2), slice(k // 2, k)):
+        rows = jax.tree.map(lambda leaf, part=part: leaf[part], views)
+        parts.append(oracle(keys[part], rows, data, found.workers[part]))
+    return jax.tree.map(lambda first, second: jnp.concatenate([first, second]), *parts)
+
+
+class Compensation(NamedTuple):
+    """Smaller steps for gradients computed far from x: α_k = min(C/‖x - v^k‖², α)."""
+
+    limit: float
+    """C > 0."""
+    step_size: float
+    """α > 0."""
+    is_adaptive: bool = True
+    """Always True: the step size of a gradient depends on computed values."""
+
+    def shares(self, distances_sq: Array) -> Array:
+        """Return α_k/α, float[K], given ‖x - v^k‖²."""
+        return self.limit / jnp.maximum(self.limit, self.step_size * distances_sq)

@@ -1,0 +1,266 @@
+"""Schedules of a server that waits for K gradients before each update.
+
+                    waits for the first         the others             workers that finish       read
+    k_sync          K workers                   are stopped            rest                      all read x_{t+1}
+    k_batch_sync    K gradients of any worker   are stopped            start again at x_t        all read x_{t+1}
+    k_batch_fresh   K gradients taken at x_t    continue, discarded    start again at x_t        when they finish
+    k_async         K workers                   continue               rest                      the K read x_{t+1}
+    k_batch_async   K gradients of any worker   continue               start again at once       x_t; the K-th x_{t+1}
+
+`k_async` and `k_sync` are the same for K = n, and `k_async` and `k_batch_async` for K = 1. In `k_batch_fresh` workers
+cannot be stopped: they finish gradients at an older x, which are then discarded.
+
+Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), section
+2; Tyurin, Richtárik, 2023, arXiv 2305.12387 (second hand), for `k_batch_fresh`, Rennala SGD.
+Departures: the source does not say which x the K-th worker of k_batch_async reads; here it is x_{t+1}, since its
+gradient completes the update.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+
+from elastic_jax import clocks
+from elastic_jax._core import arguments, descriptions
+from elastic_jax.base import Stacked
+from elastic_jax.clocks import Clock
+from elastic_jax.members import MemberModel, check_fits
+from elastic_jax.schedules._jobs import Jobs, begin, begin_one, begin_some, first_done, next_done, start, wait
+from elastic_jax.schedules._schedule import Round, Schedule
+
+
+class Waiting(NamedTuple):
+    """State of these schedules. Bytes: 12 * n."""
+
+    jobs: Jobs
+    read_steps: Stacked[Array]
+    """int32[n], steps. The step of the x at which each worker computes."""
+
+
+@descriptions.part(name="schedules.k_sync")
+def k_sync(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
+    """All workers start together; the first K to finish make the update, and the others are stopped.
+
+    Args:
+        num_workers: n >= 1.
+        num_awaited: K, in [1, n].
+        clock: of `clocks`; default exponential with mean 1 second.
+    """
+    return _waiting(num_workers, num_awaited, clock, rule="k_sync")
+
+
+@descriptions.part(name="schedules.k_batch_sync")
+def k_batch_sync(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
+    """All workers start together and keep computing at x_t until K gradients have arrived.
+
+    Args:
+        num_workers: n >= 1.
+        num_awaited: K >= 1.
+        clock: of `clocks`; default exponential with mean 1 second.
+    """
+    return _waiting(num_workers, num_awaited, clock, rule="k_batch_sync")
+
+
+@descriptions.part(name="schedules.k_batch_fresh")
+def k_batch_fresh(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
+    """The first K gradients taken at x_t; older ones are discarded on arrival, and their workers read x_t.
+
+    Args:
+        num_workers: n >= 1.
+        num_awaited: K >= 1.
+        clock: of `clocks`; default exponential with mean 1 second.
+    """
+    return _waiting(num_workers, num_awaited, clock, rule="k_batch_fresh")
+
+
+@descriptions.part(name="schedules.k_async")
+def k_async(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
+    """The first K workers to finish, which wait for each other; the others keep computing.
+
+    Args:
+        num_workers: n >= 1.
+        num_awaited: K, in [1, n].
+        clock: of `clocks`; default exponential with mean 1 second.
+    """
+    return _waiting(num_workers, num_awaited, clock, rule="k_async")
+
+
+@descriptions.part(name="schedules.k_batch_async")
+def k_batch_async(
+    num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None, members: MemberModel | None = None
+) -> Schedule:
+    """The first K gradients to arrive, from any workers; no worker waits.
+
+    Args:
+        num_workers: n >= 1.
+        num_awaited: K >= 1.
+        clock: of `clocks`; default exponential with mean 1 second.
+        members: which workers are present in each step, from `members`; default all, always. What a worker was
+            computing when it left is lost, and when it returns, it reads x_t.
+    """
+    schedule = _waiting(num_workers, num_awaited, clock, rule="k_batch_async")
+    n = schedule.num_workers
+    if members is None or (check_fits(members, num_workers=n) and not members.is_changing):
+        return schedule
+    next_round = partial(
+        _next_of_present, next_round=schedule.next_round, clock=clocks.check(clock, num_workers=n), members=members
+    )
+    return schedule._replace(
+        init=partial(_start_present, init=schedule.init, num_workers=n),
+        next_round=next_round,
+        num_slots=n,
+        state_bytes=schedule.state_bytes + n,
+        staleness_second_moment=None,
+    )
+
+
+def _waiting(num_workers: int, num_awaited: int, clock: Clock | None, *, rule: str) -> Schedule:
+    n = arguments.integer("num_workers", num_workers, low=1)
+    may_repeat, goes_on = "batch" in rule, rule.endswith("_async")
+    max_awaited = None if may_repeat else n
+    k = arguments.integer("num_awaited", num_awaited, low=1, high=max_awaited)
+    clock = clocks.check(clock, num_workers=n)
+    if rule == "k_batch_fresh":
+        next_round = partial(_fresh, clock=clock, num_awaited=k)
+    else:
+        next_round = partial(_repeating if may_repeat else _resting, clock=clock, num_awaited=k, goes_on=goes_on)
+    return Schedule(
+        init=partial(_start, clock=clock, num_workers=n),
+        next_round=next_round,
+        num_workers=n,
+        num_awaited=k,
+        num_slots=n if goes_on and not (rule == "k_async" and k == n) else 0,
+        may_repeat=may_repeat and k > 1,
+        state_bytes=12 * n,
+        staleness_second_moment=clock.staleness_second_moment(n, num_awaited=k, rule=rule),
+    )
+
+
+def _start(key: Array, message_seconds: float, *, clock: Clock, num_workers: int) -> Waiting:
+    jobs = start(key, clock, num_workers, message_seconds=message_seconds)
+    return Waiting(jobs, jnp.zeros(num_workers, jnp.int32))
+
+
+def _resting(
+    key: Array, state: Waiting, t: Array, message_seconds: float, *, clock: Clock, num_awaited: int, goes_on: bool
+) -> tuple[Waiting, Round]:
+    """Take the K workers that finish first. They start again, and so do the others if they are stopped."""
+    first, elapsed = first_done(state.jobs.remaining_times, num_awaited)
+    workers = jnp.sort(first) if num_awaited > 1 else first
+    read_steps = state.read_steps[workers]
+
+    jobs = wait(state.jobs, elapsed)
+    if goes_on:
+        jobs = begin_some(key, jobs, clock, workers, message_seconds=message_seconds)
+        new_state = Waiting(jobs, state.read_steps.at[workers].set(t + 1))
+    else:
+        all_workers = jnp.ones(state.read_steps.shape, bool)
+        jobs = begin(key, jobs, clock, all_workers, message_seconds=message_seconds)
+        new_state = Waiting(jobs, jnp.full_like(state.read_steps, t + 1))
+    next_reads = jnp.full(num_awaited, t + 1, jnp.int32)
+    repeats = jnp.zeros(num_awaited, jnp.int32)
+    return new_state, Round(workers, read_steps, workers, workers, next_reads, repeats, elapsed)
+
+
+def _repeating(
+    key: Array, state: Waiting, t: Array, message_seconds: float, *, clock: Clock, num_awaited: int, goes_on: bool
+) -> tuple[Waiting, Round]:
+    """Take the next gradient K times; its worker starts again at once. If others are stopped, all restart after it."""
+    last = num_awaited - 1
+
+    def arrive(carry: tuple[Waiting, Array], place: Array) -> tuple[tuple[Waiting, Array], tuple[Array, Array]]:
+        (jobs, reads), before = carry
+        worker, seconds = next_done(jobs)
+        read_step = reads[worker]
+        own = jax.random.fold_in(key, place)
+        jobs = begin_one(own, wait(jobs, seconds), clock, worker, message_seconds=message_seconds)
+        # only the K-th worker reads the result of the update; the others start again before it
+        reads = reads.at[worker].set(t + (place == last).astype(jnp.int32))
+        return (Waiting(jobs, reads), before + seconds), (worker, read_step)
+
+    start = (state, jnp.zeros((), jnp.float32))
+    (new_state, elapsed), (arrived, read_steps) = lax.scan(arrive, start, jnp.arange(num_awaited, dtype=jnp.int32))
+    next_reads = jnp.full(num_awaited, t, jnp.int32).at[last].add(1)
+    if not goes_on:
+        all_workers = jnp.ones(state.read_steps.shape, bool)
+        own = jax.random.fold_in(key, num_awaited)
+        # the last worker has already started again; undo this, so that no recorded time is skipped
+        jobs = new_state.jobs._replace(numbers=new_state.jobs.numbers.at[arrived[last]].add(-1))
+        jobs = begin(own, jobs, clock, all_workers, message_seconds=message_seconds)
+        new_state = Waiting(jobs, jnp.full_like(state.read_steps, t + 1))
+    return new_state, by_worker(arrived, read_steps, arrived, next_reads, elapsed)
+
+
+def _fresh(
+    key: Array, state: Waiting, t: Array, message_seconds: float, *, clock: Clock, num_awaited: int
+) -> tuple[Waiting, Round]:
+    """Take the next gradient until K have arrived that were begun at x_t; older ones are discarded."""
+
+    def arrive(carry: tuple[Waiting, Array, Array, Array, Array]) -> tuple[Waiting, Array, Array, Array, Array]:
+        (jobs, reads), before, arrived, count, number = carry
+        worker, seconds = next_done(jobs)
+        is_fresh = reads[worker] == t
+        # a discarded gradient takes its time, too, and its worker starts again
+        arrived = jnp.where(is_fresh, arrived.at[count].set(worker), arrived)
+        count = count + is_fresh.astype(jnp.int32)
+        own = jax.random.fold_in(key, number)
+        jobs = begin_one(own, wait(jobs, seconds), clock, worker, message_seconds=message_seconds)
+        reads = reads.at[worker].set(t + (count == num_awaited).astype(jnp.int32))
+        return Waiting(jobs, reads), before + seconds, arrived, count, number + 1
+
+    start = (state, jnp.zeros((), jnp.float32), jnp.zeros(num_awaited, jnp.int32), jnp.int32(0), jnp.int32(0))
+    new_state, elapsed, arrived, *_ = lax.while_loop(lambda carry: carry[3] < num_awaited, arrive, start)
+    now = jnp.full(num_awaited, t, jnp.int32)
+    return new_state, by_worker(arrived, now, arrived, now, elapsed)
+
+
+class Present(NamedTuple):
+    """State of `k_batch_async` if workers leave and return. Bytes: 13 * n."""
+
+    waiting: Waiting
+    """The jobs; absent workers never finish theirs."""
+    is_present: Stacked[Array]
+    """bool[n]."""
+
+
+def _start_present(key: Array, message_seconds: float, *, init: Any, num_workers: int) -> Present:
+    return Present(init(key, message_seconds), jnp.ones(num_workers, bool))
+
+
+def _next_of_present(
+    key: Array, state: Present, t: Array, message_seconds: float, *, next_round: Any, clock: Clock, members: MemberModel
+) -> tuple[Present, Round]:
+    """Draw who is present; discard the jobs of those who left, and let those who return begin one at x_t."""
+    (jobs, read_steps), was_present = state
+    is_present = members.draw(key, t, was_present)
+    returns, n = is_present & ~was_present, is_present.shape[0]
+    jobs = begin(jax.random.fold_in(key, _RETURN), jobs, clock, returns, message_seconds=message_seconds)
+    jobs = jobs._replace(remaining_times=jnp.where(is_present, jobs.remaining_times, jnp.inf))
+    waiting, done = next_round(key, Waiting(jobs, jnp.where(returns, t, read_steps)), t, message_seconds)
+
+    # where no worker returns, the slot of the first gradient takes x_t, which is then replaced
+    slots = jnp.where(returns, jnp.arange(n, dtype=jnp.int32), done.kept_slots[0])
+    kept_slots, next_reads = jnp.append(slots, done.kept_slots), jnp.append(jnp.full(n, t), done.next_reads)
+    return Present(waiting, is_present), done._replace(kept_slots=kept_slots, next_reads=next_reads)
+
+
+_RETURN = 0x726574
+"""Folded into the key of a round, to draw the times of workers that return."""
+
+
+def by_worker(workers: Array, read_steps: Array, slots: Array, next_reads: Array, elapsed: Array) -> Round:
+    """Return a round from gradients int32[K] in order of arrival, sorted by worker."""
+    if workers.shape[0] == 1:
+        return Round(workers, read_steps, slots, slots, next_reads, jnp.zeros(1, jnp.int32), elapsed)
+    order = jnp.argsort(workers, stable=True)
+    arrived = workers[order]
+    # sorted by worker, so the position minus that of the worker's first gradient counts its earlier ones
+    places = jnp.arange(arrived.shape[0], dtype=jnp.int32)
+    firsts = jnp.searchsorted(arrived, arrived, side="left").astype(jnp.int32)
+    slots = slots[order]
+    return Round(arrived, read_steps[order], slots, slots, next_reads[order], places - firsts, elapsed)
