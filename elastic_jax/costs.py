@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from elastic_jax._engine.jaxprs import jaxprs_in_params
 
 UTILISATION = 0.3
 """Assumed fraction of the peak rate that matrix products reach."""

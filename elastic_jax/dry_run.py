@@ -123,7 +123,7 @@ class Recorder:
         def function(consts: Sequence[Any], *args: Any) -> Any:  # constants as arguments are not copied into the text
             return jax_internals.eval_jaxpr(program.jaxpr, consts, *args)
 
-        shapes = [jax.ShapeDtypeStruct(variable.aval.shape, variable.aval.dtype) for variable in program.jaxpr.invars]
+        shapes = [jax.ShapeDtypeStruct(each.shape, each.dtype) for each in program.in_avals]
         jax.jit(function).trace(program.consts, *shapes).lower(lowering_platforms=(self.accelerator.platform,))
         self._lowered.add(kind)
 
@@ -137,7 +137,7 @@ class Recorder:
         has_keys = any(jnp.issubdtype(aval.dtype, jax.dtypes.prng_key) for aval in program.out_avals)
         if has_keys or max(cost.flops + cost.flops_bfloat16, cost.num_bytes) <= CHEAP:
             return None if costs.of(program).is_complete else run()  # its loops may be longer in the next call
-        self.lower((name, cost, *(variable.aval for variable in program.jaxpr.invars)), lambda: program)
+        self.lower((name, cost, *program.in_avals), lambda: program)
         given = sum(array.nbytes for array in (*program.consts, *args) if hasattr(array, "nbytes"))
         meshes = [arg.sharding.mesh for arg in args if isinstance(getattr(arg, "sharding", None), NamedSharding)]
         if meshes:

@@ -1,19 +1,14 @@
-"""Random keys from which a CPU draws the same numbers as from JAX's, bit for bit, but several times as fast.
-
-JAX's generator is Threefry-2x32 (Salmon, Moraes, Dror, Shaw, Parallel Random Numbers: As Easy as 1, 2, 3, SC 2011).
-On a CPU JAX runs its twenty rounds as a loop, which the compiler neither fuses nor vectorises. So small draws cost tens
-of microseconds, and so does folding data into many keys. Here the rounds are unrolled, as JAX itself does on
-accelerators, so that a draw is one fused kernel.
-"""
+"""Random keys from which a CPU draws the same numbers as from JAX's, bit for bit, but several times as fast."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import jax
 from jax import Array
 
 from elastic_jax import _engine
 from elastic_jax._core import tracing
-from elastic_jax._engine.threefry import UNROLLED, UNROLLED_FOR_INIT
 
 
 def unrolled(key: Array, *, for_init: bool = False) -> Array:
@@ -31,6 +26,14 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
     """
     is_counted = jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]  # configuration has it at run time
     is_wanted = _engine.is_on() and jax.default_backend() == "cpu" and not tracing.usual_keys.value
-    if is_wanted and is_counted and jax.random.key_impl(key) == "threefry2x32":
-        return jax.random.wrap_key_data(jax.random.key_data(key), impl=UNROLLED_FOR_INIT if for_init else UNROLLED)
+    if is_wanted and is_counted and jax.random.key_impl(key) == "threefry2x32" and _engine.is_available("fast keys"):
+        generator = _engine.threefry.UNROLLED_FOR_INIT if for_init else _engine.threefry.UNROLLED
+        return jax.random.wrap_key_data(jax.random.key_data(key), impl=generator)
     return key
+
+
+def __getattr__(name: str) -> Any:
+    """Return a constant of the generator, which is defined when it is first needed."""
+    if name in ("DTYPES", "KEY_PARITY", "ROTATIONS", "UNROLLED", "UNROLLED_FOR_INIT"):
+        return getattr(_engine.threefry, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -23,9 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import base, stacked, topologies
+from elastic_jax import _engine, base, stacked, topologies
 from elastic_jax._core import arguments, descriptions, limits, products, sparse_matrices
-from elastic_jax._engine import shuffles
 from elastic_jax.base import PyTree
 
 # The type of mixings, and the checks of their matrices.
@@ -608,7 +607,7 @@ def draw_participants(key: Array, *, num_workers: int, num_sampled: int) -> Arra
     """
     if num_sampled == num_workers:  # so that the traced program shows that nothing is random
         return jnp.arange(num_workers, dtype=jnp.int32)
-    return jnp.sort(shuffles.first(key, num_workers, num_sampled))
+    return jnp.sort(_engine.shuffles.first(key, num_workers, num_sampled))
 
 
 def _mix_sample(key: Array, num_mixings: Array, rows: PyTree, *, draw: Any, num_sampled: int) -> PyTree:

@@ -19,9 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import base, stacked
+from elastic_jax import _engine, base, stacked
 from elastic_jax._core import arguments, descriptions, limits
-from elastic_jax._engine import kernels
 from elastic_jax.compressors import split
 from elastic_jax.compressors.entrywise import largest as largest_entries
 from elastic_jax.compressors.entrywise import num_kept
@@ -199,8 +198,10 @@ MOST_AGES = (1 << 16) - 2
 def _drawn(draw: Callable[[Array, Array], Array], key: Array, writes: PyTree) -> PyTree:
     """Return `draw(leaf, key)` for each leaf, with a key of its own."""
     leaves, treedef = jax.tree.flatten(writes)
-    key_of = kernels.leaf_keys(key, len(leaves))
-    return jax.tree.unflatten(treedef, kernels.map_leaves(lambda place, leaf: draw(leaf, key_of(place)), leaves))
+    key_of = _engine.kernels.leaf_keys(key, len(leaves))
+    return jax.tree.unflatten(
+        treedef, _engine.kernels.map_leaves(lambda place, leaf: draw(leaf, key_of(place)), leaves)
+    )
 
 
 def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:

@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax._engine.jax_internals import JaxprEqn, Literal
+from elastic_jax._engine import jaxprs
+from elastic_jax._engine.jax_internals import JaxprEqn
 from elastic_jax._engine.jaxprs import bind, called_program, parts_of_scan
 from proofs_check import traced
 
@@ -27,25 +28,18 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
         rule: it gets a while loop as one operation.
         enters_loops: False if it is to get scans and branches as one operation, too.
     """
-    program = closed.jaxpr
-    known = dict(zip([*program.constvars, *program.invars], [*closed.consts, *arguments], strict=True))
 
-    def read(atoms: Sequence[Any]) -> list[Any]:
-        return [atom.val if isinstance(atom, Literal) else known[atom] for atom in atoms]
-
-    for equation in program.eqns:
-        name, operands = equation.primitive.name, read(equation.invars)
+    def of_equation(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
         if (inner := called_program(equation)) is not None:
-            results: Sequence[Any] = run(inner, operands, rule, enters_loops=enters_loops)
-        elif enters_loops and name == "scan":
-            results = _scan(equation, operands, rule)
-        elif enters_loops and name == "cond":
+            return run(inner, operands, rule, enters_loops=enters_loops)
+        if enters_loops and equation.primitive.name == "scan":
+            return _scan(equation, operands, rule)
+        if enters_loops and equation.primitive.name == "cond":
             branches = [partial(run, branch, rule=rule) for branch in equation.params["branches"]]
-            results = lax.switch(operands[0], branches, operands[1:])
-        else:
-            results = rule(equation, operands)
-        known.update(zip(equation.outvars, results, strict=True))
-    return read(program.outvars)
+            return list(lax.switch(operands[0], branches, operands[1:]))
+        return rule(equation, operands)
+
+    return jaxprs.walk(closed, arguments, of_equation)
 
 
 def _scan(equation: JaxprEqn, operands: list[Any], rule: Rule) -> list[Any]:

@@ -7,14 +7,15 @@ known here gets the worst level, so a fact can be missed, but not invented.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._engine.jax_internals import JaxprEqn, Literal
+from elastic_jax._engine import jaxprs
+from elastic_jax._engine.jax_internals import JaxprEqn
 from elastic_jax._engine.jaxprs import called_program, parts_of_scan
 
 ANY = 3
@@ -129,17 +130,11 @@ def _sign_of_constant(value: Any) -> int:
 
 def walk(closed: Any, inputs: Sequence[Levels], reading: Reading, seen: dict[Any, int]) -> list[Levels]:
     """Return the levels of the results of a closed jaxpr; `seen` receives the largest level of every variable."""
-    program = closed.jaxpr
-    known = dict(zip(program.constvars, map(reading.of_constant, closed.consts), strict=True))
-    known.update(zip(program.invars, inputs, strict=True))
-
-    def read(atoms: Sequence[Any]) -> list[Levels]:
-        return [reading.of_constant(atom.val) if isinstance(atom, Literal) else known[atom] for atom in atoms]
-
-    for equation in program.eqns:
-        known.update(zip(equation.outvars, _results(equation, read(equation.invars), reading, seen), strict=True))
+    known: dict[Any, Levels] = {}
+    rule = partial(_results, reading=reading, seen=seen)
+    results = jaxprs.walk(closed, inputs, rule, constant=reading.of_constant, known=known)
     seen.update({variable: max(_top(level), seen.get(variable, 0)) for variable, level in known.items()})
-    return read(program.outvars)
+    return results
 
 
 def _results(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]) -> Sequence[Levels]:

@@ -15,8 +15,8 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core import arguments, products
-from elastic_jax._engine import constant_propagation
 
 PyTree: TypeAlias = Any
 LABEL = 0x6F70
@@ -129,11 +129,11 @@ def _fixed(optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[t
     update = jax.make_jaxpr(partial(update_optimizer, optimizer))(params, state, params, loss)
     unknown, are_named = [None] * len(kinds), _are_named_hyperparams(state)
     # users may overwrite named hyper-parameters between steps, so a rate of 0 there does not freeze anything
-    first = constant_propagation.of_results(init, unknown)
+    first = _engine.constant_propagation.of_results(init, unknown)
     values = [None if is_named else value for is_named, value in zip(are_named, first, strict=True)]
     while True:  # every pass but the last one forgets a value
-        results = constant_propagation.of_results(update, [*unknown, *values, *unknown, None])
-        earlier, values = values, list(map(constant_propagation.common, values, results[len(kinds) :]))
+        results = _engine.constant_propagation.of_results(update, [*unknown, *values, *unknown, None])
+        earlier, values = values, list(map(_engine.constant_propagation.common, values, results[len(kinds) :]))
         if values == earlier:
             break
     of_state = zip(are_named, values, jax.tree.leaves(state), strict=True)

@@ -1,35 +1,27 @@
-"""The switch of the engine: of everything that only makes a run faster than `run/_reference.py`.
+"""The engine: all that reads or rewrites traced programs, sets options of XLA, or touches the internals of JAX.
 
-Each trick asks `is_on` while it is traced. JAX keeps the programs of the two settings apart.
+Its tricks only make a run faster than `run/_reference.py`, and each asks `is_on`. `constant_propagation` and
+`forward_pass` decide results: they are always on, and raise an error if they do not work. Write `_engine.kernels`, so
+that a module is imported when it is first needed.
 """
 
-from __future__ import annotations
+from typing import TYPE_CHECKING
 
-import os
-from contextlib import AbstractContextManager
-from typing import Any
+from elastic_jax._core import registry
+from elastic_jax._engine.switch import is_available as is_available
+from elastic_jax._engine.switch import is_on as is_on
+from elastic_jax._engine.switch import switched as switched
 
-import jax
+if TYPE_CHECKING:
+    from elastic_jax._engine import constant_propagation as constant_propagation
+    from elastic_jax._engine import convolutions as convolutions
+    from elastic_jax._engine import forward_pass as forward_pass
+    from elastic_jax._engine import jaxprs as jaxprs
+    from elastic_jax._engine import kernels as kernels
+    from elastic_jax._engine import lanes as lanes
+    from elastic_jax._engine import linearity as linearity
+    from elastic_jax._engine import rows_read as rows_read
+    from elastic_jax._engine import shuffles as shuffles
+    from elastic_jax._engine import threefry as threefry
 
-VARIABLE = "ELASTIC_JAX_ENGINE"
-_VALUES = dict.fromkeys(("", "1", "on", "true", "yes"), True) | dict.fromkeys(("0", "off", "false", "no"), False)
-_chosen: Any = jax.make_user_context(None)
-
-
-def is_on() -> bool:
-    """Return whether tricks are used: as the innermost `switched` says, or else the environment variable."""
-    return _by_default() if _chosen.value is None else bool(_chosen.value)
-
-
-def switched(is_wanted: bool | None) -> AbstractContextManager[None]:
-    """Return a context in which the engine is on or off in this thread; None leaves it as it is."""
-    is_wanted = is_on() if is_wanted is None else is_wanted
-    context: AbstractContextManager[None] = _chosen(None if is_wanted and _by_default() else is_wanted)
-    return context
-
-
-def _by_default() -> bool:
-    text = os.environ.get(VARIABLE, "")
-    if (value := _VALUES.get(text.strip().lower())) is None:
-        raise ValueError(f"{VARIABLE} = {text!r} cannot be read; it must be 0 or 1")
-    return value
+registry.import_on_demand(__name__)

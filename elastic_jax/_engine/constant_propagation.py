@@ -6,6 +6,7 @@ Trying a program on some inputs would not show this: an optimiser with a warm-up
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
@@ -13,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer, jaxprs_in_params
+from elastic_jax._engine.jax_internals import JaxprEqn, Tracer
+from elastic_jax._engine.jaxprs import jaxprs_in_params, walk
 
 Value: TypeAlias = float | None
 """The number in all entries of an array; None if they are unknown, or differ."""
@@ -26,8 +28,31 @@ _OF_NUMBERS: dict[str, Any] = {"max": max, "min": min, "neg": float.__neg__}
 
 
 def of_results(program: Any, inputs: Sequence[Value]) -> list[Value]:
-    """Return what is known of the results of `program`, from `jax.make_jaxpr`, given what is known of its inputs."""
-    return _of_program(program.jaxpr, inputs, [_of_array(each) for each in program.consts])
+    """Return what is known of the results of `program`, from `jax.make_jaxpr`, given what is known of its inputs.
+
+    Raises:
+        NotImplementedError: the installed JAX writes its programs in a way that this file does not know.
+    """
+    _check_itself()
+    return _of_program(program, inputs)
+
+
+@functools.cache
+def _check_itself() -> None:
+    """Try the ways in which optax freezes a leaf: an unknown operation would unfreeze it without an error."""
+
+    def frozen(x: jax.Array) -> tuple[jax.Array, ...]:
+        zeros = jax.jit(jnp.zeros_like)(x)
+        chosen = jax.lax.cond(x[0] > 0, lambda: zeros, lambda: jnp.where(x > 0, zeros, -zeros))
+        return (x * chosen + zeros / x).astype(jnp.bfloat16), x
+
+    with jax.disable_jit(False):
+        program = jax.make_jaxpr(frozen)(jax.ShapeDtypeStruct((2,), jnp.float32))
+    if _of_program(program, [None]) != [0.0, None]:
+        raise NotImplementedError(
+            f"with JAX {jax.__version__}, elastic_jax cannot tell which leaves an optimiser freezes; install an "
+            "earlier version of JAX, or a later one of elastic_jax"
+        )
 
 
 def common(*values: Value) -> Value:
@@ -35,15 +60,8 @@ def common(*values: Value) -> Value:
     return values[0] if len(set(values)) == 1 else None
 
 
-def _of_program(program: Jaxpr, inputs: Sequence[Value], captured: Sequence[Value] = ()) -> list[Value]:
-    known = dict(zip(program.invars, inputs, strict=True)) | dict(zip(program.constvars, captured, strict=False))
-
-    def read(variables: Sequence[Any]) -> list[Value]:
-        return [_of_array(each.val) if isinstance(each, Literal) else known.get(each) for each in variables]
-
-    for equation in program.eqns:
-        known.update(zip(equation.outvars, _of_equation(equation, read(equation.invars)), strict=True))
-    return read(program.outvars)
+def _of_program(program: Any, inputs: Sequence[Value]) -> list[Value]:
+    return walk(program, inputs, _of_equation, constant=_of_array)
 
 
 def _of_equation(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
@@ -75,7 +93,7 @@ def _of_operation(name: str, settings: dict[str, Any], operands: list[Value]) ->
 
 
 def _of_array(array: Any) -> Value:
-    if isinstance(array, Tracer) or not getattr(array, "is_fully_addressable", True):
+    if array is None or isinstance(array, Tracer) or not getattr(array, "is_fully_addressable", True):
         return None
     if isinstance(array, jax.Array) and jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
         return None

@@ -39,17 +39,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import _engine
-from elastic_jax._engine.jax_internals import (
-    ClosedJaxpr,
-    Jaxpr,
-    JaxprEqn,
-    conv_general_dilated_p,
-    eval_jaxpr,
-    jaxprs_in_params,
-)
-from elastic_jax._engine.jaxprs import equations
+from elastic_jax._engine import switch
+from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, eval_jaxpr
+from elastic_jax._engine.jaxprs import count, equations, jaxprs_in_params
 
+CONVOLUTION = "conv_general_dilated"
 MAX_PARTS = 64
 """Convolutions with more groups are not split, since each part adds about 0.04 s of compile time."""
 
@@ -109,10 +103,10 @@ def count_equations(function: Callable[..., Any], *args: Any) -> int:
 
 
 def _call_canonical(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if jax.default_backend() != "cpu" or not _engine.is_on():
+    if jax.default_backend() != "cpu" or not switch.is_on():
         return function(*args, **kwargs)
     closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args, **kwargs)
-    if not _convolves(closed.jaxpr):
+    if not _convolves(closed.jaxpr) or not switch.is_available("fast convolutions"):
         return function(*args, **kwargs)
     # jnp.asarray keeps the weak type of a Python scalar, with which the jaxpr was traced
     inputs = [jnp.asarray(leaf) for leaf in jax.tree.leaves((args, kwargs))]
@@ -121,7 +115,7 @@ def _call_canonical(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
 
 
 def _convolves(jaxpr: Jaxpr) -> bool:
-    return any(equation.primitive is conv_general_dilated_p for equation in equations(jaxpr))
+    return count(jaxpr, CONVOLUTION) > 0
 
 
 def _rewrite(value: Any) -> Any:
@@ -137,7 +131,7 @@ def _rewrite(value: Any) -> Any:
 
 
 def _rewrite_equation(equation: JaxprEqn) -> JaxprEqn:
-    if equation.primitive is conv_general_dilated_p:
+    if equation.primitive.name == CONVOLUTION:
         kernel: Any = equation.invars[1].aval
         # A sharding of the result refers to the old order, so a convolution with a sharded result is not rewritten.
         # Gradients inside a shard_map have one that shards nothing.

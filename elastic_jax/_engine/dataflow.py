@@ -6,11 +6,12 @@ A set of arguments is an integer, with one bit for each.
 from __future__ import annotations
 
 import operator
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from functools import reduce
 from typing import NamedTuple
 
-from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
+from elastic_jax._engine.jaxprs import jaxprs_in_params, walk
 
 
 class Operation(NamedTuple):
@@ -24,25 +25,27 @@ class Operation(NamedTuple):
     """The sources of each operand."""
 
 
-def operations(program: Jaxpr, arguments: Sequence[int]) -> Generator[Operation, None, list[int]]:
-    """Yield the operations in the order in which they were traced, also nested ones; return the sources of the results.
+def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
+    """Return the operations in the order in which they were traced, also nested ones.
 
     Args:
         program: traced.
         arguments: the sources of each of its arguments.
     """
-    known = dict(zip(program.invars, arguments, strict=True))
-    for equation in program.eqns:
-        operands = [known.get(each, 0) if isinstance(each, Var) else 0 for each in equation.invars]
+    found: list[Operation] = []
+
+    def rule(equation: JaxprEqn, operands: list[int]) -> list[int]:
         sources, parts = reduce(operator.or_, operands, 0), _parts(equation)
-        yield Operation(equation, sources, bool(parts), operands)
+        found.append(Operation(equation, sources, bool(parts), operands))
         results = [sources] * len(equation.outvars)
         for part in parts:
-            returned = yield from operations(part, operands[len(operands) - len(part.invars) :])
+            returned = walk(part, operands[len(operands) - len(part.invars) :], rule, constant=lambda _: 0)
             if equation.primitive.name not in ("scan", "cond"):  # these also depend on earlier rounds, or the choice
                 results = returned
-        known.update(zip(equation.outvars, results, strict=True))
-    return [known.get(each, 0) if isinstance(each, Var) else 0 for each in program.outvars]
+        return results
+
+    walk(program, arguments, rule, constant=lambda _: 0)
+    return found
 
 
 def _parts(equation: JaxprEqn) -> list[Jaxpr]:

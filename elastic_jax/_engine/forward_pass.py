@@ -6,14 +6,17 @@ program has the order of the forward pass.
 
 from __future__ import annotations
 
+import functools
+import operator
 import re
 import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 
-from elastic_jax._engine import dataflow, jaxprs
+from elastic_jax._engine import dataflow, jaxprs, switch
 from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
 from elastic_jax.base import Params, PyTree
 
@@ -47,20 +50,38 @@ class Pass(NamedTuple):
 
     def operations(self) -> list[dataflow.Operation]:
         """Return all operations, with the arguments that they depend on."""
-        return list(dataflow.operations(self.program, [1 << place for place in range(len(self.program.invars))]))
+        return dataflow.operations(self.program, [1 << place for place in range(len(self.program.invars))])
 
 
-def trace(loss: Callable[..., Any], params: Params, batch: PyTree, *, takes_key: bool = False) -> Pass | None:
-    """Trace a loss on shapes; None if that fails, which the first step then reports with its real arguments."""
+def trace(
+    loss: Callable[..., Any], params: Params, batch: PyTree, *, takes_key: bool = False, is_needed: bool = False
+) -> Pass | None:
+    """Trace a loss on shapes; None if that fails, which the first step then reports with its real arguments.
+
+    If the installed JAX cannot remove unused results, it is None, too; but a `NotImplementedError` if it `is_needed`.
+    """
+    if not is_needed and not switch.is_available("checks of the loss"):
+        return None
     key = [jax.eval_shape(jax.random.key, 0)] if takes_key else []
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (params, batch, *key))
     try:
         with jax.disable_jit(False):
             whole, result = jax.make_jaxpr(loss, return_shape=True)(*shapes)
-            program = jaxprs.without_dead_code(whole).jaxpr
     except Exception:
         return None
+    program = jaxprs.without_dead_code(whole).jaxpr
     return Pass(program, len(jax.tree.leaves(params)), len(jax.tree.leaves(batch)), result)
+
+
+@functools.cache
+def check_ranks() -> None:
+    """Raise a `NotImplementedError` unless `ranks` looks into a call; else layers would change their order silently."""
+    matrix = jax.ShapeDtypeStruct((2, 2), "float32")
+    traced = trace(jax.jit(lambda own, x: (x @ own[1] @ own[0]).sum()), [matrix] * 2, matrix, is_needed=True)
+    if traced is None or not operator.gt(*ranks(traced)):
+        raise NotImplementedError(
+            f"with JAX {jax.__version__}, elastic_jax cannot find the order of a model's layers; give leaf_order="
+        )
 
 
 def ranks(traced: Pass) -> tuple[int, ...]:
@@ -87,6 +108,17 @@ def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
         and not each.operands[1] & ~traced.data
         for each in traced.operations()
     )
+
+
+def resolution(traced: Pass) -> float:
+    """Return the relative rounding error of the coarsest scalar that the loss computes, such as a sum over examples."""
+    types = [
+        getattr(result.aval, "dtype", bool)
+        for equation, sources, *_ in traced.operations()
+        for result in equation.outvars
+        if sources & traced.data and getattr(result.aval, "shape", None) == ()
+    ]
+    return max((float(jnp.finfo(each).eps) for each in types if jnp.issubdtype(each, jnp.floating)), default=0.0)
 
 
 def normalises_by_batch(traced: Pass) -> bool:

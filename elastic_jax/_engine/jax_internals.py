@@ -1,7 +1,8 @@
 """Everything that this library uses of JAX beyond its stable API.
 
-JAX does not guarantee `jax.extend`, `jax.experimental`, `jax.interpreters`, most of `jax.core`, or the options of XLA's
-compiler. No other file uses them, so a JAX release that changes them requires changes only here.
+JAX does not guarantee `jax.extend`, `jax.experimental`, `jax.interpreters`, or most of `jax.core`. No other file uses
+them. If a release takes a name away, this file can still be imported: a function is looked up when it is called, and a
+class is taken from a traced example.
 """
 
 from __future__ import annotations
@@ -12,22 +13,68 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import jax
-from jax.core import Tracer as Tracer
-from jax.core import eval_jaxpr as eval_jaxpr
-from jax.experimental.multihost_utils import process_allgather as process_allgather
-from jax.extend.core import ClosedJaxpr as ClosedJaxpr
-from jax.extend.core import Jaxpr as Jaxpr
-from jax.extend.core import JaxprEqn as JaxprEqn
-from jax.extend.core import Literal as Literal
-from jax.extend.core import Var as Var
-from jax.extend.core import get_opaque_trace_state as get_opaque_trace_state
-from jax.extend.core import jaxprs_in_params as jaxprs_in_params
-from jax.extend.core.primitives import conv_general_dilated_p as conv_general_dilated_p
-from jax.extend.random import define_prng_impl as define_prng_impl
+import numpy as np
+
+HOMES = {
+    **dict.fromkeys(("Tracer", "eval_jaxpr"), "jax.core"),
+    **dict.fromkeys(
+        ("ClosedJaxpr", "Jaxpr", "JaxprEqn", "Literal", "Var", "get_opaque_trace_state"), "jax.extend.core"
+    ),
+    "dce_jaxpr": "jax.interpreters.partial_eval",
+    "define_prng_impl": "jax.extend.random",
+    "process_allgather": "jax.experimental.multihost_utils",
+}
+"""{name: module of JAX}."""
+
+
+def find(name: str) -> Any:
+    """Return one of `HOMES`; raise a `NotImplementedError` if the installed JAX does not have it."""
+    try:
+        return getattr(importlib.import_module(HOMES[name]), name)
+    except (ImportError, AttributeError) as error:
+        raise NotImplementedError(f"JAX {jax.__version__} does not have {HOMES[name]}.{name}") from error
+
+
+def _function(name: str) -> Callable[..., Any]:
+    return lambda *args, **keywords: find(name)(*args, **keywords)
+
+
+def _class(name: str) -> type:
+    try:
+        found: type = find(name)
+    except NotImplementedError:
+        tracers: list[Any] = []
+        closed = jax.make_jaxpr(lambda x: tracers.append(x) or jax.lax.add(x, np.int32(1)))(np.int32(0))  # type: ignore[func-returns-value]
+        variable, literal = (equation := closed.jaxpr.eqns[0]).invars
+        examples = {
+            "ClosedJaxpr": closed,
+            "Jaxpr": closed.jaxpr,
+            "JaxprEqn": equation,
+            "Literal": literal,
+            "Var": variable,
+        }
+        found = type(tracers[0]).__mro__[1] if name == "Tracer" else type(examples[name])
+    return found
+
+
+if TYPE_CHECKING:
+    from jax.core import Tracer as Tracer
+    from jax.core import eval_jaxpr as eval_jaxpr
+    from jax.experimental.multihost_utils import process_allgather as process_allgather
+    from jax.extend.core import ClosedJaxpr as ClosedJaxpr
+    from jax.extend.core import Jaxpr as Jaxpr
+    from jax.extend.core import JaxprEqn as JaxprEqn
+    from jax.extend.core import Literal as Literal
+    from jax.extend.core import Var as Var
+    from jax.extend.core import get_opaque_trace_state as get_opaque_trace_state
+    from jax.extend.random import define_prng_impl as define_prng_impl
+    from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
+else:
+    globals().update({name: (_class if name[0].isupper() else _function)(name) for name in HOMES})
 
 COLLECTIVE = re.compile(r" (all-reduce|all-gather|all-to-all|collective-permute|reduce-scatter)(-start)?\(")
 """An operation in which devices communicate, in the text of a compiled program."""

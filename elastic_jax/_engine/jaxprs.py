@@ -3,13 +3,69 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
 
 import jax
-from jax.core import eval_jaxpr
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxprs_in_params
-from jax.interpreters.partial_eval import dce_jaxpr
+import numpy as np
+
+from elastic_jax._core.descriptions import checksum
+from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, dce_jaxpr, eval_jaxpr
+
+Value = TypeVar("Value")
+
+
+def walk(
+    program: Any,
+    inputs: Sequence[Value],
+    rule: Callable[[JaxprEqn, list[Value]], Sequence[Value]],
+    *,
+    constant: Callable[[Any], Value] = lambda array: array,
+    known: dict[Any, Value] | None = None,
+) -> list[Value]:
+    """Evaluate a program in values of any kind, such as "differs between seeds"; return those of its results.
+
+    Args:
+        program: a jaxpr, closed or not.
+        inputs: the values of its arguments.
+        rule: `rule(equation, operands)` returns the values of an equation's results. It walks nested programs itself.
+        constant: returns the value of an array in the program; it gets None if the program does not hold the array.
+        known: gets the values of all variables.
+    """
+    jaxpr, known = getattr(program, "jaxpr", program), {} if known is None else known
+    arrays = getattr(program, "consts", None) or [None] * len(jaxpr.constvars)
+    known.update(zip((*jaxpr.constvars, *jaxpr.invars), (*map(constant, arrays), *inputs), strict=True))
+
+    def read(atoms: Sequence[Any]) -> list[Value]:
+        return [constant(atom.val) if isinstance(atom, Literal) else known[atom] for atom in atoms]
+
+    for equation in jaxpr.eqns:
+        known.update(zip(equation.outvars, rule(equation, read(equation.invars)), strict=True))
+    return read(jaxpr.outvars)
+
+
+def jaxprs_in_params(params: Mapping[str, Any]) -> Iterator[Jaxpr]:
+    """Yield the programs that are nested in an equation with these parameters."""
+    for value in params.values():
+        for part in value if isinstance(value, tuple) else (value,):
+            if isinstance(part, Jaxpr | ClosedJaxpr):
+                yield part if isinstance(part, Jaxpr) else part.jaxpr
+
+
+def count(program: Jaxpr, name: str) -> int:
+    """Return how many equations of a program, also nested ones, have the primitive of this name."""
+    return sum(equation.primitive.name == name for equation in equations(program))
+
+
+def largest_bytes(program: Jaxpr) -> int:
+    """Return the size of the largest array that a program computes."""
+    kinds: list[Any] = [each.aval for equation in equations(program) for each in equation.outvars]
+    return max((int(kind.size * kind.dtype.itemsize) for kind in kinds if hasattr(kind, "shape")), default=0)
+
+
+def depends(program: Any, is_marked: Sequence[bool]) -> bool:
+    """Return whether a result may depend on one of the marked arguments."""
+    return any(walk(program, is_marked, lambda each, own: [any(own)] * len(each.outvars), constant=lambda _: False))
 
 
 def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
@@ -95,3 +151,41 @@ def bind(equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
     with equation.ctx.manager:
         results = equation.primitive.bind(*operands, **equation.primitive.get_bind_params(equation.params))
     return list(results) if equation.primitive.multiple_results else [results]
+
+
+IGNORED = re.compile("mesh|sharding|layout|^name$")
+"""Parameters of operations that do not affect the values: where something is computed, or how a function is called."""
+
+
+def lines(program: Any) -> Iterator[str]:
+    """Yield the operations of a program in order, nested ones included; variables are numbered by first use."""
+    jaxpr, constants = (program.jaxpr, program.consts) if isinstance(program, ClosedJaxpr) else (program, ())
+    numbers: dict[Any, int] = {}
+
+    def name(value: Any) -> str:
+        return _value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
+
+    yield f"{[name(value) for value in jaxpr.invars]} {[name(value) for value in jaxpr.constvars]}"
+    yield from map(_value, constants)
+    for equation in jaxpr.eqns:
+        yield f"{equation.primitive} {[name(value) for value in equation.invars]}"
+        for key, value in sorted(equation.params.items()):
+            if not IGNORED.search(key):
+                yield key
+                yield from _parameter(value)
+        yield str([f"{name(value)} {value.aval}" for value in equation.outvars])
+    yield str([name(value) for value in jaxpr.outvars])
+
+
+def _parameter(value: Any) -> Iterator[str]:
+    if isinstance(value, ClosedJaxpr | Jaxpr):
+        yield from lines(value)
+    elif isinstance(value, tuple | list):
+        for item in value:
+            yield from _parameter(item)
+    else:
+        yield re.sub(" at 0x[0-9a-f]+", "", _value(value))
+
+
+def _value(value: Any) -> str:
+    return checksum(value) if isinstance(value, np.ndarray | np.generic | jax.Array) else repr(value)

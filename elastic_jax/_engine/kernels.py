@@ -17,8 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import _engine
 from elastic_jax._core import layouts
+from elastic_jax._engine import switch
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._engine.jaxprs import equations
 
@@ -73,7 +73,7 @@ def traced_by_shape(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
     """Return `partial(jax.random.fold_in, key)` for places below `number`; all keys are derived in one loop."""
-    is_plain = number < 2 or not _engine.is_on()
+    is_plain = number < 2 or not switch.is_on()
     return partial(jax.random.fold_in, key) if is_plain else partial(_row, rows=_folded(key, number))
 
 
@@ -106,4 +106,4 @@ def _in_memory(numbers: Sequence[int]) -> Any:
 
 def _applies() -> bool:
     """Return whether the engine is on, and a program is traced; outside one, each new `jit` would compile its own."""
-    return _engine.is_on() and isinstance(lax.optimization_barrier(np.True_), Tracer)
+    return switch.is_on() and isinstance(lax.optimization_barrier(np.True_), Tracer)

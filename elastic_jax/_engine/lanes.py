@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import jax
 from jax import Array
 
-from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Var
-from elastic_jax._engine.jaxprs import bind, called_program, parts_of_scan
+from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn
+from elastic_jax._engine.jaxprs import bind, called_program, jaxprs_in_params, parts_of_scan, walk
 
 
 class Flow(NamedTuple):
@@ -27,13 +27,19 @@ class Flow(NamedTuple):
 
 def follow(program: Jaxpr, differs: Sequence[bool]) -> Flow:
     """Return what may differ between lanes, given for each argument whether it does."""
-    differing = {variable for variable, is_own in zip(program.invars, differs, strict=True) if is_own}
-    choices = []
-    for equation in program.eqns:
-        flow = _of_equation(equation, [isinstance(each, Var) and each in differing for each in equation.invars])
-        differing.update(variable for variable, is_own in zip(equation.outvars, flow.differs, strict=True) if is_own)
-        choices += flow.choices
-    return Flow([isinstance(each, Var) and each in differing for each in program.outvars], choices)
+    choices: list[JaxprEqn] = []
+
+    def rule(equation: JaxprEqn, operands: list[bool]) -> list[bool]:
+        flow = _of_equation(equation, operands)
+        choices.extend(flow.choices)
+        return flow.differs
+
+    return Flow(walk(program, differs, rule, constant=lambda _: False), choices)
+
+
+def ways(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr]]:
+    """Return the shapes of the operands of a condition or loop, and its parts."""
+    return [each.aval for each in choice.invars], [ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params)]
 
 
 def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
@@ -104,22 +110,15 @@ def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
 
 def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
     """Evaluate a closed jaxpr, but take the first of the two `keys` from `schedule`, also in nested calls."""
-    jaxpr = program.jaxpr
-    known = dict(zip((*jaxpr.constvars, *jaxpr.invars), (*program.consts, *arguments), strict=True))
 
-    def read(atoms: Sequence[Any]) -> list[Any]:
-        return [known[each] if isinstance(each, Var) else each.val for each in atoms]
-
-    for equation in jaxpr.eqns:
-        name, operands = equation.primitive.name, read(equation.invars)
-        has_keys = any(each is keys for each in operands)
+    def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        name, has_keys = equation.primitive.name, any(each is keys for each in operands)
         if has_keys and name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
-            results = bind(equation, [schedule])
-        elif has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX
-            results = [schedule[0], keys[1]]
-        elif has_keys and (called := called_program(equation)) is not None:
-            results = _evaluate(called, operands, keys, schedule)
-        else:
-            results = bind(equation, operands)
-        known.update(zip(equation.outvars, results, strict=True))
-    return read(jaxpr.outvars)
+            return bind(equation, [schedule])
+        if has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX
+            return [schedule[0], keys[1]]
+        if has_keys and (called := called_program(equation)) is not None:
+            return _evaluate(called, operands, keys, schedule)
+        return bind(equation, operands)
+
+    return walk(program, arguments, rule)

@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import optax
 
 from elastic_jax._core import opt_states
-from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
+from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
+from elastic_jax._engine.jaxprs import jaxprs_in_params, walk
 
 CONSTANT, LINEAR, OTHER = range(3)
 """The ways in which a value can depend on the gradients and losses."""
@@ -58,14 +59,7 @@ def is_linear(optimizer: optax.GradientTransformation, params: Any) -> bool:
 
 
 def _kinds(program: Jaxpr, inputs: Sequence[int]) -> list[int]:
-    known = dict(zip(program.invars, inputs, strict=True))
-
-    def read(variables: Sequence[Any]) -> list[int]:
-        return [CONSTANT if isinstance(each, Literal) else known.get(each, CONSTANT) for each in variables]
-
-    for equation in program.eqns:
-        known.update(zip(equation.outvars, _of_equation(equation, read(equation.invars)), strict=True))
-    return read(program.outvars)
+    return walk(program, inputs, _of_equation, constant=lambda _: CONSTANT)
 
 
 def _of_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:

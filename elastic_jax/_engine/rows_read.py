@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax._engine import jaxprs
-from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn, Literal
+from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn
 
 
 class UnknownRowsError(Exception):
@@ -31,15 +31,7 @@ def follow(closed: ClosedJaxpr, operands: Sequence[Any]) -> list[Any]:
     Raises:
         UnknownRowsError: see there.
     """
-    values = dict(zip((*closed.jaxpr.constvars, *closed.jaxpr.invars), (*closed.consts, *operands), strict=True))
-
-    def value(variable: Any) -> Any:
-        return variable.val if isinstance(variable, Literal) else values[variable]
-
-    for equation in closed.jaxpr.eqns:
-        results = _results(equation, [value(variable) for variable in equation.invars])
-        values.update(zip(equation.outvars, results or [None] * len(equation.outvars), strict=True))
-    return [value(variable) for variable in closed.jaxpr.outvars]
+    return jaxprs.walk(closed, operands, lambda each, own: _results(each, own) or [None] * len(each.outvars))
 
 
 def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:

@@ -5,11 +5,17 @@ from __future__ import annotations
 import functools
 import os
 import shlex
+import warnings
 from collections.abc import Callable, Mapping
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
+from jax import lax
+
+from elastic_jax._engine.jax_internals import not_intercepted
 
 QUICK = {
     "xla_backend_optimization_level": 0,
@@ -22,6 +28,9 @@ AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
 
 
 DISABLED = "xla_disable_hlo_passes"
+SMALL_LOOPS = "small-while-loop-hoisting"
+TESTED = ("0.10.0", "0.10.2", "0.12.1")
+"""Versions of jaxlib with which hundreds of random loops were right with the options of `in_place`."""
 
 
 def jit_fast_compile(
@@ -66,14 +75,38 @@ def in_place() -> dict[str, Any]:
     By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
     or a metric is enough to break. With these options it orders the write after the reads.
 
-    A later pass that forgets this order gives wrong results without an error, as that for small loops does. So the
-    options are not used on accelerators, whose passes have not been tested with it.
+    A later pass that forgets this order gives wrong results without an error, as that for small loops does; it is
+    turned off. So the options are not used on accelerators, whose passes have not been tested with them, and with
+    another version of jaxlib than `TESTED` only if the loop that shows this fault is right.
     """
     ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
     if not ordered or jax.default_backend() != "cpu":
         return {}
-    options = with_users_flags({**ordered, DISABLED: "small-while-loop-hoisting"})
-    return options if DISABLED in options else {}
+    options = with_users_flags({**ordered, DISABLED: SMALL_LOOPS})
+    is_safe = DISABLED in options and (metadata.version("jaxlib") in TESTED or keeps_order(tuple(options.items())))
+    return options if is_safe else {}
+
+
+@functools.cache
+def keeps_order(options: tuple[tuple[str, Any], ...]) -> bool:
+    """Return whether a small loop still reads the old value of what a step overwrites; if not, warn."""
+
+    def step(t: Any, carry: Any) -> Any:
+        old, total = carry
+        new = old + 1
+        return new, lax.fori_loop(0, t + 1, lambda i, total: total + new[i % 3] - old[i % 3], total)
+
+    steps = jax.jit(lambda carry, n: lax.fori_loop(0, n, step, carry), donate_argnums=0, compiler_options=dict(options))
+    start = jax.device_put((np.zeros(3, np.float32), np.float32(0)))
+    with not_intercepted():  # also in a dry run
+        is_right = bool(steps(start, 4)[1] == 1 + 2 + 3 + 4)
+    if not is_right:
+        warnings.warn(
+            f"XLA of JAX {jax.__version__} cannot safely write tables in place, so some steps copy them and are slower",
+            RuntimeWarning,
+            stacklevel=1,
+        )
+    return is_right
 
 
 def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:

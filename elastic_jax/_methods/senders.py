@@ -14,9 +14,8 @@ from functools import partial
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax import stacked
+from elastic_jax import _engine, stacked
 from elastic_jax._core.layouts import AXIS
-from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import Compressor, split
 
@@ -29,7 +28,7 @@ def mean(shares: Array, messages: PyTree, *, compressor: Compressor, mean_over: 
         return stacked.weighted_sum(shares, messages)
     if split.has_groups(messages):
         return split.over_workers(partial(_of_part, shares), messages)
-    return kernels.map_tree(lambda rows: _divided(*_sums(shares, rows)), messages)
+    return _engine.kernels.map_tree(lambda rows: _divided(*_sums(shares, rows)), messages)
 
 
 def _sums(shares: Array, rows: Array) -> tuple[Array, Array]:

@@ -11,9 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from elastic_jax import base
+from elastic_jax import _engine, base
 from elastic_jax._core import arguments
-from elastic_jax._engine import linearity
 from elastic_jax.base import Algorithm, Params
 
 STALE = "data_parallel_sgd, or, with stale gradients, parameter_server_sgd or k_async_sgd"
@@ -58,7 +57,7 @@ class _Init(partial[Any]):
     def check(self, params: Params, *, stacklevel: int) -> None:
         is_linear = True
         with contextlib.suppress(Exception):  # it needs other parameters; `init` reports those that do not fit
-            is_linear = not self.text or linearity.is_linear(self.optimizer, params)
+            is_linear = not self.text or _engine.linearity.is_linear(self.optimizer, params)
         if not is_linear:
             text, self.text = self.text, ""
             warnings.warn(text, UserWarning, stacklevel=stacklevel)

@@ -15,8 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax import algorithms, base, compressors, delays, keys, oracles, run, schedules, stacked
-from elastic_jax._engine import convolutions
+from elastic_jax import _engine, algorithms, base, compressors, delays, keys, oracles, run, schedules, stacked
 from elastic_jax.algorithms import asynchronous_sgd, delayed_sgd, gossip_sgd, local_sgd, swarm_sgd
 from elastic_jax.benchmarks import relaxed, timing, workloads
 from elastic_jax.problems import quadratic
@@ -185,7 +184,7 @@ def _convolution_ratio(num_rounds: int) -> float:
         out = lax.conv_general_dilated(images, kernel, (1, 1), "SAME", dimension_numbers=("NHWC", "HWIO", "NHWC"))
         return jnp.sum(jnp.square(out))
 
-    grads = convolutions.canonicalize(jax.grad(loss, (0, 1)))
+    grads = _engine.convolutions.canonicalize(jax.grad(loss, (0, 1)))
 
     def once(kernel: Array, images: Array) -> tuple[Array, Array]:
         kernel_grad, image_grad = grads(kernel, images)

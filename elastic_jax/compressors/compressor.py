@@ -11,11 +11,10 @@ import jax.numpy as jnp
 from jax import Array
 from jax.flatten_util import ravel_pytree
 
-from elastic_jax import stacked
+from elastic_jax import _engine, stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._core.descriptions import as_text
 from elastic_jax._core.products import wide as wide
-from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 
@@ -192,8 +191,8 @@ def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
         return split.whole(flattened, key_of(place), leaf) if leaf.size else leaf
 
     leaves, treedef = jax.tree.flatten(message)
-    key_of = (lambda _: key) if len(leaves) == 1 else kernels.leaf_keys(key, len(leaves))
-    parts, before = kernels.map_leaves(of_leaf, leaves), None
+    key_of = (lambda _: key) if len(leaves) == 1 else _engine.kernels.leaf_keys(key, len(leaves))
+    parts, before = _engine.kernels.map_leaves(of_leaf, leaves), None
     for place, leaf in enumerate(leaves):
         if split.is_split(leaf) and not _takes_any_shape(compress):  # these are gathered one after the other
             parts[place] = before = split.after(before, flattened, key_of(place), leaf)
@@ -208,8 +207,8 @@ def _encode_chunks(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
         return chunks.apply(of_one_size, leaf, key=key_of(place)) if leaf.size else leaf
 
     leaves, treedef = jax.tree.flatten(message)
-    key_of = kernels.leaf_keys(key, len(leaves))
-    return jax.tree.unflatten(treedef, kernels.map_leaves(of_leaf, leaves))
+    key_of = _engine.kernels.leaf_keys(key, len(leaves))
+    return jax.tree.unflatten(treedef, _engine.kernels.map_leaves(of_leaf, leaves))
 
 
 def _encode_model(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:

@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core import arguments, descriptions
-from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 from elastic_jax.compressors.compressor import (
@@ -429,7 +429,9 @@ def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree
         return jnp.where(is_kept, vectors, 0).reshape(blocks.shape)
 
     del key
-    return kernels.map_tree(lambda leaf: chunks.apply(of_chunks, leaf, divisor=divisor) if leaf.size else leaf, message)
+    return _engine.kernels.map_tree(
+        lambda leaf: chunks.apply(of_chunks, leaf, divisor=divisor) if leaf.size else leaf, message
+    )
 
 
 def _counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, int]]:

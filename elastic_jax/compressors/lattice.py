@@ -33,8 +33,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core import arguments, descriptions, products
-from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, Nearness, wide
@@ -220,7 +220,7 @@ def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
             return largest_rotated(wide(leaf).reshape(-1), num_coordinates=size, failure=FAILURE).astype(dtype)
         return jnp.max(jnp.abs(wide(leaf)), initial=0).astype(dtype)
 
-    return reduce(jnp.maximum, kernels.map_tree(of_leaf, leaves), jnp.zeros((), dtype))
+    return reduce(jnp.maximum, _engine.kernels.map_tree(of_leaf, leaves), jnp.zeros((), dtype))
 
 
 def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
@@ -245,7 +245,7 @@ def _each(function: Callable[..., Array], leaves: list[Array], *others: list[Arr
     def of_leaf(place: int | Array, *own: Array) -> Array:
         return function(int(starts[place]) if isinstance(place, int) else jnp.asarray(starts)[place], *own)
 
-    return kernels.map_leaves(of_leaf, leaves, *others)
+    return _engine.kernels.map_leaves(of_leaf, leaves, *others)
 
 
 def _widest(tree: PyTree) -> np.dtype:

@@ -11,9 +11,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import stacked
+from elastic_jax import _engine, stacked
 from elastic_jax._core import arguments, descriptions, limits, products
-from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide
@@ -101,8 +100,8 @@ def first_factors(key: Array, params: PyTree, *, rank: int, rate: float = 1.0) -
         return jax.random.normal(key_of(place), (leaf.shape[-1], rank), leaf.dtype)
 
     matrices = [leaf for leaf in jax.tree.leaves(params) if sides(leaf, rank, rate)]
-    key_of = kernels.leaf_keys(key, len(matrices))
-    return tuple(kernels.map_leaves(drawn, matrices))
+    key_of = _engine.kernels.leaf_keys(key, len(matrices))
+    return tuple(_engine.kernels.map_leaves(drawn, matrices))
 
 
 def shared_step(
@@ -112,7 +111,7 @@ def shared_step(
     leaves, treedef = jax.tree.flatten(rows)
     is_factored = [sides(jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rank, rate) for leaf in leaves]
     matrices = list(itertools.compress(leaves, is_factored))
-    factored = iter(kernels.map_leaves(lambda _, leaf, factor: _in_factors(leaf, factor), matrices, factors))
+    factored = iter(_engine.kernels.map_leaves(lambda _, leaf, factor: _in_factors(leaf, factor), matrices, factors))
     means, sent, new = zip(
         *(
             next(factored) if is_matrix else (stacked.worker_mean(leaf), leaf, None)
@@ -164,8 +163,8 @@ def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate
         return _of_rank(key_of(place), leaf, rank, num_iterations) if sides(leaf, rank, rate) else None
 
     leaves, treedef = jax.tree.flatten(message)
-    key_of = kernels.leaf_keys(key, len(leaves))
-    pairs = zip(leaves, kernels.map_leaves(of_leaf, leaves), strict=True)
+    key_of = _engine.kernels.leaf_keys(key, len(leaves))
+    pairs = zip(leaves, _engine.kernels.map_leaves(of_leaf, leaves), strict=True)
     return jax.tree.unflatten(treedef, [leaf if sent is None else sent for leaf, sent in pairs])
 
 

@@ -12,13 +12,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from elastic_jax import _engine
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax._engine.jax_internals import define_prng_impl
 
 
 def quick_key(seed: Any) -> jax.Array:
     """Return `jax.random.key(seed)` for this generator; for JAX's own if the code that is checked needs that."""
-    return jax.random.key(seed, impl="threefry2x32" if usual_keys.value else quick_keys())
+    is_usual = usual_keys.value or not _engine.is_available("fast keys")
+    return jax.random.key(seed, impl="threefry2x32" if is_usual else quick_keys())
 
 
 @functools.cache

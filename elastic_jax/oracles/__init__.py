@@ -22,9 +22,9 @@ import jax.numpy as jnp
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import devices, stacked
+from elastic_jax import _engine, devices, stacked
 from elastic_jax._core import arguments, descriptions, layouts
-from elastic_jax._engine import forward_pass, packing
+from elastic_jax._engine import packing
 from elastic_jax.base import Oracle, Params, PyTree
 from elastic_jax.oracles import batches, microbatches, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
@@ -180,7 +180,7 @@ def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
     if of_loss is None or of_loss.batch is not None or descriptions.is_ours(of_loss.keywords["loss"]):
         return
     if traced := _traced(oracle, params, data):
-        forward_pass.check_state(traced, params, _batch(oracle, data), stacklevel=2)
+        _engine.forward_pass.check_state(traced, params, _batch(oracle, data), stacklevel=2)
 
 
 def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, ...] | None:
@@ -199,8 +199,9 @@ def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, .
     shapes = jax.eval_shape(lambda tree: tree, params)
     asked = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree_util.tree_leaves_with_path(shapes)]
     if of_loss.ranks[0] != asked:
-        traced = _traced(oracle, shapes, data)
-        of_loss.ranks = asked, traced and forward_pass.ranks(traced)
+        _engine.forward_pass.check_ranks()
+        traced = _traced(oracle, shapes, data, is_needed=True)
+        of_loss.ranks = asked, traced and _engine.forward_pass.ranks(traced)
     return of_loss.ranks[1]
 
 
@@ -221,9 +222,11 @@ def _batch(oracle: Any, data: PyTree) -> PyTree:
     )
 
 
-def _traced(oracle: Any, params: Params, data: PyTree) -> forward_pass.Pass | None:
+def _traced(oracle: Any, params: Params, data: PyTree, *, is_needed: bool = False) -> _engine.forward_pass.Pass | None:
     loss = oracle.keywords["value_and_grad"].keywords["loss"]
-    return forward_pass.trace(loss, params, _batch(oracle, data), takes_key=oracle.keywords["takes_key"])
+    return _engine.forward_pass.trace(
+        loss, params, _batch(oracle, data), takes_key=oracle.keywords["takes_key"], is_needed=is_needed
+    )
 
 
 def _users_loss(oracle: Any, params: Params, data: PyTree) -> Any:

@@ -14,9 +14,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax import stacked
+from elastic_jax import _engine, stacked
 from elastic_jax._core import arguments, products
-from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
 
 OfBatch = Callable[..., tuple[Array, Params, Array | None]]
@@ -72,8 +71,8 @@ def _check_independent(
     of_batch: OfBatch, num_microbatches: int, params: Params, part: PyTree, *, takes_key: bool
 ) -> None:
     """Refuse flax's batch normalisation, with which the parts would silently train another model."""
-    traced = forward_pass.trace(of_batch, params, part, takes_key=takes_key)
-    if traced is not None and forward_pass.normalises_by_batch(traced):
+    traced = _engine.forward_pass.trace(of_batch, params, part, takes_key=takes_key)
+    if traced is not None and _engine.forward_pass.normalises_by_batch(traced):
         raise ValueError(
             f"num_microbatches = {num_microbatches} cannot be combined with batch normalisation: each part would be "
             "normalised by its own statistics, which gives another gradient. It must be 1; or normalise by groups or "

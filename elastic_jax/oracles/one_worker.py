@@ -13,16 +13,16 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
+from elastic_jax import _engine
 from elastic_jax._core import arguments
-from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import microbatches
 
 _RECIPES = {
-    "InvalidRngError": forward_pass.DROPOUT,
-    "ModifyScopeVariableError": forward_pass.STATISTICS,
-    "ScopeCollectionNotFound": forward_pass.STATISTICS,
-    "TraceContextError": f"Merge the model in the loss, with nnx.merge(..., copy=True). {forward_pass.DROPOUT}",
+    "InvalidRngError": _engine.forward_pass.DROPOUT,
+    "ModifyScopeVariableError": _engine.forward_pass.STATISTICS,
+    "ScopeCollectionNotFound": _engine.forward_pass.STATISTICS,
+    "TraceContextError": f"Merge the model in the loss, with nnx.merge(..., copy=True). {_engine.forward_pass.DROPOUT}",
 }
 """{error of flax about the state of a layer: what to do here}."""
 

@@ -22,9 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, stacked
-from elastic_jax._engine import convolutions
 from elastic_jax._engine.jax_internals import compile_collectives_again
-from elastic_jax._engine.jaxprs import equations
 from elastic_jax.base import PyTree
 
 STRATEGIES = ("auto", "vmap", "unrolled", "map", "pmap")
@@ -87,7 +85,7 @@ def resolve(
     k = jax.tree.leaves(rows)[0].shape[0]
     one_row = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rows)
     on_cpu = _engine.is_on() and jax.default_backend() == "cpu"
-    has_convolution = on_cpu and convolutions.has_convolution(function, *one_row)
+    has_convolution = on_cpu and _engine.convolutions.has_convolution(function, *one_row)
     if strategy not in ("auto", "pmap"):
         return Resolved(strategy, has_convolution, None if strategy == "map" else chunk)
     group_size = min(k, chunk or k)
@@ -96,7 +94,7 @@ def resolve(
     if not on_cpu:
         return Resolved("vmap", False, chunk)
     if has_convolution or _num_matrix_products(function, one_row) >= DEEP_MATRIX_PRODUCTS:
-        group = None if is_spread else _group(k, group_size, convolutions.count_equations(function, *one_row))
+        group = None if is_spread else _group(k, group_size, _engine.convolutions.count_equations(function, *one_row))
         return Resolved("map" if group is None else "unrolled", has_convolution, group)
     if group_size * _activation_bytes(function, one_row) > CACHE_BYTES:
         return Resolved("map", False, None)
@@ -128,7 +126,7 @@ def evaluate(
         mapped = partial(_in_groups, mapped, in_loop, chosen.chunk)
     if chosen.rewrites_convolutions:
         # a vmap by the caller, e.g. over seeds, must not create grouped convolutions again
-        mapped = jax.custom_batching.sequential_vmap(convolutions.canonicalize(mapped))
+        mapped = jax.custom_batching.sequential_vmap(_engine.convolutions.canonicalize(mapped))
     return mapped(*rows)
 
 
@@ -217,18 +215,10 @@ def _merge(tree: PyTree) -> PyTree:
 
 def _activation_bytes(function: Callable[..., Any], one: tuple[PyTree, ...]) -> int:
     """Return the bytes of one worker's largest intermediate, if it is larger than the parameters; 0 without matmuls."""
-    all_equations = list(equations(jax.make_jaxpr(function)(*one).jaxpr))
-    if not any(equation.primitive is lax.dot_general_p for equation in all_equations):
-        return 0
-    shapes = [out.aval for equation in all_equations for out in equation.outvars if hasattr(out.aval, "shape")]
-    largest = max(map(_num_bytes, shapes))
-    return largest if largest > sum(map(_num_bytes, jax.tree.leaves(one[0]))) else 0
+    program = jax.make_jaxpr(function)(*one).jaxpr
+    largest = _engine.jaxprs.largest_bytes(program) if _engine.jaxprs.count(program, "dot_general") else 0
+    return largest if largest > stacked.num_bytes(one[0]) else 0
 
 
 def _num_matrix_products(function: Callable[..., Any], one: tuple[PyTree, ...]) -> int:
-    all_equations = equations(jax.make_jaxpr(function)(*one).jaxpr)
-    return sum(equation.primitive is lax.dot_general_p for equation in all_equations)
-
-
-def _num_bytes(shape: Any) -> int:
-    return int(shape.size * shape.dtype.itemsize)
+    return _engine.jaxprs.count(jax.make_jaxpr(function)(*one).jaxpr, "dot_general")

@@ -16,9 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import base, keys, metrics
+from elastic_jax import _engine, base, keys, metrics
 from elastic_jax._core.tracing import or_usual_keys
-from elastic_jax._engine import jax_internals, jaxprs, xla
+from elastic_jax._engine import jax_internals, xla
 from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.clocks import Clock
@@ -193,7 +193,7 @@ def _compiled(
 
     first = jax.eval_shape(start)
     num_own = len(jax.tree.leaves(first[0]))
-    step, is_needed, (has_losses, has_gradients) = jaxprs.needed_part(
+    step, is_needed, (has_losses, has_gradients) = _engine.jaxprs.needed_part(
         jax.make_jaxpr(partial(_step, algorithm, cases, key))(first, _DATA), num_own
     )
     if has_gradients:

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._engine import forward_pass, xla
+from elastic_jax import _engine
+from elastic_jax._engine import xla
 from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import Weighted
@@ -59,7 +60,7 @@ def of_workers(values: Array | Weighted, shards: Packed) -> Array:
 
 def fault(
     loss: Callable[..., Any],
-    traced: forward_pass.Pass,
+    traced: _engine.forward_pass.Pass,
     shapes: Params,
     examples: PyTree,
     *,
@@ -89,7 +90,7 @@ def fault(
         return None
     mixed, doubled, expected, alone, measured = found
     scale = np.max(np.abs(doubled), where=np.isfinite(doubled), initial=0.0)
-    tolerance = max(TOLERANCE, 4 * _resolution(traced))
+    tolerance = max(TOLERANCE, 4 * _engine.forward_pass.resolution(traced))
 
     def differ(one: np.ndarray, other: np.ndarray, tolerance: float) -> bool:
         is_finite = np.isfinite(one) & np.isfinite(other)
@@ -151,14 +152,3 @@ def _random(shapes: Params) -> Params:
         return np.resize(values.astype(leaf.dtype), leaf.shape)
 
     return jax.tree.map(of_leaf, shapes)
-
-
-def _resolution(traced: forward_pass.Pass) -> float:
-    """Return the relative rounding error of the coarsest scalar that the loss computes, such as a sum over examples."""
-    types = [
-        getattr(result.aval, "dtype", bool)
-        for equation, sources, *_ in traced.operations()
-        for result in equation.outvars
-        if sources & traced.data and getattr(result.aval, "shape", None) == ()
-    ]
-    return max((float(jnp.finfo(each).eps) for each in types if jnp.issubdtype(each, jnp.floating)), default=0.0)

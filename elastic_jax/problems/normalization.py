@@ -27,9 +27,8 @@ from flax import errors, traverse_util
 from flax import linen as nn
 from jax import Array, lax
 
-from elastic_jax import keys, stacked
+from elastic_jax import _engine, keys, stacked
 from elastic_jax._core.tracing import or_usual_keys
-from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import flax_modules
 
@@ -107,7 +106,7 @@ def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
         _, wrong_settings = _traced(module, inputs)
     except errors.InvalidRngError as error:
         raise ValueError(
-            f"module draws random numbers, as dropout does; use supervised.build for it. {forward_pass.DROPOUT}"
+            f"module draws random numbers, as dropout does; use supervised.build for it. {_engine.forward_pass.DROPOUT}"
         ) from error
     if wrong_settings:
         raise ValueError(

@@ -25,9 +25,9 @@ import numpy as np
 from jax import Array, lax
 from jax.sharding import AbstractMesh, Mesh
 
-from elastic_jax import base, data, devices, oracles, stacked
+from elastic_jax import _engine, base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
-from elastic_jax._engine import convolutions, forward_pass, packing
+from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
@@ -308,17 +308,21 @@ def _check(
             return
     if not all(jnp.issubdtype(leaf.dtype, jnp.floating) for leaf in jax.tree.leaves(shapes)):
         return  # the algorithm's `init` refuses them
-    traced = forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
+    traced = _engine.forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
     if traced is None:
         return
-    forward_pass.check_state(traced, shapes, batch, stacklevel=4)
-    measured = None if measure is None or is_prepared else forward_pass.trace(measure, shapes, batch)
+    _engine.forward_pass.check_state(traced, shapes, batch, stacklevel=4)
+    measured = None if measure is None or is_prepared else _engine.forward_pass.trace(measure, shapes, batch)
     size, fault = jax.tree.leaves(batch)[0].shape[0], None
     is_unweighted = (
         measured and isinstance(measured.result, Mapping) and not isinstance(measured.result.get("loss"), Weighted)
     )
-    if measured and forward_pass.normalises_by_batch(traced) and not forward_pass.normalises_by_batch(measured):
-        fault = f"measure uses running statistics that training never updates. {forward_pass.STATISTICS}"
+    if (
+        measured
+        and _engine.forward_pass.normalises_by_batch(traced)
+        and not _engine.forward_pass.normalises_by_batch(measured)
+    ):
+        fault = f"measure uses running statistics that training never updates. {_engine.forward_pass.STATISTICS}"
     elif is_unweighted and isinstance(traced.result, Weighted):
         fault = "the loss gives its weight, but measure does not: return {'loss': Weighted(float[b], weights [b])}"
     elif not takes_key and not is_prepared:
@@ -327,8 +331,8 @@ def _check(
     elif (
         measured
         and is_unweighted
-        and forward_pass.divides_by_data(traced, ())
-        and forward_pass.divides_by_data(measured, (size,))
+        and _engine.forward_pass.divides_by_data(traced, ())
+        and _engine.forward_pass.divides_by_data(measured, (size,))
     ):
         fault = f"the loss divides by a total of its batch, but measure by one of each example. {_means.WEIGHTS}"
     if fault is not None:
@@ -416,7 +420,7 @@ def _values(
             lambda leaf: leaf.at[:, columns].get(mode="promise_in_bounds").reshape(-1, *leaf.shape[2:]), rows
         )
         # in a loop on a CPU, convolutions that are not channels-last would be slow
-        values = _checked(convolutions.canonicalize(measure)(prepared, block), n * width)
+        values = _checked(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
         return jax.tree.map(lambda value: value.reshape(n, width), values)
 
     blocks = lax.map(of_block, jnp.arange(0, m, width, dtype=jnp.int32))

@@ -13,11 +13,9 @@ from jax import Array, lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Wrapped
 
-from elastic_jax import base, devices, stacked
+from elastic_jax import _engine, base, devices, stacked
 from elastic_jax._core import arguments, arrays, limits
 from elastic_jax._core.tracing import traced_once as traced_once
-from elastic_jax._engine import lanes
-from elastic_jax._engine.jax_internals import Var
 from elastic_jax._engine.jaxprs import pruned
 from elastic_jax._engine.xla import in_place, jit_fast_compile
 from elastic_jax.base import Algorithm, Info, Params, PyTree
@@ -83,8 +81,8 @@ def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: P
         return jax.vmap(one_step, (0, 0, None))(keys, state, data)
     given, is_shared = [keys], [shared.key]
     if shared.schedule:
-        one_step, given, is_shared = lanes.with_schedule_apart(one_step), [keys, keys], [True, False]
-    return lanes.vmap(lambda *own: one_step(*own, data), [*is_shared, *shared.state])(*given, state)
+        one_step, given, is_shared = _engine.lanes.with_schedule_apart(one_step), [keys, keys], [True, False]
+    return _engine.lanes.vmap(lambda *own: one_step(*own, data), [*is_shared, *shared.state])(*given, state)
 
 
 def _of_all_seeds(program: Program, measure: Callable[..., PyTree], carried: PyTree = ()) -> Callable[..., PyTree]:
@@ -93,7 +91,7 @@ def _of_all_seeds(program: Program, measure: Callable[..., PyTree], carried: PyT
     if not program.is_batched or shared is None:
         return jax.vmap(measure) if program.is_batched else measure
     own = [False] * len(jax.tree.leaves(carried))
-    return lanes.vmap(measure, [*own, shared.key, *shared.state, *shared.state, *shared.info])
+    return _engine.lanes.vmap(measure, [*own, shared.key, *shared.state, *shared.state, *shared.info])
 
 
 class Shapes(NamedTuple):
@@ -146,13 +144,9 @@ def _reads_states(
     value: Callable[..., PyTree], given: tuple[PyTree, Array], state: PyTree, new_state: PyTree, info: Info
 ) -> bool:
     """Return whether a measurement depends on the state before or after the step, and not only on `info`."""
-    jaxpr = jax.make_jaxpr(value)(*given, state, new_state, info).jaxpr
-    needed = {variable for variable in jaxpr.outvars if isinstance(variable, Var)}
-    for equation in reversed(jaxpr.eqns):
-        if needed.intersection(equation.outvars):
-            needed.update(variable for variable in equation.invars if isinstance(variable, Var))
-    states = jaxpr.invars[len(jax.tree.leaves(given)) :][: len(jax.tree.leaves((state, new_state)))]
-    return bool(needed.intersection(states))
+    marked = [(given, False), ((state, new_state), True), (info, False)]
+    is_marked = [is_state for tree, is_state in marked for _ in jax.tree.leaves(tree)]
+    return _engine.jaxprs.depends(jax.make_jaxpr(value)(*given, state, new_state, info), is_marked)
 
 
 def is_due(metric: Metric, num_steps: Array, last: Array) -> Array:
@@ -516,7 +510,9 @@ def _measure_and_step(
     apart = [(name, metric) for name, metric in program.metrics if name in program.apart]
     one_step: Callable[..., Any] = partial(_step, program, keys, data, begin, last)
     measure: Callable[..., Any] = partial(_measure_apart, program, keys, data, begin, last)
-    if program.mesh is not None and not program.is_plain:  # an unused field of `Info` could cost an all-reduce
+    if (
+        program.mesh is not None and not program.is_plain and _engine.is_available("pruning")
+    ):  # an unused field of `Info` could cost an all-reduce
         one_step, measure = pruned(one_step), pruned(measure)
     if not apart:
         return one_step(carry)

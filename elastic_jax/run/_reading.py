@@ -3,7 +3,7 @@
 Steps and metrics always get a batch [n, b, ...] from `data.batches`. If they read few of its rows, it stays on the
 device as a table, and only these rows are renewed:
 
-1. `_foresee` finds the rows that the next steps read. It takes these steps without all that depends on the data.
+1. `_prefetch` finds the rows that the next steps read. It takes these steps without all that depends on the data.
 2. The host draws these rows for a window of several steps.
 3. `_advance` takes the steps of the window. Before each, it writes the rows into the table.
 
@@ -25,8 +25,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import processes, stacked
-from elastic_jax._engine import jax_internals, jaxprs, packing, rows_read, xla
+from elastic_jax import _engine, processes, stacked
+from elastic_jax._engine import jax_internals, packing, xla
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
@@ -78,11 +78,11 @@ class Given(NamedTuple):
 def window_memory(program: Program, given: Given) -> Memory | None:
     """Return memory for the rows of the windows in flight and the next one; None if steps need whole batches."""
     n = program.algorithm.num_workers
-    if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1:
+    if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1 or not _engine.is_available("prefetching of rows"):
         return None
     try:
-        foreseen = _foresee.eval_shape(program, given)
-    except rows_read.UnknownRowsError:
+        foreseen = _prefetch.eval_shape(program, given)
+    except _engine.rows_read.UnknownRowsError:
         return None
     if not 0 < max(workers.shape[1] for workers in foreseen) <= n // 2:
         return None
@@ -103,7 +103,7 @@ def advance(program: Program, given: Given, draw: Draw, memory: Memory) -> Given
     """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
     done, end, length = int(given.core.num_steps), int(given.end), len(memory[0][0])
     while True:
-        foreseen = jax.device_get(_foresee(program, given))
+        foreseen = jax.device_get(_prefetch(program, given))
         start, stop = done, min(end, done + len(foreseen[0]))
         in_flight: deque[tuple[Array, int]] = deque()
         # a window without steps compiles the program
@@ -146,18 +146,21 @@ def _next_core(program: Program, given: Given) -> tuple[Core, dict[str, PyTree]]
 @partial(jax.jit, static_argnums=0, inline=True)
 def _workers(program: Program, given: Given) -> list[Array]:
     """Return the rows that the next step and its measurements read, int32[k] for each leaf of the data."""
-    traced = jaxprs.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(given))
+    traced = _engine.jaxprs.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(given))
     if traced.effects:  # they would happen twice
-        raise rows_read.UnknownRowsError("effects")
-    tables = [rows_read.Table([]) for _ in jax.tree.leaves(given.data)]
+        raise _engine.rows_read.UnknownRowsError("effects")
+    tables = [_engine.rows_read.Table([]) for _ in jax.tree.leaves(given.data)]
     before, after = jax.tree.leaves(given[:3]), jax.tree.leaves(given[4:])
-    if any(isinstance(each, rows_read.Table) for each in rows_read.follow(traced, [*before, *tables, *after])):
-        raise rows_read.UnknownRowsError("the state keeps the batch")
+    if any(
+        isinstance(each, _engine.rows_read.Table)
+        for each in _engine.rows_read.follow(traced, [*before, *tables, *after])
+    ):
+        raise _engine.rows_read.UnknownRowsError("the state keeps the batch")
     return [jnp.concatenate([np.zeros(0, np.int32), *map(jnp.ravel, table.rows)]) for table in tables]
 
 
 @partial(jax.jit, static_argnums=0)
-def _foresee(program: Program, given: Given) -> list[Array]:
+def _prefetch(program: Program, given: Given) -> list[Array]:
     """Return `_workers` of the steps up to `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
     first, now = given.core.num_steps, _workers(program, given)
 
@@ -167,7 +170,7 @@ def _foresee(program: Program, given: Given) -> list[Array]:
         return jax.tree.map(write, found, _workers(program, own)), _next_core(program, own)[0]
 
     carry = [jnp.zeros((HORIZON, len(workers)), jnp.int32) for workers in now], given.core
-    step, is_needed, is_read = jaxprs.needed_part(jax.make_jaxpr(take_step)(*carry, given.data), len(now))
+    step, is_needed, is_read = _engine.jaxprs.needed_part(jax.make_jaxpr(take_step)(*carry, given.data), len(now))
     if any(is_read):
         return [workers[None] for workers in now]
     needed = [leaf for leaf, is_in in zip(jax.tree.leaves(carry), is_needed, strict=True) if is_in]
@@ -206,5 +209,5 @@ def _advance(program: Program, *arguments: Any) -> tuple[Core, dict[str, PyTree]
         return *_program.advance(program, *own)[:2], table
 
     start = given.core, given.buffers, given.data
-    core, buffers, table = lax.while_loop(jaxprs.pruned(should_continue), take_step, start)
+    core, buffers, table = lax.while_loop(_engine.jaxprs.pruned(should_continue), take_step, start)
     return core, buffers, table, jnp.copy(core.num_steps)

@@ -9,11 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import costs, stacked
+from elastic_jax import _engine, costs, stacked
 from elastic_jax._core.tracing import traced_once
-from elastic_jax._engine import lanes
-from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn, conv_general_dilated_p, jaxprs_in_params
-from elastic_jax._engine.jaxprs import equations
+from elastic_jax._engine.jax_internals import JaxprEqn
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
 from elastic_jax.run._start import first_state
@@ -68,15 +66,15 @@ def plan(
     # Parameters count as different, and so do large leaves: a shared leaf is copied to all lanes in every step.
     begun, state = jax.make_jaxpr(init, return_shape=True)(jax.ShapeDtypeStruct((), key.dtype), keys, start)
     given = [not (one_key or one_schedule), not one_key, *[True] * len(jax.tree.leaves(start))]
-    leaves = zip(lanes.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
+    leaves = zip(_engine.lanes.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
     at_first = [differs or stacked.num_bytes(leaf) > SMALL_STATE_BYTES for differs, leaf in leaves]
 
     step, of_keys = traced_once(algorithm), [not one_key]
     if one_schedule:
-        step, of_keys = lanes.with_schedule_apart(step), [False, True]
+        step, of_keys = _engine.lanes.with_schedule_apart(step), [False, True]
     program = jax.make_jaxpr(step)(*[keys] * len(of_keys), state, data).jaxpr
     given = [*of_keys, *at_first, *[False] * len(jax.tree.leaves(data))]
-    flow = lanes.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))
+    flow = _engine.lanes.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))
     is_equal = tuple(not differs for differs in flow.differs)
     shared = Shared(one_key, one_schedule, is_equal[: len(at_first)], is_equal[len(at_first) :])
 
@@ -84,7 +82,7 @@ def plan(
     if jax.default_backend() == "cpu":
         # Batches save only the overhead of small operations, and make convolutions grouped ones, which are slow.
         most = max(SMALL_STATE_BYTES, LOOP_BYTES * (seeds or 1) * (num_points or 1))
-        convolves = any(equation.primitive is conv_general_dilated_p for equation in equations(program))
+        convolves = _engine.jaxprs.count(program, "conv_general_dilated") > 0
         is_slow = convolves or max(wasted, stacked.num_bytes(state)) > most
     else:
         is_slow = wasted > ACCELERATOR_BYTES
@@ -93,8 +91,8 @@ def plan(
 
 def _bytes_of_all_ways(choice: JaxprEqn) -> float:
     """Return the bytes that a batched condition or loop moves for a lane: it copies its operands and runs all parts."""
-    parts = (ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params))
-    return stacked.num_bytes([each.aval for each in choice.invars]) + sum(costs.of(part).num_bytes for part in parts)
+    operands, parts = _engine.lanes.ways(choice)
+    return stacked.num_bytes(operands) + sum(costs.of(part).num_bytes for part in parts)
 
 
 def holds(shared: Shared, state: PyTree) -> bool:

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._engine import jax_internals, jaxprs
+from elastic_jax._engine import jaxprs
 from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn, Literal, Tracer
 from elastic_jax._engine.jaxprs import bind
 from proofs_check import rewritten
@@ -111,27 +111,28 @@ class _Walk:
 
     def through(self, closed: Any, arguments: Sequence[Any]) -> list[Any]:
         """Return the flat results of a closed jaxpr; arguments and results may be `_Uniform`."""
-        program, compared = closed.jaxpr, []
-        known = dict(zip([*program.constvars, *program.invars], [*closed.consts, *arguments], strict=True))
+        program = closed.jaxpr
+        compared: list[tuple[int, Any]] = []
+        known: dict[Any, Any] = {}
 
-        def read(atoms: Sequence[Any]) -> list[Any]:
-            return [atom.val if isinstance(atom, Literal) else known[atom] for atom in atoms]
-
-        for equation in program.eqns:
-            results = self._results(equation, read(equation.invars), program)
-            known.update(zip(equation.outvars, results, strict=True))
+        def rule(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
+            results = self._results(equation, operands, program)
             if equation.primitive.name in _COMPARISONS and self.uses and self.uses[-1].kind == "compared":
                 self.uses[-1] = replace(self.uses[-1], kind="below")
                 compared.append((len(self.uses) - 1, equation.outvars[0]))
+            return results
+
+        outputs = jaxprs.walk(closed, arguments, rule, known=known)
         for place, result in compared:  # a worker's message to itself arrives, whatever its coin says
             first, *others = _readers(program, result)
             if not others and first is not None and first.primitive.name in ("and", "or"):
-                [mask] = read([atom for atom in first.invars if atom is not result] or [result])
+                [other] = [atom for atom in first.invars if atom is not result] or [result]
+                mask = other.val if isinstance(other, Literal) else known[other]
                 if np.shape(mask) == result.aval.shape:
                     self.uses[place] = replace(
                         self.uses[place], is_needed=jnp.ravel(mask) == (first.primitive.name == "and")
                     )
-        return read(program.outvars)
+        return outputs
 
     def plain(self, operand: Any) -> Any:
         """Return an operand as an array. Uniform numbers then have all their outcomes."""
@@ -304,7 +305,7 @@ def _is_key(atom: Any) -> bool:
 
 def _draws(equation: JaxprEqn) -> bool:
     """Return whether an operation, or one within it, computes anything but keys from keys."""
-    if inner := list(jax_internals.jaxprs_in_params(equation.params)):
+    if inner := list(jaxprs.jaxprs_in_params(equation.params)):
         return any(_draws(each) for program in inner for each in program.eqns)
     return any(map(_is_key, equation.invars)) and not all(map(_is_key, equation.outvars))
 

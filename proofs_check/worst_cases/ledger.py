@@ -29,7 +29,7 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import arguments
-from elastic_jax._engine import jax_internals, xla
+from elastic_jax._engine import jax_internals, jaxprs, xla
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
 
@@ -225,7 +225,7 @@ def _num_calls(program: jax_internals.Jaxpr) -> float:
     for equation in program.eqns:
         if equation.params.get("name") == _take_slots.__name__:
             total += 1
-        elif inner := sum(map(_num_calls, jax_internals.jaxprs_in_params(equation.params))):
+        elif inner := sum(map(_num_calls, jaxprs.jaxprs_in_params(equation.params))):
             total += inner * (np.inf if equation.primitive.name == "while" else equation.params.get("length", 1))
     return total
 

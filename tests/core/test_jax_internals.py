@@ -3,6 +3,7 @@
 import ast
 import importlib
 import importlib.util
+import json
 import pathlib
 import re
 import subprocess
@@ -11,10 +12,12 @@ import sys
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
-from jax import lax
 
-from elastic_jax._engine import xla
+from elastic_jax import oracles
+from elastic_jax._core import opt_states, registry
+from elastic_jax._engine import constant_propagation, dataflow, forward_pass, jax_internals, switch, xla
 from elastic_jax._engine.xla import in_place
 
 HOME = pathlib.Path(importlib.util.find_spec("elastic_jax").origin).parent
@@ -170,10 +173,67 @@ def test_programs_with_several_collectives_on_the_cpu_do_not_come_from_the_cache
 
 
 def test_a_small_loop_reads_the_old_value():
-    def step(t, carry):
-        old, total = carry
-        new = old + 1
-        return new, lax.fori_loop(0, t + 1, lambda i, total: total + new[i % 3] - old[i % 3], total)
+    assert xla.keeps_order(tuple(in_place().items()))
 
-    steps = jax.jit(lambda carry, n: lax.fori_loop(0, n, step, carry), donate_argnums=0, compiler_options=in_place())
-    assert steps((jnp.zeros(3), jnp.zeros(())), 4)[1] == 1 + 2 + 3 + 4
+
+def test_another_version_of_xla_is_tested_before_it_writes_in_place(monkeypatch):
+    """It may have renamed the pass that loses the order, since XLA ignores unknown names."""
+    monkeypatch.setattr(xla, "TESTED", ())
+    assert in_place()
+    monkeypatch.setattr(xla, "SMALL_LOOPS", "a-former-name")
+    with pytest.warns(RuntimeWarning, match="cannot safely write tables in place"):
+        assert in_place() == {}
+    assert in_place() == {}
+
+
+WITHOUT_A_NAME = """
+import importlib, json, sys, warnings
+import flax.linen, jax, numpy as np, optax
+
+module, _, name = sys.argv[1].rpartition(".")
+home = importlib.import_module(module)
+vars(home).pop(name, None), vars(home).pop("__getattr__", None)
+
+from elastic_jax import algorithms, data, devices, oracles, run
+
+devices.request_cpu_devices(2)
+variants, inputs = algorithms.variants(), np.linspace(0, 1, 128, dtype="float32").reshape(32, 1, 2, 2)
+oracle = oracles.from_loss(lambda x, batch: (jax.lax.conv(batch, x, (1, 1), "VALID") ** 2).mean())
+method = variants["federated_averaging_sgd"].build(oracle, num_workers=16, num_sampled=2)
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always")
+    found = []
+    for options in ({}, {"mesh": devices.make_mesh(2)}, {"engine": False}):
+        batches = data.batches(inputs, num_workers=16, batch_size=2)
+        found.append(run.run(method, inputs[-1:], batches, num_steps=3, key=jax.random.key(0), **options).params)
+print(json.dumps([np.ravel(found).tolist(), [str(each.message) for each in caught]]))
+"""
+
+
+@pytest.mark.parametrize("name", jax_internals.HOMES)
+def test_without_one_of_its_names_jax_still_runs_the_library(name):
+    """Each trick that needs the name says once that it is off."""
+    command = [sys.executable, "-c", WITHOUT_A_NAME, f"{jax_internals.HOMES[name]}.{name}"]
+    params, warned = json.loads(subprocess.check_output(command))
+    np.testing.assert_allclose(params, 3 * params[-4:], rtol=1e-5)
+    expected = [trick for trick, names in switch.NEEDS.items() if name in names]
+    assert sorted(each.rpartition("continues without ")[2] for each in warned) == expected
+
+
+def test_what_decides_a_result_fails_loudly(monkeypatch):
+    """As if JAX had renamed an operation, or the call."""
+    monkeypatch.setattr(constant_propagation, "_CALLS", ())
+    monkeypatch.setattr(dataflow, "_parts", lambda _: [])
+    for check in (constant_propagation._check_itself, forward_pass.check_ranks):
+        check.cache_clear()
+    with pytest.raises(NotImplementedError, match="which leaves an optimiser freezes"):
+        opt_states.fixed(optax.sgd(0.1), jnp.zeros(2))
+    with pytest.raises(NotImplementedError, match="the order of a model's layers"):
+        oracles.leaf_ranks(oracles.from_loss(jnp.dot), jnp.zeros(2), jnp.zeros((1, 2)))
+
+
+def test_tricks_are_imported_when_they_are_needed():
+    program = "import sys; from elastic_jax import algorithms, run; algorithms.variants(); print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert "elastic_jax._engine.switch" in imported
+    assert not {f"elastic_jax._engine.{name}" for name in registry.names("elastic_jax._engine")} & {*imported}

@@ -16,7 +16,7 @@ from trees import assert_close
 
 from elastic_jax import base, devices, oracles
 from elastic_jax._core import descriptions
-from elastic_jax._engine import convolutions, jax_internals, jaxprs
+from elastic_jax._engine import convolutions, jaxprs
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.oracles import strategies
@@ -270,7 +270,7 @@ def test_an_oracle_only_reads_the_rows_of_the_batch(options):
             out.aval.size
             for each in jaxprs.equations(jaxpr.jaxpr)
             for out in each.outvars
-            if not list(jax_internals.jaxprs_in_params(each.params))
+            if not list(jaxprs.jaxprs_in_params(each.params))
         ]
         assert 0 < max(sizes) < 1000
 

@@ -103,6 +103,22 @@ def test_no_modules_import_each_other():
     assert [circle for circle in networkx.strongly_connected_components(graph) if len(circle) > 1] == []
 
 
+@pytest.mark.ci
+def test_only_the_engine_looks_into_equations():
+    """So does `costs`, whose subject they are."""
+    fields = {"eqns", "primitive", "invars", "outvars", "constvars"}
+    readers = {name for name, path in MODULES.items() if fields & {getattr(node, "attr", None) for node in nodes(path)}}
+    assert "elastic_jax._engine.jaxprs" in readers
+    assert {name for name in readers if not name.startswith("elastic_jax._engine.")} == {"elastic_jax.costs"}
+
+
+@pytest.mark.ci
+def test_only_the_engine_names_options_of_xla():
+    """Benchmarks start processes with flags of their own."""
+    naming = {name for name, path in MODULES.items() if re.search(r"[\"']xla_\w+[\"']", path.read_text())}
+    assert naming == {"elastic_jax._engine.xla"}
+
+
 def test_an_import_from_a_higher_level_is_noticed(tmp_path):
     """Negative control."""
     wrong = tmp_path / "wrong.py"

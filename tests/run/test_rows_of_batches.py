@@ -100,7 +100,7 @@ def test_neither_the_batch_nor_the_state_is_copied():
     program, given = shapes_of_run(algorithm, {"w": jnp.zeros(1000)}, batch)
     rows = [leaf[:4, None] for leaf in batch.values()]
     window = _reading._Window(np.int32(0), np.int32(0), [np.zeros((4, 1), np.int32)] * 2, rows)
-    for lowered in (_reading._compiled(program).lower(*given, window), _reading._foresee.lower(program, given)):
+    for lowered in (_reading._compiled(program).lower(*given, window), _reading._prefetch.lower(program, given)):
         text = lowered.compile().as_text()
         assert not re.search(r"\[256,(1,)?1000\]\S* copy\(", text)
     assert "1000]" not in text
@@ -159,7 +159,7 @@ def test_workers_that_depend_on_the_data_are_found_step_by_step(counted):
 
 
 def test_a_wrongly_foreseen_worker_is_noticed(counted, monkeypatch):
-    foresee = _reading._foresee
+    foresee = _reading._prefetch
 
     def wrong(program, given):
         return [
@@ -168,7 +168,7 @@ def test_a_wrongly_foreseen_worker_is_noticed(counted, monkeypatch):
         ]
 
     wrong.eval_shape = foresee.eval_shape
-    monkeypatch.setattr(_reading, "_foresee", wrong)
+    monkeypatch.setattr(_reading, "_prefetch", wrong)
     assert_as_with_whole_batches(start(SERVER, feed(), chunk=40), SERVER)
 
 

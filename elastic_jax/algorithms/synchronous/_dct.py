@@ -13,9 +13,8 @@ import jax
 import numpy as np
 from jax import Array
 
-from elastic_jax import stacked
+from elastic_jax import _engine, stacked
 from elastic_jax._core import products
-from elastic_jax._engine import kernels
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks
 
@@ -44,7 +43,7 @@ def _in_chunks(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree
     def of_leaf(leaf: Array) -> Array:
         return chunks.apply(of_chunks, leaf, longest=chunks.SIDE, divisor=divisor) if leaf.size else leaf
 
-    of_row = partial(jax.tree.map, kernels.traced_by_shape(of_leaf))  # a stack would save no kernels
+    of_row = partial(jax.tree.map, _engine.kernels.traced_by_shape(of_leaf))  # a stack would save no kernels
     return stacked.map_rows(of_row, rows, in_turn=False, is_split=True)
 
 

@@ -6,7 +6,6 @@ is used. They also change if the same mathematics is written differently, or tra
 
 from __future__ import annotations
 
-import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
@@ -18,12 +17,11 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, keys, oracles, processes
+from elastic_jax import _engine, base, keys, oracles, processes
 from elastic_jax._core import checksums, descriptions, layouts
 from elastic_jax._core.descriptions import checksum
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
-from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, Literal
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.data.feeding import Batches
@@ -31,8 +29,6 @@ from elastic_jax.run import _program
 from elastic_jax.run._program import Program
 from elastic_jax.run._start import init_key
 
-IGNORED = re.compile("mesh|sharding|layout|^name$")
-"""Parameters of operations that do not affect the values: where something is computed, or how a function is called."""
 VERSIONS = ("jax", "optax")
 """Packages that decide which operations are traced."""
 SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
@@ -69,8 +65,11 @@ def of_functions(
             if not descriptions.is_plain_call(metric):
                 programs[f"the metric {name!r}"] = _program.traced_value(program, metric, key, state, data)
         loss = oracles._users_loss(base.hyper_parameters(described).get("oracle"), params, data)
-    sums = {what: _summed(_lines(each), f"{of_jax}, {_devices(program.mesh)}") for what, each in programs.items()}
-    return sums if loss is None else {"the loss": _summed(_lines(loss), of_jax), **sums}
+    sums = {
+        what: _summed(_engine.jaxprs.lines(each), f"{of_jax}, {_devices(program.mesh)}")
+        for what, each in programs.items()
+    }
+    return sums if loss is None else {"the loss": _summed(_engine.jaxprs.lines(loss), of_jax), **sums}
 
 
 def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
@@ -120,7 +119,7 @@ def of_function(function: Callable[..., Any], *arguments: Any) -> str:
     with jax.disable_jit(False):  # also while the user debugs with JIT disabled
         program = jax.make_jaxpr(function)(*arguments)
     versions = {name: provenance.versions()[name] for name in VERSIONS} | {"elastic_jax.optimizers": _own_checksum()}
-    return _summed(_lines(program), ", ".join(f"{name} {version}" for name, version in versions.items()))
+    return _summed(_engine.jaxprs.lines(program), ", ".join(f"{name} {version}" for name, version in versions.items()))
 
 
 def _summed(lines: Iterable[str], condition: str) -> str:
@@ -139,37 +138,3 @@ def _own_checksum() -> str:
 def are_comparable(old: str, new: str) -> bool:
     """Return whether two checksums of this module were made under the same condition."""
     return old.partition(" with ")[2] == new.partition(" with ")[2]
-
-
-def _lines(program: Any) -> Iterator[str]:
-    """Yield the operations of a program in order, nested ones included; variables are numbered by first use."""
-    jaxpr, constants = (program.jaxpr, program.consts) if isinstance(program, ClosedJaxpr) else (program, ())
-    numbers: dict[Any, int] = {}
-
-    def name(value: Any) -> str:
-        return _value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
-
-    yield f"{[name(value) for value in jaxpr.invars]} {[name(value) for value in jaxpr.constvars]}"
-    yield from map(_value, constants)
-    for equation in jaxpr.eqns:
-        yield f"{equation.primitive} {[name(value) for value in equation.invars]}"
-        for key, value in sorted(equation.params.items()):
-            if not IGNORED.search(key):
-                yield key
-                yield from _parameter(value)
-        yield str([f"{name(value)} {value.aval}" for value in equation.outvars])
-    yield str([name(value) for value in jaxpr.outvars])
-
-
-def _parameter(value: Any) -> Iterator[str]:
-    if isinstance(value, ClosedJaxpr | Jaxpr):
-        yield from _lines(value)
-    elif isinstance(value, tuple | list):
-        for item in value:
-            yield from _parameter(item)
-    else:
-        yield re.sub(" at 0x[0-9a-f]+", "", _value(value))
-
-
-def _value(value: Any) -> str:
-    return checksum(value) if isinstance(value, np.ndarray | np.generic | jax.Array) else repr(value)
