@@ -66,7 +66,7 @@ class Audit(NamedTuple):
 
 
 ADDED = {name: attrgetter(name) for name in Ledger._fields} | {"is_known": lambda old: jnp.zeros_like(old.is_known)}
-"""For checkpoints without a ledger; see `run._checkpoints.completed`."""
+"""For checkpoints without a ledger; see `checkpointing.completed`."""
 
 
 def name(field: str, num_rows: int) -> str:

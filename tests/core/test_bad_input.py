@@ -130,6 +130,7 @@ FUNCTIONS = [
             ("config", NOT_A_MAPPING, {}),
             ("config_defaults", NOT_A_MAPPING, {}),
             ("progress", NOT_A_FLAG, {}),
+            ("engine", NOT_A_FLAG.filter(lambda value: value is not None), {}),
             ("donate_params", NOT_A_FLAG, {}),
             ("watch", NOT_A_FUNCTION, {}),
         )

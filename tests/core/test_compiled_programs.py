@@ -83,7 +83,7 @@ def test_another_processor_has_another_folder(tmp_path, monkeypatch):
 def kept_by(tmp_path, **environment):
     """Return the cache folder that `keep_by_default` sets in a new process."""
     program = (
-        "import os; from elastic_jax._core import compiled_programs as c; c.keep_by_default();"
+        "import os; from elastic_jax._core import compilation_cache as c; c.keep_by_default();"
         "print(os.environ.get('JAX_COMPILATION_CACHE_DIR'))"
     )
     own = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}

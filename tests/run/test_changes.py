@@ -199,7 +199,8 @@ def test_a_folder_that_knows_only_the_wrapped_functions_resumes(wrap, tmp_path):
 SUMS = """
 import json, sys, jax
 from elastic_jax import algorithms, metrics, problems
-from elastic_jax.run import _changes, _program
+from elastic_jax.run import _program
+from elastic_jax.run._storage import changes
 
 sums, key = {}, jax.random.key(0)
 for kind, names in (("logistic", sys.argv[1:]), ("cnn", ["local_sgd"]), ("transformer", ["local_sgd"])):
@@ -208,7 +209,7 @@ for kind, names in (("logistic", sys.argv[1:]), ("cnn", ["local_sgd"]), ("transf
     for name in names:
         algorithm = algorithms.variant(name).build(problem.oracle, num_workers=4)
         program = _program.Program(algorithm, (("f", metrics.objective(problem, 1)),), False, True, None)
-        sums[f"{kind} {name}"] = _changes.of_functions(program, algorithm, key, params, params, problem.data)
+        sums[f"{kind} {name}"] = changes.of_functions(program, algorithm, key, params, params, problem.data)
 print(json.dumps(sums))
 """
 

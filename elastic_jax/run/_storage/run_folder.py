@@ -2,13 +2,13 @@
 
 RUN_DIR/config.json     "format"; the settings that determine the results ("run"); the versions and machine they were
                         computed with ("environment", and "earlier_environments" if the run was resumed elsewhere);
-                        "checksums" of its functions, see `_changes`
-RUN_DIR/metrics.csv     the measurements, see `_history`
-RUN_DIR/checkpoints/    see `_checkpoints`
+                        "checksums" of its functions, see `changes`
+RUN_DIR/metrics.csv     the measurements, see `measurements`
+RUN_DIR/checkpoints/    see `checkpointing`
 RUN_DIR/lock            held by the process that writes to the folder
 
 A run is identified by what the user asked for: "asked" and the other settings. Folders without "asked" only have
-descriptions of the library's insides, see `_of_earlier_versions`. Format 1, of version 0.1, has no "format" key.
+descriptions of the library's insides, see `_compat.old_records`. Format 1, of version 0.1, has no "format" key.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import jax
@@ -67,7 +68,7 @@ MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker")
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
 OLD_RULES = "old_rules"
-"""Entry with the arguments by which a run of an earlier version continues, see `_old_rules`."""
+"""Entry with the arguments by which a run of an earlier version continues, see `_compat.old_rules`."""
 SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", OLD_RULES)
 """Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
 _ONLY_WARN = frozenset({"own_optimizers"})
@@ -409,8 +410,8 @@ class Records(NamedTuple):
     """Default values for keys of `config` that earlier records may not have."""
     settings: Mapping[str, Any]
     """All other settings that determine the results; the same in all formats."""
-    checksums: Mapping[str, str]
-    """Of what the settings cannot show, see `_changes`."""
+    checksums: Mapping[str, str] = MappingProxyType({})
+    """Of what the settings cannot show, see `changes`."""
 
     def compared(self, number: int) -> dict[str, Any]:
         """Return, in the given format, the settings that must not change when a run is resumed."""
