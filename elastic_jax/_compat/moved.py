@@ -121,7 +121,11 @@ ELSEWHERE = {
     "run._loop": "run._execution run._feed run._first_lanes run._peers run._start",
     "schedules": "schedules._assigning schedules._groups schedules._recorded schedules._waiting",
     "run": "run._launch run._dry_runs run._program",
-    "run._storage.run_folder": "_core.descriptions",
+    "run._storage.checkpointing": "_compat.old_checkpoints",
+    "run._storage.run_folder": (
+        "_compat.format_1 _core.descriptions run._storage.comparison run._storage.optimizer_trials "
+        "run._storage.run_records"
+    ),
     "topologies": "_core.products",
 }
 """{module: further modules with names that it used to have}."""

@@ -18,7 +18,7 @@ from jax import Array
 from elastic_jax import base
 from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params
-from elastic_jax.run._storage import changes, run_folder
+from elastic_jax.run._storage import changes, run_folder, run_records
 
 
 def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
@@ -29,7 +29,7 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     stored = run_folder.read_config(folder / run_folder.CONFIG) if corrected else None
     if stored is None or stored["run"].get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
         return {}
-    record, kept = stored["run"], stored["run"].get(run_folder.OLD_RULES, {})
+    record, kept = stored["run"], stored["run"].get(run_records.OLD_RULES, {})
     arguments = {*record.get("arguments", {}), *record.get("asked", {}).get("arguments", {})}
     return {name: value for name, value in corrected.items() if name not in arguments or name in kept}
 

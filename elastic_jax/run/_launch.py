@@ -43,10 +43,10 @@ from elastic_jax.run._results import Result, record_divergence
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 from elastic_jax.run._start import INIT as INIT
 from elastic_jax.run._start import init_key
-from elastic_jax.run._storage import changes, run_folder
+from elastic_jax.run._storage import changes, run_folder, run_records
 from elastic_jax.run._storage.checkpointing import Checkpoints
 from elastic_jax.run._storage.measurements import History, stored_labels
-from elastic_jax.run._storage.run_folder import Records
+from elastic_jax.run._storage.run_records import Records
 
 SETTINGS = {
     "x64": "jax_enable_x64",
@@ -334,7 +334,7 @@ def _opened(
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
-        **({run_folder.OLD_RULES: rules} if rules else {}),
+        **({run_records.OLD_RULES: rules} if rules else {}),
     }
     sums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh):

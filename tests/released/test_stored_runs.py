@@ -21,9 +21,9 @@ from trees import assert_close
 
 import elastic_jax
 from elastic_jax import algorithms, clocks, compressors, delays, mixings, oracles, run, topologies  # noqa: F401
-from elastic_jax._compat import old_rules
+from elastic_jax._compat import format_1, old_rules
 from elastic_jax._core import descriptions
-from elastic_jax.run._storage import run_folder
+from elastic_jax.run._storage import comparison
 
 HOME = Path(elastic_jax.__file__).parent
 STORED = Path(__file__).parents[1] / "stored"
@@ -140,17 +140,17 @@ def test_functions_in_records_of_format_1_are_known():
     """A private function can be renamed if `RENAMED` contains its former name."""
 
     def recorded(part):
-        return run_folder._of_format_1(part) if hasattr(part, "global_params") else descriptions.as_data(part)
+        return format_1.of_format_1(part) if hasattr(part, "global_params") else descriptions.as_data(part)
 
     now = {text: json.loads(json.dumps(recorded(eval(text)), default=repr)) for text in PARTS}
-    assert [found for text in PARTS for found in run_folder.differences(PARTS[text], now[text], text, now[text])] == []
+    assert [found for text in PARTS for found in comparison.differences(PARTS[text], now[text], text, now[text])] == []
 
 
 def test_the_result_of_a_search_may_differ_between_processors():
     """These are MATCHA's steps on a ring of four with AVX2 and with AVX-512. A user's own number must not differ."""
 
     def is_noticed(path, old, new):
-        return bool(list(run_folder.differences(old, new, path)))
+        return bool(list(comparison.differences(old, new, path)))
 
     assert not is_noticed("mixing.mix.step", 0.4999999999903383, 0.4999999999762613)
     assert is_noticed("mixing.mix.step", 0.5, 0.500001)

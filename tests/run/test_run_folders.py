@@ -25,7 +25,7 @@ from elastic_jax import clocks, compressors, delays, devices, run
 from elastic_jax._core import by_name, checksums, descriptions
 from elastic_jax.algorithms import k_async_sgd
 from elastic_jax.problems import logistic
-from elastic_jax.run._storage import run_folder
+from elastic_jax.run._storage import comparison, optimizer_trials, run_folder, run_records
 from elastic_jax.run._storage.checkpointing import Checkpoints
 from proofs_check import live
 
@@ -79,18 +79,18 @@ def clipped(norm):
 def test_an_optimiser_is_identified_by_its_program_or_its_behaviour(first, second, shown):
     """Its program is compared if versions are equal, else its behaviour. Older records have less of both."""
     one, same, other = (described(each) for each in (first, first, second))
-    assert list(run_folder.differences(one, same)) == []
-    assert any(text.startswith("program: ") for text in run_folder.differences(one, other))
+    assert list(comparison.differences(one, same)) == []
+    assert any(text.startswith("program: ") for text in comparison.differences(one, other))
     elsewhere = {**other, "program": "crc32 00000000 with jax 0.1, optax 0.1, elastic-jax 0.1"}
-    found = list(run_folder.differences({"optimizer": one}, {"optimizer": elsewhere}))
+    found = list(comparison.differences({"optimizer": one}, {"optimizer": elsewhere}))
     assert len(found) < 3
     assert found[0].startswith(f"optimizer.{shown}")
-    assert list(run_folder.differences({"trial": one["trial"]}, same)) == []
+    assert list(comparison.differences({"trial": one["trial"]}, same)) == []
 
 
 def described(optimizer):
     params = {"w": np.zeros((3, 2), np.float32), "b": np.zeros(3, np.float32)}
-    return json.loads(json.dumps(run_folder._of_function(optimizer, params=params)))
+    return json.loads(json.dumps(optimizer_trials.responses_of(optimizer, params=params)))
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_every_argument_is_in_the_record():
     seen = {}
     for case in SINGLE:
         algorithm = case.build()
-        record = json.dumps(run_folder.of_algorithm(algorithm, params), sort_keys=True)
+        record = json.dumps(run_records.of_algorithm(algorithm, params), sort_keys=True)
         seen.setdefault(record, {})[case.name] = re.sub(r"is_plain=\w+", "", repr(algorithm))  # only for bounds
     assert [texts for texts in seen.values() if len(set(texts.values())) > 1] == []
     assert len(seen) > 0.9 * len(SINGLE)
@@ -150,7 +150,7 @@ def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     """If this fails, give `base.bind` the arguments that no function takes as `asked`."""
     # the step size stands for the optimiser, and a run resumes whether it is warned or not
     names = inspect.signature(case.module.build).parameters.keys() - {"optimizer", "own_optimizers"}
-    assert run_folder._asked(case.build(), lambda _: None).keys() == {"variant", *names}
+    assert run_records._asked(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
 def test_a_run_without_a_folder_does_not_look_for_the_module_of_its_step():
@@ -188,7 +188,7 @@ def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
 
     begin(4)
     record = json.loads((tmp_path / "config.json").read_text())
-    record["run"] |= {name: untidy(record["run"][name]) for name in run_folder.SHOWN if name in record["run"]}
+    record["run"] |= {name: untidy(record["run"][name]) for name in run_records.SHOWN if name in record["run"]}
     (tmp_path / "config.json").write_text(json.dumps(record))
     for changed, difference in [
         ({"num_awaited": 3}, r"arguments.num_awaited: \d -> 3"),
@@ -226,8 +226,8 @@ def test_a_part_keeps_its_record_when_pickled_and_loses_it_when_modified():
 HOLD = """
 import sys, time
 from pathlib import Path
-from elastic_jax.run import _folder
-with _folder.held(Path(sys.argv[1])):
+from elastic_jax.run._storage import run_folder
+with run_folder.held(Path(sys.argv[1])):
     print("held", flush=True)
     time.sleep(600)
 """
@@ -406,11 +406,11 @@ def test_different_versions_give_a_warning(folder):
 
 def test_older_records_may_lack_a_field_that_has_its_default_value():
     """Parts get new fields, and format 1 records all fields of parts."""
-    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": None})) == []
-    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": 2}, defaults={"unit": 2})) == []
-    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": 2})) == ["unit: (absent) -> 2"]
-    assert list(run_folder.differences({"a": 1}, {"a": 1, "unit": None}, defaults={"unit": 2}))
-    assert list(run_folder.differences({"a": 1, "unit": 2}, {"a": 1}))
+    assert list(comparison.differences({"a": 1}, {"a": 1, "unit": None})) == []
+    assert list(comparison.differences({"a": 1}, {"a": 1, "unit": 2}, defaults={"unit": 2})) == []
+    assert list(comparison.differences({"a": 1}, {"a": 1, "unit": 2})) == ["unit: (absent) -> 2"]
+    assert list(comparison.differences({"a": 1}, {"a": 1, "unit": None}, defaults={"unit": 2}))
+    assert list(comparison.differences({"a": 1, "unit": 2}, {"a": 1}))
 
 
 def test_a_changed_argument_is_named_once(tmp_path):

@@ -24,7 +24,7 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -37,6 +37,7 @@ from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import processes, stacked
+from elastic_jax._compat.old_checkpoints import are_as_saved, of_format_1, of_rearranged
 from elastic_jax._core import arrays, checksums
 from elastic_jax._core.checksums import is_split as is_split
 from elastic_jax._io import files
@@ -284,7 +285,7 @@ class Checkpoints:
 
         # find the path in the template for each saved leaf
         if metadata.get("format", 1) == 1:
-            paths = of_format_1(saved, template)
+            paths = of_format_1(saved, template, wanted)
         else:
             paths = {name: name for name in saved if name in wanted}
         paths |= of_rearranged(saved, paths, wanted)
@@ -469,9 +470,6 @@ def _remove_old_unreadable(folder: Path) -> None:
             shutil.rmtree(path, ignore_errors=True)
 
 
-# Names of leaves in checkpoints: their paths in the tree. Names in older checkpoints are mapped to these.
-
-
 def by_path(tree: PyTree) -> dict[str, Any]:
     """Return the leaves by path, e.g. '0.state.local_params.kernel'; special characters are percent-encoded."""
     leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
@@ -479,54 +477,6 @@ def by_path(tree: PyTree) -> dict[str, Any]:
         ".".join(quote(jax.tree_util.keystr((key,), simple=True), safe="").replace(".", "%2E") for key in path): leaf
         for path, leaf in leaves
     }
-
-
-def of_format_1(saved: Mapping[str, Any], template: PyTree) -> dict[str, str]:
-    """Return {name in a checkpoint of format 1: path}; leaves with the same name are matched in order."""
-    paths = [path for path, _ in jax.tree_util.tree_flatten_with_path(template)[0]]
-    wanted: dict[str, list[str]] = {}
-    for path, name in zip(paths, by_path(template), strict=True):
-        old = jax.tree_util.keystr(path, simple=True, separator=".").replace("/", "|")
-        wanted.setdefault(old, []).append(name)
-    names = {}
-    for name in sorted(saved, key=lambda name: int(name.partition(".")[0])):
-        same = wanted.get(re.sub(r"^\d+\.", "", name))
-        if same:
-            names[name] = same.pop(0)
-    return names
-
-
-def of_rearranged(saved: Mapping[str, Any], names: Mapping[str, str], wanted: Mapping[str, Any]) -> dict[str, str]:
-    """Match the remaining leaves if the tree within a field of the state has changed; return {saved name: path}.
-
-    They are matched in order, provided that the field has as many leaves as before, with the same shapes and dtypes.
-    """
-    known = set(names.values())
-    unmatched = _by_field(sorted(set(saved) - set(names), key=_order))
-    missing = _by_field([path for path, leaf in wanted.items() if path not in known and leaf.size])
-    matches: dict[str, str] = {}
-    for field, paths in missing.items():
-        old = unmatched.get(field, [])
-        if [_kind(saved[name]) for name in old] == [_kind(wanted[path]) for path in paths]:
-            matches.update(zip(old, paths, strict=True))
-    return matches
-
-
-def _by_field(names: Iterable[str]) -> dict[str, list[str]]:
-    """Group names by field, e.g. '0.state.opt_states', ignoring the number that format 1 puts first."""
-    fields: dict[str, list[str]] = {}
-    for name in names:
-        fields.setdefault(".".join(re.sub(r"^\d{3,}\.", "", name).split(".")[:3]), []).append(name)
-    return fields
-
-
-def _order(name: str) -> list[str]:
-    """Return a sort key that orders leaf numbers and list indices by value."""
-    return [part.zfill(9) if part.isdecimal() else part for part in name.split(".")]
-
-
-def _kind(leaf: Any) -> tuple[Any, ...]:
-    return tuple(leaf.shape), str(leaf.dtype)
 
 
 # Saving a run that belongs to a single one of several processes.
@@ -592,21 +542,6 @@ def restore_args(like: Mapping[str, Any]) -> Any:
         return ocp.ArrayRestoreArgs(sharding=leaf.sharding, global_shape=shape, dtype=dtype)
 
     return ocp.args.PyTreeRestore(dict(like), restore_args={name: of_leaf(leaf) for name, leaf in like.items()})
-
-
-# Checksums of format 3: one for each worker.
-
-
-def of_workers(leaf: Array, mesh: Mesh | None) -> dict[str, Any]:
-    """Return {"axis": worker axis, "crc32": [one for each worker]} of a split array; all processes must call it."""
-    del mesh
-    axis = next(axis for axis, size in enumerate(leaf.sharding.shard_shape(leaf.shape)) if size < leaf.shape[axis])
-    return {"axis": axis, "crc32": checksums.of_rows(leaf, axis)[0]}
-
-
-def are_as_saved(leaf: Array, saved: Mapping[str, Any]) -> bool:
-    """Return whether an array matches the checksums from `of_workers`; if it is split, all processes must call this."""
-    return all(sums == saved["crc32"] for sums in checksums.of_rows(leaf, saved["axis"]))
 
 
 # A read or save by orbax has concurrent parts. After one has failed and the error was raised, the others report theirs,

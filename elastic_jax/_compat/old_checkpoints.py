@@ -1,0 +1,74 @@
+"""Checkpoints of earlier versions: the names of their leaves, and the checksums of format 3, one for each worker."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import jax
+from jax import Array
+from jax.sharding import Mesh
+
+from elastic_jax._core import checksums
+from elastic_jax.base import PyTree
+
+
+def of_format_1(saved: Mapping[str, Any], template: PyTree, present: Iterable[str]) -> dict[str, str]:
+    """Return {name in a checkpoint: one of the `present` paths}; leaves with the same name are matched in order."""
+    paths = [path for path, _ in jax.tree_util.tree_flatten_with_path(template)[0]]
+    wanted: dict[str, list[str]] = {}
+    for path, name in zip(paths, present, strict=True):
+        old = jax.tree_util.keystr(path, simple=True, separator=".").replace("/", "|")
+        wanted.setdefault(old, []).append(name)
+    names = {}
+    for name in sorted(saved, key=lambda name: int(name.partition(".")[0])):
+        same = wanted.get(re.sub(r"^\d+\.", "", name))
+        if same:
+            names[name] = same.pop(0)
+    return names
+
+
+def of_rearranged(saved: Mapping[str, Any], names: Mapping[str, str], wanted: Mapping[str, Any]) -> dict[str, str]:
+    """Match the remaining leaves if the tree within a field of the state has changed; return {saved name: path}.
+
+    They are matched in order, provided that the field has as many leaves as before, with the same shapes and dtypes.
+    """
+    known = set(names.values())
+    unmatched = _by_field(sorted(set(saved) - set(names), key=_order))
+    missing = _by_field([path for path, leaf in wanted.items() if path not in known and leaf.size])
+    matches: dict[str, str] = {}
+    for field, paths in missing.items():
+        old = unmatched.get(field, [])
+        if [_kind(saved[name]) for name in old] == [_kind(wanted[path]) for path in paths]:
+            matches.update(zip(old, paths, strict=True))
+    return matches
+
+
+def _by_field(names: Iterable[str]) -> dict[str, list[str]]:
+    """Group names by field, e.g. '0.state.opt_states', ignoring the number that format 1 puts first."""
+    fields: dict[str, list[str]] = {}
+    for name in names:
+        fields.setdefault(".".join(re.sub(r"^\d{3,}\.", "", name).split(".")[:3]), []).append(name)
+    return fields
+
+
+def _order(name: str) -> list[str]:
+    """Return a sort key that orders leaf numbers and list indices by value."""
+    return [part.zfill(9) if part.isdecimal() else part for part in name.split(".")]
+
+
+def _kind(leaf: Any) -> tuple[Any, ...]:
+    return tuple(leaf.shape), str(leaf.dtype)
+
+
+def of_workers(leaf: Array, mesh: Mesh | None) -> dict[str, Any]:
+    """Return {"axis": worker axis, "crc32": [one for each worker]} of a split array; all processes must call it."""
+    del mesh
+    axis = next(axis for axis, size in enumerate(leaf.sharding.shard_shape(leaf.shape)) if size < leaf.shape[axis])
+    return {"axis": axis, "crc32": checksums.of_rows(leaf, axis)[0]}
+
+
+def are_as_saved(leaf: Array, saved: Mapping[str, Any]) -> bool:
+    """Return whether an array matches the checksums from `of_workers`; if it is split, all processes must call this."""
+    return all(sums == saved["crc32"] for sums in checksums.of_rows(leaf, saved["axis"]))

@@ -1,0 +1,62 @@
+"""Records of runs without "asked", which earlier versions wrote: what can be compared with today's."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from elastic_jax import base
+from elastic_jax._core import descriptions
+from elastic_jax._core.descriptions import as_record
+from elastic_jax.base import Params
+from elastic_jax.run._storage.optimizer_trials import responses_of
+from elastic_jax.run._storage.run_records import SHOWN, Records, names_in_build, plain, without
+
+
+def of_earlier_versions(
+    old: Mapping[str, Any], new: Mapping[str, Any], number: int, records: Records
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return what can be compared of a record without "asked", in format `number`, and of today's.
+
+    Format 1 knows the variant and its parts only by their functions, see `RENAMED`, and metrics by name and interval.
+    Format 2 has the calls of parts and metrics, and in between what was bound in closures.
+    """
+    runs = [without(run, (*SHOWN, "asked")) for run in (old, new)]
+    if number == 1:
+        for run, whole in zip(runs, (old, new), strict=True):
+            intervals = {name: {"every": metric["every"]} for name, metric in whole["metrics"].items()}
+            run |= {"algorithm": whole["algorithm"], "measures": intervals}
+        return runs[0], runs[1]
+    oracle = as_record(base.oracle_of(records.algorithm), partial(_without_our_names, params=records.params))
+    shared = _shared(old["arguments"], new["arguments"] | plain({"oracle": oracle}))
+    names = names_in_build(records.algorithm)
+    for run, whole, arguments in zip(runs, (old, new), shared, strict=True):
+        public = {name: value for name, value in whole["arguments"].items() if name in names or not names}
+        run["arguments"] = public | arguments
+        run["measures"] = {name: without(call, ("problem",)) for name, call in whole["measures"].items()}
+    for name in runs[0]["measures"].keys() & runs[1]["measures"].keys():
+        then, now = (run["measures"][name] for run in runs)
+        if then.get("part") == "metrics.metric" != now.get("part"):  # it had no constructor of its own yet
+            runs[0]["measures"][name] = now | {"every": then["every"]}
+    return runs[0], runs[1]
+
+
+def _without_our_names(value: Any, *, params: Params) -> Any:
+    """Describe a function of the library as nothing: only the values that are bound to it are compared."""
+    is_ours = inspect.isfunction(value) and value.__module__.partition(".")[0] == descriptions.LIBRARY
+    return {} if is_ours else responses_of(value, params=params)
+
+
+def _shared(old: Any, new: Any) -> tuple[Any, Any]:
+    """Return two records without the entries that only one has, except in calls of parts and of users' functions."""
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return old, new
+    is_call = "part" in old or "part" in new or "function" in new
+    pairs = {name: _shared(old[name], new[name]) for name in old if name in new}
+    first, second = (
+        (whole if is_call else {}) | {name: pair[side] for name, pair in pairs.items()}
+        for side, whole in enumerate((old, new))
+    )
+    return first, second

@@ -1,0 +1,103 @@
+"""The comparison of a run's record with an earlier one, which may come from another version of the library."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import itertools
+import json
+import math
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from elastic_jax._compat import moved
+from elastic_jax._compat.format_1 import RENAMED
+from elastic_jax._core.descriptions import as_record
+from elastic_jax.run._storage.changes import are_comparable
+
+PROBE_TOLERANCE = 1e-4
+"""Relative tolerance for recorded trial updates of optimisers, which depend on rounding."""
+_TRIAL = re.compile(r"\.trial(_of_\w+)?\[")
+"""Matches the path of a recorded trial update."""
+_MORE = ("trial_of_steps", "trial_of_sizes", "program")
+"""Entries that the first records of optimisers do not have; they have only "trial"."""
+ROUNDING = 1e-14
+"""Relative tolerance for numbers computed from the user's arguments, possibly on another machine."""
+_SOLVED = re.compile(r"\.((mix|matrix|num_messages)\.|mixing_matrix\[|contraction$)")
+"""Matches the path of a number of a mixing in format 1, which may come from a search, a solver or an eigenvalue."""
+SOLVED_ROUNDING = 1e-7
+"""Relative tolerance for these, the resolution of float32: on another processor, their last five digits can differ."""
+
+
+def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Iterator[str]:
+    """Yield the differences between two pieces of plain data as 'path: old -> new'.
+
+    Entries of `_MORE` that an old optimiser record does not have are not reported.
+
+    Args:
+        old: the stored record. A missing entry stands for its default, or for None.
+        new: the record of the run being started.
+        path: where the two values are in the whole record.
+        defaults: structured like `new`, with the defaults of entries that `old` may not have; the defaults of the
+            arguments of parts are looked up in their constructors.
+    """
+    if isinstance(old, dict) and isinstance(new, dict):
+        known_defaults = {**(defaults if isinstance(defaults, dict) else {}), **_defaults_of(new.get("part"))}
+        unrecorded = {name for name in _MORE if "trial" in old and name not in old}
+        for name in [*old, *(name for name in new if name not in old and name not in unrecorded)]:
+            where = f"{path}.{name}" if path else str(name)
+            if name in old and name in new:
+                yield from differences(old[name], new[name], where, known_defaults.get(name))
+            elif name in old or json.dumps(known_defaults.get(name)) != json.dumps(new[name]):
+                yield f"{where}: {_shown(old, name)} -> {_shown(new, name)}"
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        in_items = (
+            difference
+            for index, (one, other) in enumerate(zip(old, new, strict=True))
+            for difference in differences(one, other, f"{path}[{index}]")
+        )
+        yield from itertools.islice(in_items, 1 if _TRIAL.search(f"{path}[") else None)  # one trial update is enough
+    elif not _is_same(old, new, path):
+        yield f"{path}: {json.dumps(old)} -> {json.dumps(new)}"
+
+
+def _is_same(old: Any, new: Any, path: str) -> bool:
+    if json.dumps(old) == json.dumps(new):
+        return True
+    if isinstance(old, float) and isinstance(new, float):
+        is_trial = _TRIAL.search(path) is not None
+        tolerance = PROBE_TOLERANCE if is_trial else SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING
+        return math.isclose(old, new, rel_tol=tolerance, abs_tol=1e-12 * is_trial)
+    if not (isinstance(old, str) and isinstance(new, str)):
+        return False
+    if path.endswith(".program"):
+        return not are_comparable(old, new)
+    if path.startswith("data["):  # several processes of earlier versions recorded keys without their kind
+        return old == re.sub(r"key<\w+> ", "", new)
+    return new in RENAMED.get(old, ())
+
+
+def _defaults_of(part: Any) -> dict[str, Any]:
+    """Return the defaults of a constructor's arguments as recorded, given its recorded name, e.g. "delays.uniform"."""
+    module, _, name = str(part).rpartition(".")
+    try:
+        try:
+            home = importlib.import_module(moved.present(module))
+        except ImportError:
+            home = sys.modules[module]  # a user's problem, which has been loaded
+        constructor = getattr(home, name)
+        parameters = inspect.signature(constructor).parameters.values()
+    except (KeyError, AttributeError, TypeError, ValueError):
+        return {}
+    defaults = {
+        parameter.name: parameter.default
+        for parameter in parameters
+        if parameter.default is not inspect.Parameter.empty
+    }
+    return {argument: json.loads(json.dumps(as_record(value), default=repr)) for argument, value in defaults.items()}
+
+
+def _shown(values: Mapping[str, Any], name: str) -> str:
+    return json.dumps(values[name]) if name in values else "(absent)"

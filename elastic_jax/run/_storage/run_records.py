@@ -1,0 +1,193 @@
+"""The record of a run: what the user asked for, as plain data."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Mapping
+from functools import partial
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import jax
+import optax
+
+from elastic_jax import base
+from elastic_jax._compat.format_1 import of_format_1
+from elastic_jax._core import closures, descriptions
+from elastic_jax._core.descriptions import as_record
+from elastic_jax.base import Algorithm, Params, Problem
+from elastic_jax.metrics import Metric
+from elastic_jax.run._storage.optimizer_trials import responses_of
+
+EXTENDABLE = "num_steps"
+"""Setting that may grow: a run can be extended."""
+MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker")
+"""Settings that may differ when a run is resumed; another mesh changes only rounding."""
+OLD_RULES = "old_rules"
+"""Entry with the arguments by which a run of an earlier version continues, see `_compat.old_rules`."""
+SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", OLD_RULES)
+"""Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
+_ONLY_WARN = frozenset({"own_optimizers"})
+"""Arguments of `build` that do not affect the results."""
+
+
+class Plain(NamedTuple):
+    """A configuration that is recorded and compared as it is."""
+
+    config: Mapping[str, Any]
+
+    def compared(self, number: int) -> dict[str, Any]:
+        """Return the configuration, which is the same in every format."""
+        del number
+        return dict(self.config)
+
+    def whole(self, number: int) -> dict[str, Any]:
+        """Return the configuration, which is the same in every format."""
+        return self.compared(number)
+
+    def defaults(self, number: int) -> dict[str, Any]:
+        """Return no defaults, so that a key missing from an earlier record counts as a difference."""
+        del number
+        return {}
+
+
+def identifying(run: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of a record that identify the run."""
+    return without(run, (*SHOWN, "asked")) | dict(run.get("asked", {}))
+
+
+def without(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+    """Return the record without these entries, and without the command-line flags that may change."""
+    kept = {name: value for name, value in config.items() if name not in names}
+    if isinstance(kept.get("config"), dict):
+        kept["config"] = {name: value for name, value in kept["config"].items() if name not in MAY_CHANGE}
+    return kept
+
+
+def plain(config: Mapping[str, Any]) -> dict[str, Any]:
+    return dict(json.loads(json.dumps(config, default=repr)))
+
+
+Describe = Callable[[Any], Any]
+"""`describe(value)`, as `descriptions.as_record` takes it."""
+
+
+class Records(NamedTuple):
+    """The settings of a run."""
+
+    algorithm: Algorithm
+    metrics: tuple[tuple[str, Metric], ...]
+    params: Params
+    """[...], the starting point."""
+    config: Mapping[str, Any]
+    """Further data that the caller records."""
+    config_defaults: Mapping[str, Any]
+    """Default values for keys of `config` that earlier records may not have."""
+    settings: Mapping[str, Any]
+    """All other settings that determine the results; the same in all formats."""
+    checksums: Mapping[str, str] = MappingProxyType({})
+    """Of what the settings cannot show, see `changes`."""
+
+    def compared(self, number: int) -> dict[str, Any]:
+        """Return, in the given format, the settings that must not change when a run is resumed."""
+        whole = self.whole(number)
+        return without(whole, ("asked", "arguments", "measures", "optimizers")) if number == 1 else identifying(whole)
+
+    def whole(self, number: int) -> dict[str, Any]:
+        """Return the complete record, which has the entries of every format."""
+        del number
+        responses = _responses(self.params)
+        bound = base.hyper_parameters(self.algorithm)
+        optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
+        measures = as_record(dict(self.metrics), partial(_by_call, responses=None))
+        return {
+            "config": self.config,
+            "asked": {"arguments": _asked(self.algorithm, responses), "measures": measures},
+            **self.settings,
+            "algorithm": of_format_1(self.algorithm),
+            "arguments": _arguments(self.algorithm, bound, responses),
+            "measures": {name: as_record(metric) for name, metric in self.metrics},
+            "metrics": {name: descriptions.as_data(metric) for name, metric in self.metrics},
+            "optimizers": {name: closures.transforms(value) for name, value in optimizers.items()},
+        }
+
+    def defaults(self, number: int) -> dict[str, Any]:
+        """Return the values that a record of this format implies for entries that it does not have."""
+        default = _with_default_arguments(self.algorithm)
+        of_default: dict[str, Any] = {}
+        if default is not None and number == 1:
+            of_default = {"algorithm": of_format_1(default)}
+        elif default is not None:
+            of_default = {"arguments": of_algorithm(default, self.params)}
+        return {
+            "config": self.config_defaults,
+            **of_default,
+            # format 1 does not record these; it was always written with these values
+            "matmul_precision": None,
+            "threefry_partitionable": True,
+            "backend": jax.default_backend(),
+        }
+
+
+def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
+    """Return the name of a variant and its arguments, under their names in `build`, as plain data.
+
+    Args:
+        algorithm: of a variant's `build`.
+        params: [...], only their shapes matter.
+    """
+    return _asked(algorithm, _responses(params))
+
+
+def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
+    """Do the same; for a user's variant, whose `build` can be edited, all that is bound counts as an argument."""
+    bound, told = base.hyper_parameters(algorithm), algorithm.arguments
+    later = {name: value for name, value in bound.items() if told and (name not in told or value is not told[name])}
+    known = {"num_workers": algorithm.num_workers, **bound, **algorithm.asked, **later}
+    if (names := names_in_build(algorithm)) and names <= known.keys():
+        known = {name: value for name, value in known.items() if name in names or name in later}
+    return _arguments(algorithm, known, partial(_by_call, responses=responses))
+
+
+def names_in_build(algorithm: Algorithm) -> set[str]:
+    """Return the names of the arguments of one of the library's variants; none for any other."""
+    module = base.module_of(algorithm)
+    is_ours = module.__name__.startswith(f"{descriptions.LIBRARY}.algorithms.")
+    return set(inspect.signature(module.build).parameters) - _ONLY_WARN if is_ours else set()
+
+
+def _arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
+    is_plain_sgd = isinstance(values.get("step_size"), float)
+    kept = {name: value for name, value in values.items() if not (is_plain_sgd and name == "optimizer")}
+    return {"variant": algorithm.name, **as_record(kept, describe)}
+
+
+def _by_call(value: Any, *, responses: Describe | None) -> Any:
+    """Describe an oracle or a problem by the call that made it, and an optimiser by its `responses`."""
+    call = getattr(value.oracle if isinstance(value, Problem) else value, "made_by", None)
+    if call is None:
+        return None if responses is None else responses(value)
+    return {"part": call[0], **as_record(call[1], partial(_by_call, responses=responses))}
+
+
+def _responses(params: Params) -> Describe:
+    """Return `responses_of` for these parameters, computed once for each optimiser."""
+    known: dict[int, tuple[Any, Any]] = {}
+
+    def describe(value: Any) -> Any:
+        if id(value) not in known:
+            known[id(value)] = value, responses_of(value, params=params)  # with the value, so that its id is not reused
+        return known[id(value)][1]
+
+    return describe
+
+
+def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
+    """Return the variant with default arguments; None if it has no `build`, or one that requires more arguments."""
+    module = base.module_of(algorithm)
+    build, old_rules = getattr(module, "build", None), getattr(module, "CORRECTED", {})
+    try:
+        return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers, **old_rules) if build else None
+    except (TypeError, ValueError):
+        return None
