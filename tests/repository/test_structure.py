@@ -105,11 +105,10 @@ def test_no_modules_import_each_other():
 
 @pytest.mark.ci
 def test_only_the_engine_looks_into_equations():
-    """So does `costs`, whose subject they are."""
     fields = {"eqns", "primitive", "invars", "outvars", "constvars"}
     readers = {name for name, path in MODULES.items() if fields & {getattr(node, "attr", None) for node in nodes(path)}}
     assert "elastic_jax._engine.jaxprs" in readers
-    assert {name for name in readers if not name.startswith("elastic_jax._engine.")} == {"elastic_jax.costs"}
+    assert {name for name in readers if not name.startswith("elastic_jax._engine.")} == set()
 
 
 @pytest.mark.ci

@@ -1,0 +1,236 @@
+"""The operations, traffic and memory of a traced program, for `costs`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+
+from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, Tracer, Var
+from elastic_jax._engine.jaxprs import jaxprs_in_params, parts_of_scan, walk
+
+Means = Sequence[float | None]
+"""Means of integer and boolean arrays; None if one does not follow from the arguments."""
+
+
+class Cost(NamedTuple):
+    """The cost of a program, independent of the accelerator; on a mesh, that of all devices together."""
+
+    flops: float = 0.0
+    """Floating-point operations, except products in bfloat16."""
+    flops_bfloat16: float = 0.0
+    num_bytes: float = 0.0
+    """Bytes read and written."""
+    num_operations: float = 0.0
+    """Number of operations after fusion; devices begin theirs at the same time, so they count once."""
+    memory: float = 0.0
+    """Peak memory in bytes, without the arguments."""
+    is_complete: bool = True
+    """False if a loop that gets more than integers was counted once, because its length depends on computed values."""
+
+    def times(self, number: float) -> Self:
+        """Return the cost of repeating the program, which needs no more memory."""
+        return self._replace(
+            flops=number * self.flops,
+            flops_bfloat16=number * self.flops_bfloat16,
+            num_bytes=number * self.num_bytes,
+            num_operations=number * self.num_operations,
+        )
+
+    def then(self, other: Cost) -> Self:
+        """Return the cost of running the two programs one after the other."""
+        return self._replace(
+            flops=self.flops + other.flops,
+            flops_bfloat16=self.flops_bfloat16 + other.flops_bfloat16,
+            num_bytes=self.num_bytes + other.num_bytes,
+            num_operations=self.num_operations + other.num_operations,
+            memory=max(self.memory, other.memory),
+            is_complete=self.is_complete and other.is_complete,
+        )
+
+
+def of(program: ClosedJaxpr, args: Sequence[Any] = ()) -> Cost:
+    """Return the cost of a program; the values of its flat arguments `args` can determine the length of loops."""
+    return _of_inner(program.jaxpr, [_mean(arg) for arg in args])
+
+
+def clear() -> None:
+    """Clear the cache of programs, which also holds their constants."""
+    _of_jaxpr.cache_clear()
+
+
+def _mean(array: Any) -> float | None:
+    """Return the mean of an array that can determine loop lengths, unlike examples and labels."""
+    if isinstance(array, int):  # includes bool
+        return float(array)
+    dtype = getattr(array, "dtype", None)
+    if not isinstance(dtype, np.dtype) or isinstance(array, Tracer) or not hasattr(array, "__array__"):
+        return None
+    most = {"b": 1e7, "i": 1e4, "u": 1e4}.get(dtype.kind, 0)
+    return float(np.asarray(array).mean()) if 0 < array.size <= most else None
+
+
+UNFUSED = (
+    "dot_general",
+    "conv_general_dilated",
+    "gather",
+    "scatter",
+    "sort",
+    "top_k",
+    "approx_top_k",
+    "reduce_",
+    "cum",
+    "arg",
+    "concatenate",
+    "fft",
+    "cholesky",
+    "dynamic_update_slice",
+    "triangular_solve",
+    "eigh",
+    "eig",
+    "qr",
+    "svd",
+    "lu",
+    "select_and_",
+    "rng_bit_generator",
+    "all_",
+    "psum",
+    "ppermute",
+    "scan",
+    "while",
+    "cond",
+    "shard_map",
+)
+"""Prefixes of operations that XLA does not fuse with the operation that reads their result."""
+KEEPS_MEANS = ("convert_element_type", "broadcast_in_dim", "reshape", "squeeze", "copy", "copy_p")
+
+
+def _of_inner(jaxpr: Jaxpr, given: Means) -> Cost:
+    """Return the cost of a program whose first arguments have these means."""
+    return _of_jaxpr(jaxpr, (*given, *[None] * len(jaxpr.invars))[: len(jaxpr.invars)])
+
+
+@lru_cache(maxsize=4096)  # the same inner programs are visited many times
+def _of_jaxpr(jaxpr: Jaxpr, given: Means) -> Cost:
+    """Add up the equations in order; an array takes memory until it is last read."""
+    steps: list[tuple[JaxprEqn, Means]] = []
+
+    def visit(equation: JaxprEqn, means: Means) -> Means:
+        steps.append((equation, means))
+        return [_mean_of_result(equation.primitive.name, means)] * len(equation.outvars)
+
+    walk(jaxpr, given, visit, constant=_mean)
+    reads = [(number, each) for number, (step, _) in enumerate(steps) for each in step.invars if isinstance(each, Var)]
+    results = [each for each in jaxpr.outvars if isinstance(each, Var)]
+    last_read = {each: number for number, each in reads} | dict.fromkeys(results, len(steps))
+    is_fused = [_is_fused(equation) for equation, _ in steps]
+    is_read_whole = {*results, *(each for number, each in reads if not is_fused[number])}
+    total, live, peak, ends = Cost(), 0.0, 0.0, dict[int, float]()
+    for number, (equation, means) in enumerate(steps):
+        is_written = not is_fused[number] or any(variable in is_read_whole for variable in equation.outvars)
+        cost = _of_equation(equation, means, is_written=is_written)
+        peak = max(peak, live + cost.memory)
+        if is_written:
+            for variable in equation.outvars:
+                live += _num_bytes(variable)
+                last = last_read.get(variable, number)
+                ends[last] = ends.get(last, 0.0) + _num_bytes(variable)
+        total, peak = total.then(cost), max(peak, live)
+        live -= ends.pop(number, 0.0)
+    return total._replace(memory=peak)
+
+
+def _of_equation(equation: JaxprEqn, means: Means, *, is_written: bool) -> Cost:
+    name, params = equation.primitive.name, equation.params
+    inner = list(jaxprs_in_params(params))
+    if name == "scan":
+        constants, carried, rows = (means[part] for part in parts_of_scan(equation))
+        return _of_inner(inner[0], [*constants, *[None] * len(carried), *rows]).times(params["length"])
+    if name == "while":
+        return _of_while(equation, means)
+    if name == "cond":
+        branches, chance = [_of_inner(branch, means[1:]) for branch in inner], means[0]
+        if chance is None or len(branches) != 2:
+            return max(branches, key=lambda branch: (branch.flops + branch.flops_bfloat16, branch.num_bytes))
+        return branches[0].times(1 - chance).then(branches[1].times(chance))
+    if name == "shard_map":  # shapes inside are divided only over the manual axes, not over those left to XLA
+        axes = params.get("newly_manual_axes") or params["manual_axes"]  # the name depends on the version of JAX
+        number = math.prod(params["mesh"].shape[axis] for axis in axes)
+        own = _of_inner(inner[0], ())
+        return own.times(number)._replace(num_operations=own.num_operations, memory=number * own.memory)
+    return _of_inner(inner[0], means) if _is_call(equation) else _of_operation(equation, is_written=is_written)
+
+
+def _of_while(equation: JaxprEqn, means: Means) -> Cost:
+    """Count the iterations of a `lax.fori_loop` by its limits, and any other loop as one iteration."""
+    params = equation.params
+    condition, first, size = params["cond_jaxpr"].jaxpr, params["cond_nconsts"], params["body_nconsts"]
+    iteration = _of_inner(params["body_jaxpr"].jaxpr, means[first : first + size])
+    if [each.primitive.name for each in condition.eqns] == ["lt"]:
+        given = [*means[:first], *means[first + size :]]
+        (length,) = walk(condition, given, lambda _, limits: [_mean_of_result("sub", limits[::-1])], constant=_mean)
+        if length is not None:
+            return iteration.times(max(0.0, length))
+    # a search among integers, as for the participants of a round, does not compute with the model
+    kinds = {getattr(getattr(each.aval, "dtype", None), "kind", None) for each in equation.invars}
+    return iteration if kinds <= {"i", "u"} else iteration._replace(is_complete=False)
+
+
+def _of_operation(equation: JaxprEqn, *, is_written: bool) -> Cost:
+    name, shapes = equation.primitive.name, [_shape(each) for each in equation.invars]
+    written = sum(map(_num_bytes, equation.outvars))
+    flops = float(math.prod(_shape(equation.outvars[0]))) if equation.outvars else 0.0
+    if name == "dot_general":
+        (contracted, _), _ = equation.params["dimension_numbers"]
+        flops *= 2 * math.prod(shapes[0][axis] for axis in contracted)
+    elif name == "conv_general_dilated":
+        order, kernel = equation.params["dimension_numbers"].rhs_spec, shapes[1]
+        flops *= 2 * math.prod(kernel) / kernel[order[0]]
+    elif name.startswith(("reduce_", "arg")):
+        flops = float(math.prod(shapes[0]))
+    if name in ("gather", "dynamic_slice") or _is_fused(equation):
+        touched = 2 * written
+    elif name.startswith("scatter") or name == "dynamic_update_slice":
+        touched = 2 * _num_bytes(equation.invars[2 if name.startswith("scatter") else 1])
+    else:
+        touched = written + sum(map(_num_bytes, equation.invars))
+    cost = Cost(flops, 0.0, touched if is_written else 0.0, float(is_written))
+    is_half = name in ("dot_general", "conv_general_dilated") and _itemsize(equation.invars[0]) == 2
+    return cost._replace(flops=0.0, flops_bfloat16=flops) if is_half else cost
+
+
+def _is_fused(equation: JaxprEqn) -> bool:
+    """Return whether XLA fuses an operation into the one that reads its result."""
+    if _is_call(equation):
+        return all(map(_is_fused, next(iter(jaxprs_in_params(equation.params))).eqns))
+    return not equation.primitive.name.startswith(UNFUSED)
+
+
+def _is_call(equation: JaxprEqn) -> bool:
+    """Return whether an equation calls another program, such as a function under `jax.jit`."""
+    is_other = equation.primitive.name.startswith(UNFUSED)
+    return not is_other and any(True for _ in jaxprs_in_params(equation.params))
+
+
+def _mean_of_result(name: str, means: Means) -> float | None:
+    known = [mean for mean in means if mean is not None]
+    if len(known) < len(means):
+        return None
+    if name in ("add", "sub"):
+        return known[0] + known[1] if name == "add" else known[0] - known[1]
+    return known[0] if name in KEEPS_MEANS else None
+
+
+def _num_bytes(value: Any) -> float:
+    return float(math.prod(_shape(value))) * _itemsize(value)
+
+
+def _shape(value: Any) -> tuple[int, ...]:
+    return getattr(value.aval, "shape", ())
+
+
+def _itemsize(value: Any) -> int:
+    return getattr(getattr(value.aval, "dtype", None), "itemsize", 4)
