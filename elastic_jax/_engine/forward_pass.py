@@ -30,6 +30,13 @@ STATISTICS = (
 )
 _RUNNING = re.compile(r"\bbatch_stats\b|\b(running|moving)_(mean|var|variance)\b")
 """Names of running statistics in flax linen, PyTorch and Keras."""
+RECIPES = {
+    "InvalidRngError": DROPOUT,
+    "ModifyScopeVariableError": STATISTICS,
+    "ScopeCollectionNotFound": STATISTICS,
+    "TraceContextError": f"Merge the model in the loss, with nnx.merge(..., copy=True). {DROPOUT}",
+}
+"""{error of flax about the state of a layer: what to do here}."""
 
 
 class Pass(NamedTuple):

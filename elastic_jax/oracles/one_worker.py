@@ -18,14 +18,6 @@ from elastic_jax._core import arguments
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import microbatches
 
-_RECIPES = {
-    "InvalidRngError": _engine.forward_pass.DROPOUT,
-    "ModifyScopeVariableError": _engine.forward_pass.STATISTICS,
-    "ScopeCollectionNotFound": _engine.forward_pass.STATISTICS,
-    "TraceContextError": f"Merge the model in the loss, with nnx.merge(..., copy=True). {_engine.forward_pass.DROPOUT}",
-}
-"""{error of flax about the state of a layer: what to do here}."""
-
 
 class Weighted(NamedTuple):
     """A weighted mean, with the sum of its weights: the result of a loss over unmasked tokens, or with class weights.
@@ -118,6 +110,6 @@ def _call(name: str, function: Callable[..., Any], params: Params, *batch: Any) 
             f"{name} = {function!r} cannot take params = {arguments.describe(params)} with batch = {given}: {cause}"
         ) from error
     except Exception as error:
-        if recipe := _RECIPES.get(type(error).__name__):
+        if recipe := _engine.forward_pass.RECIPES.get(type(error).__name__):
             raise TypeError(f"{name} = {function!r} fails in flax: {error}\n{recipe}") from error
         raise

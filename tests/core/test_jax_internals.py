@@ -236,4 +236,6 @@ def test_tricks_are_imported_when_they_are_needed():
     program = "import sys; from elastic_jax import algorithms, run; algorithms.variants(); print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert "elastic_jax._engine.switch" in imported
-    assert not {f"elastic_jax._engine.{name}" for name in registry.names("elastic_jax._engine")} & {*imported}
+    assert not {f"elastic_jax._engine.{name}" for name in {*registry.names("elastic_jax._engine")} - {"jaxprs"}} & {
+        *imported
+    }

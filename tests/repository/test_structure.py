@@ -51,8 +51,10 @@ MEASUREMENT = 4
 
 @functools.cache
 def nodes(path):
-    """Return all nodes of a file's syntax tree."""
-    return tuple(ast.walk(ast.parse(path.read_text())))
+    """Return all nodes of a file's syntax tree, except those that only a type checker reads."""
+    body = ast.parse(path.read_text()).body
+    kept = (node for node in body if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"))
+    return tuple(itertools.chain.from_iterable(map(ast.walk, kept)))
 
 
 def imported(path):
@@ -90,17 +92,25 @@ def test_imports_only_point_down():
     assert upward(PROJECT) == []
 
 
+def circles(files, allowed=()):
+    """Return the groups of modules that import each other, also inside functions or by way of `__init__` files."""
+    graph = networkx.DiGraph((name, target) for name, path in files.items() for target in imported(path))
+    graph.remove_edges_from(allowed)
+    return [circle for circle in networkx.strongly_connected_components(graph) if len(circle) > 1]
+
+
 @pytest.mark.ci
 def test_no_modules_import_each_other():
-    """Also not inside functions, or by way of others. Only commands do, so that `--help` need not import JAX."""
-    graph = networkx.DiGraph(
-        (name, target)
-        for name, path in PROJECT.items()
-        for target in imported(path)
-        if not name.startswith("elastic_jax.cli")
-    )
-    graph.remove_nodes_from(name for name, path in PROJECT.items() if path.stem == "__init__")  # packages export theirs
-    assert [circle for circle in networkx.strongly_connected_components(graph) if len(circle) > 1] == []
+    """Commands do, so that `--help` need not import JAX; and `claims.tried(with_hardest=True)` runs statements."""
+    files = {name: path for name, path in PROJECT.items() if not name.startswith("elastic_jax.cli")}
+    assert circles(files, [("proofs_check.claims", "proofs_check.worst_cases.bounds")]) == []
+
+
+def test_a_circle_through_a_package_is_noticed(tmp_path):
+    """Negative control."""
+    (wrong := tmp_path / "wrong.py").write_text("def f():\n    from elastic_jax.run import sweep\n")
+    files = {"elastic_jax.run": PROJECT["elastic_jax.run"], "elastic_jax.run._launch": wrong}
+    assert circles(files) == [set(files)]
 
 
 @pytest.mark.ci
