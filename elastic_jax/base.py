@@ -102,7 +102,7 @@ Stacked = Annotated[Leaf, "workers"]
 StackedSlots = Annotated[Leaf, "slots, workers"]
 """All leaves are ring buffers of stacked arrays: the second axis is that of the workers, and is split."""
 Pooled = Annotated[Leaf, "pooled"]
-"""Rows that are read together, or by any device: large leaves are split along an axis of the parameters instead."""
+"""Rows that any device reads: large leaves are resharded by an all-to-all, along an axis of the parameters."""
 
 Late = Annotated[Leaf, "late"]
 """A view is the complete global parameters of `Info.staleness` steps ago."""
@@ -113,7 +113,7 @@ Predicted = Annotated[Leaf, "predicted"]
 Corrected = Annotated[Leaf, "corrected"]
 """Past gradients, stored here, by which x_t moves in addition to the new one."""
 Unsent = Annotated[Leaf, "unsent"]
-"""[n, ...]: what a compressor held back, and is missing in views."""
+"""[n, ...]: the residual of error feedback: what a compressor held back, and is missing in views."""
 Unseen = Annotated[Leaf, "unseen"]
 """The last writes to a shared memory; a view misses some of their coordinates."""
 Undelivered = Annotated[Leaf, "undelivered"]
@@ -131,7 +131,7 @@ Downloaded = Annotated[Leaf, "downloaded"]
 Pushed = Annotated[Leaf, "pushed"]
 """[n, ...]: numerators; a view is a numerator over its weight, and x_t is the mean of the numerators."""
 Learnt = Annotated[Leaf, "learnt"]
-"""What workers have learnt about each other; each adds it to its own steps until the next exchange."""
+"""Control variates: what workers have learnt about each other, and add to their steps until the next exchange."""
 NotInViews = Annotated[Leaf, "nothing"]
 """As large as the parameters, but without effect on views. Needed only if no other field has a mark."""
 

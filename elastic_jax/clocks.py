@@ -1,4 +1,4 @@
-"""Clocks: how many simulated seconds a worker takes for one gradient.
+"""Clocks, or compute-time distributions: how many simulated seconds a worker takes for one gradient.
 
 A clock determines the order in which the gradients of an asynchronous method arrive, and the duration of a step. X is
 the time of one gradient; times of different workers and gradients are independent. X_{K:P} is the K-th smallest of P

@@ -1,4 +1,4 @@
-"""Shares: how much of its parameters each worker pushes to which others; fixed, or changing from round to round.
+"""Shares, or column-stochastic matrices: how much of its parameters each worker pushes to which others in a round.
 
     x^i <- Σ_j P_k,ij x^j          worker j sends the share P_k,ij to i and keeps P_k,jj
 

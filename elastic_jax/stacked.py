@@ -59,7 +59,7 @@ def scale(factor: float | Array, tree: PyTree) -> PyTree:
 
 
 def wide(tree: PyTree) -> PyTree:
-    """Convert leaves to float32 if they are narrower."""
+    """Upcast leaves to float32 if they are narrower."""
     return jax.tree.map(lambda leaf: products.wide(leaf), tree)
 
 

@@ -71,7 +71,7 @@ PRIVATE = {
     "_core.fixed_values": "_engine.constant_propagation",
     "_core.jax_internals": "_engine.jax_internals",
     "_core.kernels": "_engine.kernels",
-    "_core.lanes": "_engine.lanes",
+    "_core.lanes": "_engine.batching",
     "_core.linearity": "_engine.linearity",
     "_core.moved": "_compat.moved",
     "_core.nccl_tests": "_io.nccl_tests",
@@ -131,6 +131,7 @@ ELSEWHERE = {
 """{module: further modules with names that it used to have}."""
 
 RENAMED = {
+    "Core": "LoopCarry",
     "MOST_TOLD": "MAX_REPR_LENGTH",
     "PATIENCE": "SHOW_AFTER_SECONDS",
     "carried_on": "update_running",

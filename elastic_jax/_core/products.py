@@ -27,7 +27,7 @@ vdot = partial(jnp.vdot, precision=lax.Precision.HIGHEST)
 
 
 def wide(vector: Array) -> Array:
-    """Convert `vector` to float32 if it is narrower: half precision is too coarse for sums and probabilities."""
+    """Upcast `vector` to float32 if it is narrower: half precision is too coarse for sums and probabilities."""
     return vector.astype(wide_dtype(vector.dtype))
 
 
@@ -38,7 +38,7 @@ def wide_dtype(dtype: Any) -> Any:
 
 
 def like(tree: PyTree, other: PyTree) -> PyTree:
-    """Round `tree` to the dtypes of `other`."""
+    """Cast `tree` to the dtypes of `other`."""
     return jax.tree.map(lambda leaf, one: leaf.astype(one.dtype), tree, other)
 
 

@@ -3,6 +3,9 @@
 Its tricks only make a run faster than `run/_reference.py`, and each asks `is_on`. `constant_propagation` and
 `forward_pass` decide results: they are always on, and raise an error if they do not work. Write `_engine.kernels`, so
 that a module is imported when it is first needed.
+
+A trick must gain a factor of 2 on some job, which its docstring gives. The figures are those of two CPU cores with JAX
+0.10.2, and the jobs are those of `elastic-jax bench --cliffs` unless they are described.
 """
 
 from typing import TYPE_CHECKING
@@ -13,12 +16,12 @@ from elastic_jax._engine.switch import is_on as is_on
 from elastic_jax._engine.switch import switched as switched
 
 if TYPE_CHECKING:
+    from elastic_jax._engine import batching as batching
     from elastic_jax._engine import constant_propagation as constant_propagation
     from elastic_jax._engine import convolutions as convolutions
     from elastic_jax._engine import forward_pass as forward_pass
     from elastic_jax._engine import jaxprs as jaxprs
     from elastic_jax._engine import kernels as kernels
-    from elastic_jax._engine import lanes as lanes
     from elastic_jax._engine import linearity as linearity
     from elastic_jax._engine import rows_read as rows_read
     from elastic_jax._engine import shuffles as shuffles

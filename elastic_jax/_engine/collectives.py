@@ -41,7 +41,7 @@ class Received(NamedTuple):
     least: int
     """If every conditional takes its cheapest branch."""
     most: int
-    """If every conditional takes its dearest branch."""
+    """If every conditional takes its most expensive branch."""
 
 
 class Traffic(NamedTuple):

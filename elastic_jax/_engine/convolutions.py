@@ -26,6 +26,8 @@ custom derivative rules.
 The order of transformations matters: differentiate and vmap first, then canonicalise. Differentiating a canonicalised
 function is correct, but gives permuted convolutions again, and `jax.vmap` of one gives grouped ones. `lax.map`,
 `lax.scan` and `jax.shard_map` may follow.
+
+Gain: 21 times, for the gradient of a small CNN in a loop.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The bytes that one step of a compiled loop moves, and its operations, read from the text of the program.
 
-XLA's `cost_analysis()` gives one figure for the whole program: it adds what is done before the loop, takes the dearest
-branch of each conditional, counts every loop once, and may charge a whole table for writing one of its rows. Here
+XLA's `cost_analysis()` gives one figure for the whole program: it adds what is done before the loop, takes the most
+expensive branch of each conditional, counts every loop once, and may charge a whole table for writing one of its rows.
+Here
 
     a kernel, fused or not                  reads the entries that its result needs, and writes its result
     a slice or gather                       needs as many entries as it returns
@@ -54,8 +55,8 @@ class Work(NamedTuple):
 
     always: tuple[Kernel, ...]
     """The kernels of one step, if every conditional takes its cheapest branch."""
-    dearest: tuple[Kernel, ...]
-    """The kernels of one step, if every conditional takes its dearest branch."""
+    worst: tuple[Kernel, ...]
+    """The kernels of one step, if every conditional takes its most expensive branch."""
     once: tuple[Kernel, ...]
     """Before and after the loop, so once in a chunk of steps."""
 
@@ -87,30 +88,30 @@ def of_loop(text: str) -> Work:
             elif each.operation not in _FREE:
                 yield each, name
 
-    def inside(names: Sequence[str], is_dearest: bool) -> list[Kernel]:
-        return [kernel for name in names for found in inlined(name) for kernel in kernels(*found, is_dearest)]
+    def inside(names: Sequence[str], is_worst: bool) -> list[Kernel]:
+        return [kernel for name in names for found in inlined(name) for kernel in kernels(*found, is_worst)]
 
-    def kernels(one: Instruction, where: str, is_dearest: bool) -> list[Kernel]:
+    def kernels(one: Instruction, where: str, is_worst: bool) -> list[Kernel]:
         if one.operation == "conditional":
-            branches = [inside([name], is_dearest) for name in one.called(hlo_text.BRANCHES)]
-            return (max if is_dearest else min)(branches, key=lambda branch: sum(total(branch)))
+            branches = [inside([name], is_worst) for name in one.called(hlo_text.BRANCHES)]
+            return (max if is_worst else min)(branches, key=lambda branch: sum(total(branch)))
         if one.operation == "while":
-            times = hlo_text.passes(one, bodies)[is_dearest]
-            found = inside(one.called("condition|body"), is_dearest) if times else []
+            times = hlo_text.passes(one, bodies)[is_worst]
+            found = inside(one.called("condition|body"), is_worst) if times else []
             return [Kernel(what, Cost(times * cost.num_bytes, times * cost.num_operations)) for what, cost in found]
         if one.operation == "fusion":
             return [Kernel(_described(one), _cost(bodies[one.called("calls")[0]]))]
         operands = [named(where)[name]._replace(operation="parameter") for name in dict.fromkeys(one.operands())]
         return [Kernel(_described(one), _cost([*operands, one]))]
 
-    always, dearest, once = [], [], []
+    always, worst, once = [], [], []
     for one, where in inlined(entry):
         if one.operation == "while" and hlo_text.trip_count(one) is None:
             always += kernels(one, where, False)
-            dearest += kernels(one, where, True)
+            worst += kernels(one, where, True)
         else:
             once += kernels(one, where, True)
-    return Work(tuple(always), tuple(dearest), tuple(once))
+    return Work(tuple(always), tuple(worst), tuple(once))
 
 
 def _cost(body: Sequence[Instruction]) -> Cost:

@@ -4,6 +4,8 @@ Many small leaves of one shape are stacked, and share the body of a loop. Others
 takes memory and time; they share kernels, because XLA compiles equal kernels once. But it copies constants and cheap
 operations into the kernels that use them. A leaf's place in the tree would make each kernel different, and each would
 derive its key again. So kernels read places and keys from memory.
+
+Gain: the first step of `sparta_sgd` with 100 leaves, which compiles, takes half as long as without the engine.
 """
 
 from __future__ import annotations

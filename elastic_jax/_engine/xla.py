@@ -73,7 +73,8 @@ def in_place() -> dict[str, Any]:
     """Return the options with which XLA writes a row of a table in place, even if a step also reads the old table.
 
     By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
-    or a metric is enough to break. With these options it orders the write after the reads.
+    or a metric is enough to break. With these options it orders the write after the reads. The library's variants avoid
+    the copy by `stacked`; a server that reads its table of 256 × 100,000 numbers without that gains 200 times.
 
     A later pass that forgets this order gives wrong results without an error, as that for small loops does; it is
     turned off. So the options are not used on accelerators, whose passes have not been tested with them, and with

@@ -5,9 +5,10 @@ That loop consists of n hand-written, jitted, donated optax steps, called from o
 
 from __future__ import annotations
 
+import operator
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from statistics import median
@@ -23,6 +24,8 @@ from elastic_jax.benchmarks.workloads import WORKLOADS, Workload
 
 ROUND_SECONDS = 0.3
 """Target duration of a timed round: long enough for the clock, short enough to compare both sides under equal load."""
+BUSY = 1.3
+"""Factor by which the ideal loop may be slower than before on an idle machine."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +114,15 @@ def measure(
         limit=_limit(workload, num_devices) if devices_per_worker == 1 else None,
         devices_per_worker=devices_per_worker,
     )
+
+
+def is_disturbed(row: Row, others: Iterable[Row]) -> bool:
+    """Return whether the ideal loop was much slower than in another row with the same work.
+
+    Then the machine was busy, and the ratio is too high as well: a program on one device waits for its threads.
+    """
+    work = operator.attrgetter("problem", "num_workers", "num_active")
+    return any(row.ideal_ms > BUSY * other.ideal_ms for other in others if work(other) == work(row))
 
 
 def _calibrate(side: Any) -> int:

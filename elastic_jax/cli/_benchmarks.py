@@ -83,7 +83,8 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
             flags.markdown.write_text(_markdown(rows, flat_rates) + others, encoding="utf-8")
 
     def row(measure: Callable[..., grid.Row], *case: Any) -> None:
-        keep(rows, [measure(*case, num_rounds=rounds, devices_per_worker=per_worker)])
+        attempt = partial(measure, *case, num_rounds=rounds, devices_per_worker=per_worker)
+        keep(rows, [attempt() if grid.is_disturbed(first := attempt(), rows) else first])
 
     def measure_rates() -> None:
         keep(flat_rates, rates.all_rates(rounds))
@@ -94,6 +95,8 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
     missed = [row.limit is not None and row.ratio > row.limit for row in rows]
     title = "one step of all workers, compared with the best hand-written loop"
     console.print(_table(title, GRID_COLUMNS, map(_grid_cells, rows), missed))
+    if busy := [f"{row.algorithm} on {row.problem}" for row in rows if grid.is_disturbed(row, rows)]:
+        console.print(f"the machine was busy, so these ratios may be too high: {'; '.join(busy)}", markup=False)
     if flat_rates:
         missed += (missed_rates := [not rate.is_met for rate in flat_rates])
         console.print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, flat_rates), missed_rates))

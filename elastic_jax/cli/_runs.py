@@ -271,10 +271,10 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
     }
 
 
-def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str]) -> base.Problem:
+def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = ()) -> base.Problem:
     """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`.
 
-    Unequal shards are stored without padding if neither the problem nor one of the `variants` is a user's.
+    Unequal shards are stored without padding if the problem and the `variants` that read it are the library's.
     """
     module = problems.problem(flags.problem)
     takes = inspect.signature(module.build).parameters
@@ -298,7 +298,7 @@ def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, varian
         load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None)
         fixed["dataset"] = load(flags.data, flags.root, **of_data)
     if flags.problem in problems.names():
-        with packing.requested(all(descriptions.is_ours(algorithms.variant(name).build) for name in variants)):
+        with packing.requested({descriptions.is_ours(algorithms.variant(name).build) for name in variants} == {True}):
             return by_name.call(module.build, bound, what=flags.problem, **fixed)
     if takes_any:
         fixed |= {name: bound.pop(name) for name in list(bound) if name not in takes}

@@ -1,4 +1,4 @@
-"""The laws that every variant must obey, also to check your own.
+"""Conformance tests: the laws that every variant must obey, also to check your own.
 
     import my_sgd
     from elastic_jax import laws

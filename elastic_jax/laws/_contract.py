@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -37,7 +38,7 @@ def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> No
     assert not any(weak for _, _, weak in runs.avals(state)[0]), "a leaf of the state is weakly typed"
     floats = [leaf.dtype for leaf in jax.tree.leaves(jax.eval_shape(algorithm.global_params, state))]
     assert set(floats) == {jnp.dtype(dtype)}, "x has another dtype than params"
-    assert runs.avals(jax.eval_shape(algorithm.global_params, state))[1] == jax.tree.structure(params)
+    chex.assert_trees_all_equal_structs(jax.eval_shape(algorithm.global_params, state), params, custom_message="x")
 
     k = info.workers.shape[0]
     for name in ("views", "grads", "updates"):
@@ -48,12 +49,11 @@ def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> No
     assert runs.avals(info.shift)[0] == runs.avals(jax.eval_shape(lambda: params))[0], (
         "shift is not [...] of the dtype of params"
     )
-    assert (info.workers.dtype, info.workers.shape) == (jnp.int32, (k,))
-    assert (info.staleness.dtype, info.staleness.shape) == (jnp.int32, (k,))
-    assert (info.bits_sent.dtype, info.bits_sent.shape) == (jnp.float32, (k,))
-    assert (info.num_failures.dtype, info.num_failures.shape) == (jnp.int32, (k,))
-    assert (info.elapsed.dtype, info.elapsed.shape) == (jnp.float32, ())
-    assert info.weights.shape == info.losses.shape == (k,)
+    of_workers = dict.fromkeys(("workers", "staleness", "num_failures"), np.int32) | {"bits_sent": np.float32}
+    wanted = {name: np.empty(k, kind) for name, kind in of_workers.items()} | {"elapsed": np.float32(0)}
+    found = {name: getattr(info, name) for name in wanted}
+    chex.assert_trees_all_equal_shapes_and_dtypes(found, wanted, custom_message="Info")
+    chex.assert_shape([info.weights, info.losses], (k,), custom_message="weights and losses of Info")
 
 
 def law_traces_once(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> None:

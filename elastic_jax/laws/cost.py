@@ -52,7 +52,7 @@ LATE: Mapping[str, Callable[[int], Any]] = {
 """{parameter of `build`: its value for a longest delay}."""
 SUMMED = {view_gaps.UNMIXED, view_gaps.UNDELIVERED, view_gaps.PUSHED}
 """Marks which declare that x_t is a sum over all workers or messages in flight. A metric may cost that sum, no more."""
-WHEN = {"always": "every step", "dearest": "the dearest step", "once": "every chunk of steps"}
+WHEN = {"always": "every step", "dearest": "the most expensive step", "once": "every chunk of steps"}
 ADVICE = (
     "Read and write only the rows of the active workers, with `stacked.take_rows` and `put_rows`; pass these rows "
     "through a `lax.cond`, not their table; keep a running sum instead of adding up a table; draw or compute what is "
@@ -83,7 +83,7 @@ class Fault(NamedTuple):
     """A way in which a case costs too much."""
 
     what: str
-    """The figures and the dearest kernel, in words."""
+    """The figures and the most expensive kernel, in words."""
     reason: str | None
     """The reason that the algorithm declares, if it excuses this fault."""
 
@@ -99,11 +99,11 @@ class Measured(NamedTuple):
     def passes(self, when: str) -> np.ndarray:
         """Return float[2]: the passes in bytes and in operations; `when` is a key of `WHEN`."""
         one = stacked.num_bytes(PARAMS), stacked.num_elements(PARAMS)
-        return np.array(hlo_cost.total(getattr(self.work, when))) / one
+        return np.array(hlo_cost.total(self.work[[*WHEN].index(when)])) / one
 
     def kernel(self, when: str, kind: int) -> str:
         """Return the kernel with the most bytes, kind 0, or operations, kind 1."""
-        return str(max(getattr(self.work, when), key=lambda each: each.cost[kind]).what)
+        return str(max(self.work[[*WHEN].index(when)], key=lambda each: each.cost[kind]).what)
 
 
 def faults(case: Case) -> Iterator[Fault]:

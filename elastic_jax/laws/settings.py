@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -70,7 +71,7 @@ def oracle(keys: Array, views: Any, data: Setting, workers: Array) -> tuple[Arra
         + own_data.bounded[:, None] * jnp.tanh(away) / np.sqrt(flat.shape[1]).astype(flat.dtype)
     )
     losses = 0.5 * own_data.pull * jnp.sum(away**2, axis=1)
-    assert losses.shape == (k,)
+    chex.assert_shape(losses, (k,))
     return losses, jax.vmap(unravel)(grads)
 
 

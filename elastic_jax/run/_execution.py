@@ -17,7 +17,7 @@ from elastic_jax._core import arrays, layouts
 from elastic_jax._reports import console
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run._loop import Loop
-from elastic_jax.run._program import Core
+from elastic_jax.run._program import LoopCarry
 from elastic_jax.run._results import Diverged, Interrupted, Result
 from elastic_jax.run._storage.checkpointing import Checkpoints, Deferred
 
@@ -125,7 +125,7 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
 
 
 def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
-    def create() -> list[Core]:
+    def create() -> list[LoopCarry]:
         return [lane.core if lane.create is None else lane.create() for lane in loop.lanes]
 
     checkpoint = checkpoints.restore(Deferred(loop.cores(), create))

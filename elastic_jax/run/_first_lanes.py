@@ -15,7 +15,7 @@ from elastic_jax import devices
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run import _program
 from elastic_jax.run._loop import Lane
-from elastic_jax.run._program import Core, Program, Shapes
+from elastic_jax.run._program import LoopCarry, Program, Shapes
 from elastic_jax.run._start import first_state
 
 
@@ -57,8 +57,8 @@ def start_lane(
         buffers = _zeros_on(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))
         keys, init_keys = devices.replicate((keys, init_keys), mesh)
 
-    def create() -> Core:
-        core: Core = jax.jit(first_core, out_shardings=placed)(keys, init_keys, _placed(params, mesh))
+    def create() -> LoopCarry:
+        core: LoopCarry = jax.jit(first_core, out_shardings=placed)(keys, init_keys, _placed(params, mesh))
         return jax.block_until_ready(core)  # so that the parameters are released before the next lane gets them
 
     if not is_resumed:
@@ -80,10 +80,10 @@ def _first_state(program: Program, axes: Any, keys: Array, init_keys: Array, par
 
 
 @lru_cache(maxsize=32)
-def _first_core(program: Program, axes: Any, treedef: Any, given: tuple[Any, ...]) -> Callable[..., Core]:
+def _first_core(program: Program, axes: Any, treedef: Any, given: tuple[Any, ...]) -> Callable[..., LoopCarry]:
     """Return `first_core(keys, init_keys, params)`: the same object for all lanes, so that it is compiled once."""
 
-    def first_core(keys: Array, init_keys: Array, params: Params) -> Core:
+    def first_core(keys: Array, init_keys: Array, params: Params) -> LoopCarry:
         state = _first_state(program, axes, keys, init_keys, params)
         return _program.start(program, jax.tree.unflatten(treedef, given), state, is_owned=True)[0]
 

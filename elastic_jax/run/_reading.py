@@ -7,8 +7,8 @@ device as a table, and only these rows are renewed:
 2. The host draws these rows for a window of several steps.
 3. `_advance` takes the steps of the window. Before each, it writes the rows into the table.
 
-Two programs may round differently, so that another worker arrives first than was foreseen. So `_advance` finds the rows
-again, from the true state, and stops if they differ. The host then starts again from that step.
+Two programs may round differently, so that another worker arrives first than was predicted. So `_advance` finds the
+rows again, from the true state, and stops if they differ. The host then starts again from that step.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from elastic_jax._engine import jax_internals, packing, xla
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program
-from elastic_jax.run._program import Core, Program
+from elastic_jax.run._program import LoopCarry, Program
 
 FEW_WORKERS = 8
 """Up to so many workers get whole batches, since looking ahead takes time to compile."""
 HORIZON = 256
-"""Largest number of steps that are foreseen at once."""
+"""Largest number of steps that are predicted at once."""
 WINDOW_BYTES = 2**21
 """Size of the rows of a window, unless those of one step are larger."""
 LONGEST_WINDOW = 64
@@ -65,7 +65,7 @@ def padded_if_read_so(
 class Given(NamedTuple):
     """The arguments of `_program.advance` after the program."""
 
-    core: Core
+    core: LoopCarry
     buffers: dict[str, PyTree]
     keys: Array
     data: PyTree
@@ -81,14 +81,14 @@ def window_memory(program: Program, given: Given) -> Memory | None:
     if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1 or not _engine.is_available("prefetching of rows"):
         return None
     try:
-        foreseen = _prefetch.eval_shape(program, given)
+        predicted = _prefetch.eval_shape(program, given)
     except _engine.rows_read.UnknownRowsError:
         return None
-    if not 0 < max(workers.shape[1] for workers in foreseen) <= n // 2:
+    if not 0 < max(workers.shape[1] for workers in predicted) <= n // 2:
         return None
-    pairs = zip(foreseen, jax.tree.leaves(given.data), strict=True)
+    pairs = zip(predicted, jax.tree.leaves(given.data), strict=True)
     of_step = [jax.ShapeDtypeStruct((workers.shape[1], *leaf.shape[1:]), leaf.dtype) for workers, leaf in pairs]
-    length = max(1, min(WINDOW_BYTES // max(1, stacked.num_bytes(of_step)), LONGEST_WINDOW, foreseen[0].shape[0]))
+    length = max(1, min(WINDOW_BYTES // max(1, stacked.num_bytes(of_step)), LONGEST_WINDOW, predicted[0].shape[0]))
     return [[_aligned((length, *rows.shape), rows.dtype) for rows in of_step] for _ in range(NUM_AHEAD + 1)]
 
 
@@ -103,13 +103,13 @@ def advance(program: Program, given: Given, draw: Draw, memory: Memory) -> Given
     """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
     done, end, length = int(given.core.num_steps), int(given.end), len(memory[0][0])
     while True:
-        foreseen = jax.device_get(_prefetch(program, given))
-        start, stop = done, min(end, done + len(foreseen[0]))
+        predicted = jax.device_get(_prefetch(program, given))
+        start, stop = done, min(end, done + len(predicted[0]))
         in_flight: deque[tuple[Array, int]] = deque()
         # a window without steps compiles the program
         for first, rows in zip(range(start, max(stop, start + 1), length), itertools.cycle(memory)):
             until = min(stop, first + length)
-            workers = [each[first - start : until - start] for each in foreseen]
+            workers = [each[first - start : until - start] for each in predicted]
             draw(first, workers, rows)
             workers = [np.resize(each, (length, each.shape[1])) for each in workers]
             window = _Window(np.int32(first), np.int32(start), workers, rows)
@@ -137,7 +137,7 @@ class _Window(NamedTuple):
     """[length, k, b, ...]."""
 
 
-def _next_core(program: Program, given: Given) -> tuple[Core, dict[str, PyTree]]:
+def _next_core(program: Program, given: Given) -> tuple[LoopCarry, dict[str, PyTree]]:
     """Take one step with all measurements, and no loop around it."""
     core, buffers, keys, data, begin, _, last, _ = given
     return _program._step(program._replace(apart=()), keys, data, begin, last, (core, buffers))
@@ -164,7 +164,7 @@ def _prefetch(program: Program, given: Given) -> list[Array]:
     """Return `_workers` of the steps up to `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
     first, now = given.core.num_steps, _workers(program, given)
 
-    def take_step(found: list[Array], core: Core, data: PyTree) -> tuple[list[Array], Core]:
+    def take_step(found: list[Array], core: LoopCarry, data: PyTree) -> tuple[list[Array], LoopCarry]:
         own = given._replace(core=core, data=data)
         write = partial(lax.dynamic_update_index_in_dim, index=core.num_steps - first, axis=0)
         return jax.tree.map(write, found, _workers(program, own)), _next_core(program, own)[0]
@@ -184,22 +184,22 @@ def _compiled(program: Program) -> Callable[..., Any]:
     return jax.jit(partial(_advance, program), donate_argnums=(0, 1, 3), compiler_options=xla.in_place())
 
 
-def _advance(program: Program, *arguments: Any) -> tuple[Core, dict[str, PyTree], PyTree, Array]:
-    """Take the steps of a window while they read the foreseen rows; return core, buffers, table and steps taken."""
+def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, PyTree], PyTree, Array]:
+    """Take the steps of a window while they read the predicted rows; return core, buffers, table and steps taken."""
     given, window = Given(*arguments[:-1]), arguments[-1]
 
-    def of_step(core: Core, tree: PyTree) -> PyTree:
+    def of_step(core: LoopCarry, tree: PyTree) -> PyTree:
         place = core.num_steps - window.first
         return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, place, keepdims=False), tree)
 
-    def should_continue(carry: tuple[Core, PyTree, PyTree]) -> Array:
+    def should_continue(carry: tuple[LoopCarry, PyTree, PyTree]) -> Array:
         core, t = carry[0], carry[0].num_steps
         found = _workers(program, given._replace(core=core))
-        is_foreseen = jnp.all(jnp.concatenate(found) == jnp.concatenate(of_step(core, window.workers)))
-        has_rows = (t >= window.first) & (is_foreseen | (t == window.certain))
+        is_predicted = jnp.all(jnp.concatenate(found) == jnp.concatenate(of_step(core, window.workers)))
+        has_rows = (t >= window.first) & (is_predicted | (t == window.certain))
         return has_rows & _program._should_continue(program, given.end, given.may_stop, carry[:2])
 
-    def take_step(carry: tuple[Core, PyTree, PyTree]) -> tuple[Core, PyTree, PyTree]:
+    def take_step(carry: tuple[LoopCarry, PyTree, PyTree]) -> tuple[LoopCarry, PyTree, PyTree]:
         core, buffers, table = carry
         leaves, treedef = jax.tree.flatten(table)
         workers, rows = of_step(core, (window.workers, window.rows))

@@ -66,15 +66,15 @@ def plan(
     # Parameters count as different, and so do large leaves: a shared leaf is copied to all lanes in every step.
     begun, state = jax.make_jaxpr(init, return_shape=True)(jax.ShapeDtypeStruct((), key.dtype), keys, start)
     given = [not (one_key or one_schedule), not one_key, *[True] * len(jax.tree.leaves(start))]
-    leaves = zip(_engine.lanes.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
+    leaves = zip(_engine.batching.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
     at_first = [differs or stacked.num_bytes(leaf) > SMALL_STATE_BYTES for differs, leaf in leaves]
 
     step, of_keys = traced_once(algorithm), [not one_key]
     if one_schedule:
-        step, of_keys = _engine.lanes.with_schedule_apart(step), [False, True]
+        step, of_keys = _engine.batching.with_schedule_apart(step), [False, True]
     program = jax.make_jaxpr(step)(*[keys] * len(of_keys), state, data).jaxpr
     given = [*of_keys, *at_first, *[False] * len(jax.tree.leaves(data))]
-    flow = _engine.lanes.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))
+    flow = _engine.batching.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))
     is_equal = tuple(not differs for differs in flow.differs)
     shared = Shared(one_key, one_schedule, is_equal[: len(at_first)], is_equal[len(at_first) :])
 
@@ -91,7 +91,7 @@ def plan(
 
 def _bytes_of_all_ways(choice: JaxprEqn) -> float:
     """Return the bytes that a batched condition or loop moves for a lane: it copies its operands and runs all parts."""
-    operands, parts = _engine.lanes.ways(choice)
+    operands, parts = _engine.batching.ways(choice)
     return stacked.num_bytes(operands) + sum(costs.of(part).num_bytes for part in parts)
 
 

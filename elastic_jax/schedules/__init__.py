@@ -1,4 +1,4 @@
-"""Schedules: which gradients make up each update, at which parameters they were computed, and how long it takes.
+"""Schedules, the order of arrivals: which gradients make up each update, how stale they are, and how long it takes.
 
 A schedule is a pure function with its own state, made from a clock and a rule, or from a recorded table. Each round is
 one update: K gradients of some workers, computed at x_s for some s <= t. It does not depend on the samples.

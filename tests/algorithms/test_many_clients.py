@@ -124,7 +124,7 @@ def test_no_kernel_of_a_step_passes_over_a_table_of_all_clients(name):
     build, measured = RUNS[name]
     algorithm = build(ORACLE, num_workers=1000, num_sampled=4)
     loop = compile_loop(algorithm, PARAMS, np.ones((1000, 1), "f"), metrics=measured)
-    largest = max(hlo_cost.of_loop(loop.as_text()).dearest, key=lambda kernel: kernel.cost.num_bytes)
+    largest = max(hlo_cost.of_loop(loop.as_text()).worst, key=lambda kernel: kernel.cost.num_bytes)
     assert largest.cost.num_bytes < 1000 * stacked.num_bytes(PARAMS) / 4, largest.what
 
 

@@ -73,6 +73,16 @@ def test_results_survive_a_failing_case_and_an_interruption(tmp_path, monkeypatc
     assert failure["error"] == ("interrupted" if measured == 1 else "RuntimeError: no memory")
 
 
+@pytest.mark.parametrize(("ideals", "kept"), [((30, 36), 36), ((30, 46, 31), 31), ((30, 46, 47), 47)])
+def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monkeypatch, capsys, ideals, kept):
+    rows = [grid.Row("local_sgd", "cnn", 8, "cpu", 1, 35.0, ideal, 1.0, 8, 1.0, 0, 0, None) for ideal in ideals]
+    monkeypatch.setattr(grid, "measure", lambda *_, **__: rows.pop(0))
+    flags = "--workloads cnn --algorithms local_sgd cooperative_sgd --num-workers 8 --num-devices 1"
+    assert exit_status("bench", *flags.split(), "--no-relaxed", "--no-rates", "--json", tmp_path / "b.json") == 0
+    assert [row["ideal_ms"] for row in json.loads((tmp_path / "b.json").read_text())["rows"]] == [30, kept]
+    assert ("the machine was busy" in capsys.readouterr().out) == (kept == 47)
+
+
 def test_every_timed_relaxation_can_be_built():
     """Each is built on the problem that it is timed on."""
     problem = quadratic.build(num_workers=8)

@@ -18,7 +18,7 @@ from trees import assert_close, assert_same
 
 from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run
 from elastic_jax._core import usual_names
-from elastic_jax._engine import convolutions, kernels, shuffles, threefry
+from elastic_jax._engine import convolutions, kernels, shuffles, threefry, xla
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.data.feeding import Batches
 from elastic_jax.oracles import strategies
@@ -233,10 +233,32 @@ def test_the_plain_loop_has_no_options_of_xla_and_gives_the_same(job, monkeypatc
     assert_agree(job.by_run(jax.random.key(0), engine=False), job.by_reference(jax.random.key(0)))
 
 
-def test_both_find_the_same_divergence():
+def test_both_find_the_same_divergence(monkeypatch):
     sgd = synchronous_sgd.build(oracles.from_loss(lambda x, y: (x - y) ** 2), num_workers=2, step_size=1e30)
     start = partial(run.run, sgd, 1.0, np.zeros(2), num_steps=50, key=jax.random.key(0), on_divergence="stop")
     assert start().divergence == start(engine=False).divergence == (6, 0, None)
+    monkeypatch.setattr(_loop.Loop, "_next_non_finite", lambda *_: None)  # a bug in the check of chunks
+    assert start().divergence != start(engine=False).divergence == (6, 0, None)
+
+
+def moved(total, moment):
+    """Add up how far entries have moved, in a loop that XLA cannot unroll."""
+    old, new = moment.params, moment.new_params
+    return lax.fori_loop(0, moment.num_steps + 1, lambda i, total: total + new[i % 3] - old[i % 3], total)
+
+
+@pytest.mark.usefixtures("without_programs")
+def test_options_of_xla_that_forget_the_order_of_writes_are_noticed(monkeypatch):
+    sgd = synchronous_sgd.build(oracles.from_loss(lambda x, y: jnp.sum(x * y)), num_workers=1, step_size=1.0)
+    given, key = (jnp.zeros(3), -jnp.ones((1, 3))), jax.random.key(0)
+    measured = {"moved": metrics.metric(metrics.Running(lambda: jnp.zeros(()), moved), 4)}
+    expected = _reference.run(sgd, given[0], lambda _: given[1], 4, key, measured)[1]["moved"][1]
+    start = partial(run.run, sgd, *given, num_steps=4, key=key, metrics=measured)
+    assert_same(start().history["moved"][1], expected)
+    monkeypatch.setattr(xla, "SMALL_LOOPS", "renamed")
+    _program.compiled.cache_clear()
+    assert not np.array_equal(start().history["moved"][1], expected)
+    assert_same(start(engine=False).history["moved"][1], expected)
 
 
 def with_a_key(algorithm):

@@ -74,7 +74,7 @@ def test_rows_are_those_of_the_batches(sizes, batch_size):
 
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_every_variant_with_few_active_workers_gets_only_their_rows(name):
-    """Its schedule is foreseen, too. Nothing is compiled."""
+    """Its schedule is predicted, too. Nothing is compiled."""
     asked = []
 
     def oracle(keys, views, batch, workers):
@@ -159,15 +159,15 @@ def test_workers_that_depend_on_the_data_are_found_step_by_step(counted):
 
 
 def test_a_wrongly_foreseen_worker_is_noticed(counted, monkeypatch):
-    foresee = _reading._prefetch
+    prefetch = _reading._prefetch
 
     def wrong(program, given):
         return [
             (workers + (np.arange(len(workers)) == 5)[:, None]) % N
-            for workers in jax.device_get(foresee(program, given))
+            for workers in jax.device_get(prefetch(program, given))
         ]
 
-    wrong.eval_shape = foresee.eval_shape
+    wrong.eval_shape = prefetch.eval_shape
     monkeypatch.setattr(_reading, "_prefetch", wrong)
     assert_as_with_whole_batches(start(SERVER, feed(), chunk=40), SERVER)
 

@@ -14,7 +14,7 @@ from jax import lax
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, run
 from elastic_jax._core import limits
-from elastic_jax._engine import lanes
+from elastic_jax._engine import batching
 from elastic_jax._engine.jaxprs import equations
 from elastic_jax.algorithms import adasync_sgd, ia2_sgd, local_sgd, outer_optimizer_sgd, scaffnew_sgd, synchronous_sgd
 from elastic_jax.run import _launch, _loop, _program, _seeds
@@ -216,7 +216,7 @@ def test_what_differs_is_what_jax_batches(name):
             return True
         return False
 
-    flow = lanes.follow(jax.make_jaxpr(FLOWS[name])(1.0, 1.0).jaxpr, [False, True])
+    flow = batching.follow(jax.make_jaxpr(FLOWS[name])(1.0, 1.0).jaxpr, [False, True])
     assert flow.differs == [is_batched(place) for place in range(len(flow.differs))]
     assert len(flow.choices) == (name in ("choice", "length"))
 
