@@ -1,1 +1,1 @@
-"""What keeps the programs and the run folders of earlier versions working."""
+"""Shims for earlier versions: former names of modules, and former records, checkpoints and rules of runs."""

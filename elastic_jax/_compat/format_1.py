@@ -1,4 +1,4 @@
-"""How run folders of format 1 describe an algorithm: by the names of its functions, and what is bound to them."""
+"""The record of an algorithm in run folders of format 1: the names of its functions, and what is bound to them."""
 
 from __future__ import annotations
 

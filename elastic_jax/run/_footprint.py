@@ -45,9 +45,9 @@ class Footprint(NamedTuple):
         labels = (
             "state",
             "memory in all",
-            "received from other workers, most expensive step",
+            "received from other workers, busiest step",
             "received from other workers, every step",
-            "received within its worker, most expensive step",
+            "received within its worker, busiest step",
             "received within its worker, every step",
         )
         rows = [f"  {label:42}{units.as_bytes(size):>10}" for label, size in zip(labels, self, strict=True)]

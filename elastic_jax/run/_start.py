@@ -1,4 +1,4 @@
-"""What a run begins with: the key of `init`, the first state, and the values that metrics carry into the first step."""
+"""The start of a run: the key of `init`, the first state, and the values that metrics carry into the first step."""
 
 from __future__ import annotations
 

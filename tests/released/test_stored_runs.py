@@ -171,7 +171,7 @@ def later_version(tmp_path):
     package = Path(shutil.copytree(HOME, tmp_path / "later/elastic_jax", ignore=shutil.ignore_patterns("__pycache__")))
     edited(package / "cli/train.py", ("^    prove: bool = False$", "    more: int = 3\n    prove: bool = False"))
     edited(package / "delays.py", (r"\b_inverse\b", "_from_thresholds"))
-    edited(package / "run/_storage/run_folder.py", ("^RENAMED = {$", r'\g<0>\n    "_inverse": ("_from_thresholds",),'))
+    edited(package / "_compat/format_1.py", ("^RENAMED = {$", r'\g<0>\n    "_inverse": ("_from_thresholds",),'))
     edited(
         package / "algorithms/local/local_sgd.py",
         ("^class State.*$", r'ADDED = {"num_more": lambda state: state.num_steps + 7}\n\n\n\g<0>'),

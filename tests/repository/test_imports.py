@@ -59,10 +59,12 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         f"call({('train ' + flags)!r})",
         "elastic_jax.algorithms.gossip_sgd.build(print, num_workers=8)",
     )
-    moved = {"elastic_jax._core", "elastic_jax._compat.moved"}
+    moved = {"elastic_jax._compat", "elastic_jax._compat.moved"}
     assert package == {"elastic_jax", *moved}
     assert variants == {
         "elastic_jax.algorithms",
+        "elastic_jax._core",
+        "elastic_jax._io",
         "elastic_jax._io.files",
         "elastic_jax._core.registry",
         "elastic_jax._core.usual_names",

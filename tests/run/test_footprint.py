@@ -90,9 +90,9 @@ def test_it_prints_as_a_table():
         "On each device:",
         "  state                                         5.4 GB",
         "  memory in all                                 8.2 GB",
-        "  received from other workers, most expensive step    1.07 GB",
+        "  received from other workers, busiest step    1.07 GB",
         "  received from other workers, every step     12 bytes",
-        "  received within its worker, most expensive step     0 bytes",
+        "  received within its worker, busiest step     0 bytes",
         "  received within its worker, every step       0 bytes",
     ]
 

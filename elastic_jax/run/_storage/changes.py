@@ -35,7 +35,7 @@ SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
 """Files of this library that decide which operations are traced."""
 BATCHES = "the examples, split, batch size or seed of data.batches"
 MOST_BYTES = 2**30
-"""Of a larger array of examples on the host, only so many bytes are read: rows at equal distances."""
+"""Bytes that are read of a larger array of examples on the host, as evenly spaced rows."""
 
 
 @or_usual_keys

@@ -87,7 +87,7 @@ class Records(NamedTuple):
     settings: Mapping[str, Any]
     """All other settings that determine the results; the same in all formats."""
     checksums: Mapping[str, str] = MappingProxyType({})
-    """Of what the settings cannot show, see `changes`."""
+    """Checksums of what the settings cannot show, see `changes`."""
 
     def compared(self, number: int) -> dict[str, Any]:
         """Return, in the given format, the settings that must not change when a run is resumed."""
