@@ -23,6 +23,7 @@ class Train(Engine, DryRun, Distributed, Flags):
 
     num_devices: int | None = None
     """Spread the workers over this many GPUs or TPUs, or virtual devices of the CPU.
+    On a CPU, one for each core makes convolutional networks and transformers faster.
     With several processes, each has this many virtual devices, but uses all GPUs or TPUs that it sees.
     Under SLURM and Open MPI it sees one GPU."""
     run_dir: Path | None = None

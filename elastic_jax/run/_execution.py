@@ -94,7 +94,8 @@ def execute(
 
 
 def _save(loop: Loop, checkpoints: Checkpoints) -> None:
-    checkpoints.save(loop.done, loop.cores(), {"feed": loop.feed.state_at(loop.done)})
+    notes = {"feed": loop.feed.state_at(loop.done), "batches": loop.feed.sums_at(loop.done)}
+    checkpoints.save(loop.done, loop.cores(), notes)
     loop.history.mark(loop.done)
 
 
@@ -137,7 +138,16 @@ def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
         )
     loop.history.load(done, loop.num_steps - 1)
     if checkpoint is not None:
-        loop.go_to(*checkpoint, checkpoints.notes(done).get("feed"))
+        notes = checkpoints.notes(done)
+        loop.go_to(*checkpoint, notes.get("feed"))
+        old, new = notes.get("batches"), loop.feed.sums_at(done) if done < loop.num_steps else None
+        if old and new and old[0] == new[0] and old[1] != new[1]:  # another first batch has its own warning
+            warnings.warn(
+                f"the data of the {done} steps that the run in {checkpoints.folder.parent} has taken have changed. Its "
+                "results are kept; if the loader now gives other examples, delete that folder or use another one",
+                UserWarning,
+                stacklevel=6,
+            )
 
 
 def _stack_states(*states: PyTree) -> PyTree:

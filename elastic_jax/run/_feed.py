@@ -26,8 +26,10 @@ from elastic_jax.data.feeding import Batches
 class Feed:
     """Source of the data for the next step, which are in `data`."""
 
-    def __init__(self, data: Any, mesh: Mesh | None) -> None:
+    def __init__(self, data: Any, mesh: Mesh | None, *, is_saved: bool = False) -> None:
         """Accept a tree of arrays, or an iterator or other iterable (such as a data loader) that yields such trees.
+
+        If the run `is_saved`, an iterator without a state is read again when it resumes, so its batches get a checksum.
 
         Raises:
             TypeError, ValueError: a leaf is not an array of numbers, or an iterator is empty.
@@ -42,6 +44,9 @@ class Feed:
         """True if single rows of any batch can be read."""
         self._state_before: Any = None
         """State of the iterator before it returned the batch in `data`."""
+        self._is_summed = is_saved and not has_state and processes.num_in(mesh) == 1
+        self._sums = dict.fromkeys(("first", "before", "all"), 0)
+        """CRC-32 of the first batch, of those before that in `data`, and of all."""
         self.data: PyTree = None
         self._shapes: PyTree = None
         if self.is_host_fed:
@@ -67,6 +72,8 @@ class Feed:
                     f"data ended after {self._num_given} batches; it must have one for each step"
                 ) from None
             self._num_given += 1
+            if self._is_summed:
+                self._add_to_sums(arguments.arrays(f"data, batch {self._num_given - 1}", batch))
         name = f"data, batch {self._num_given - 1}"
         # copy it at once: a loader may reuse the memory while the transfer or the step is running
         batch = jax.tree.map(np.array, arguments.arrays(name, batch))
@@ -80,6 +87,17 @@ class Feed:
             self.data = place(batch, self._mesh)
             if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
                 _check_shared_rows(name, self.data)
+
+    def _add_to_sums(self, batch: PyTree) -> None:
+        total = before = self._sums["all"]
+        for leaf in jax.tree.leaves(batch):
+            total = zlib.crc32(np.ascontiguousarray(leaf).view(np.uint8).data, total)
+        self._sums = {"first": total if self._num_given == 1 else self._sums["first"], "before": before, "all": total}
+
+    def sums_at(self, num_steps: int) -> list[int] | None:
+        """Return the checksums of the first batch, and of the first `num_steps`, which are as for `state_at`."""
+        taken = self._sums["before" if self._num_given > num_steps else "all"]
+        return [self._sums["first"], taken] if self._is_summed else None
 
     def rows(self, step: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
         """Read `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""

@@ -211,7 +211,8 @@ def _lay_out(
         data = packing.padded(data)
     elif mesh is None:
         data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
-    feed = Feed(data, None if dry_run.recorder() else mesh)  # a dry run needs no copy on each device
+    # a dry run needs no copy on each device
+    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=folder is not None)
     if check == "chunks" and feed.is_host_fed:
         raise ValueError(
             "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"

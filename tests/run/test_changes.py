@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
 from functools import partial
 
 import jax
@@ -115,6 +116,16 @@ HIDDEN = {
     "a metric": ("the metric 'x'", lambda value: {"metrics": {"x": metrics.metric(lambda at: value * at.params, 1)}}),
     "a generator": ("the first batch", lambda value: {"data": (value * DATA for _ in range(9))}),
 }
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("changed", "is_taken"), [(1, True), (3, True), (4, False)])
+def test_a_change_in_a_later_batch_gives_a_warning_if_the_run_has_taken_it(changed, is_taken, tmp_path):
+    start(tmp_path, 2, data=(DATA for _ in range(9)))
+    for _ in range(2):
+        start(tmp_path, 4, data=(DATA for _ in range(9)))
+    with pytest.warns(UserWarning, match="the data of the 4 steps .* changed") if is_taken else nullcontext():
+        start(tmp_path, 6, data=(DATA * (1.0 + (t == changed)) for t in range(9)))
 
 
 @pytest.mark.ci
