@@ -11,7 +11,7 @@ from in_ci import partly_in_ci
 
 from elastic_jax import laws
 from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax.laws import runs
+from elastic_jax.laws import _contract, runs
 from elastic_jax.oracles import strategies
 from laws.cases import DEFAULTS
 from laws.planted import BUGS
@@ -47,9 +47,9 @@ def test_a_bug_inside_a_strategy_is_caught(monkeypatch):
     monkeypatch.setattr(strategies, "_in_groups", mixed_up)
     with pytest.raises(AssertionError, match="groups of 3"):
         laws.law_strategies(DEFAULTS[0])
-    gradients_at = laws._gradients_at.__wrapped__
+    gradients_at = _contract._gradients_at.__wrapped__
     # a new function, since JAX has cached the program without the bug
-    monkeypatch.setattr(laws, "_gradients_at", jit_fast_compile(lambda *arguments: gradients_at(*arguments)))
+    monkeypatch.setattr(_contract, "_gradients_at", jit_fast_compile(lambda *arguments: gradients_at(*arguments)))
     for dtype in (jnp.float64, jnp.float32):
         with pytest.raises(AssertionError, match="groups of 3"):
             laws.law_strategies_at_views(DEFAULTS[0], dtype)
