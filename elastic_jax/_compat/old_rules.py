@@ -38,7 +38,8 @@ def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     """Return the algorithm with these arguments, wherever its functions have them bound."""
     if not rules or not isinstance(algorithm.step, partial):  # the stored run is then refused
         return algorithm
-    init, step, bound = (_bound(each, rules) for each in (algorithm.init, algorithm.step, algorithm.consistency_bound))
+    functions, made = (algorithm.init, algorithm.step, algorithm.consistency_bound), dict[int, Any]()
+    init, step, bound = (_bound(each, rules, made) for each in functions)
     ruled = algorithm._replace(init=init, step=step, consistency_bound=bound)
     return ruled._replace(
         arguments=descriptions.Arguments(base.hyper_parameters(ruled)),
@@ -46,14 +47,19 @@ def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     )
 
 
-def _bound(function: Any, rules: Mapping[str, Any]) -> Any:
-    """Return a `partial` with these arguments, also in the functions bound to it; any other value as it is."""
+def _bound(function: Any, rules: Mapping[str, Any], made: dict[int, Any]) -> Any:
+    """Return a `partial` with these arguments, also in the functions bound to it; any other value as it is.
+
+    `made` has the results by the id of `function`. What the functions share stays one object, since
+    `base.hyper_parameters` takes another object for a change by the user.
+    """
     if not isinstance(function, partial):
         return function
     old = {name: value for name, value in function.keywords.items() if name != "oracle"}  # which is the user's
-    new = {name: rules[name] if name in rules else _bound(value, rules) for name, value in old.items()}
+    new = {name: rules[name] if name in rules else _bound(value, rules, made) for name, value in old.items()}
     is_same = all(new[name] is old[name] for name in old)
-    return function if is_same else partial(function.func, *function.args, **{**function.keywords, **new})
+    ruled = function if is_same else partial(function.func, *function.args, **{**function.keywords, **new})
+    return made.setdefault(id(function), ruled)
 
 
 def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any) -> None:
