@@ -31,7 +31,7 @@ PATIENCE = 300
 @contextlib.contextmanager
 def started(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Start a process that ends with the block, even after an error."""
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=with_test_modules())
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=with_test_modules())
     try:
         yield process
     finally:
