@@ -101,7 +101,7 @@ class Layout(NamedTuple):
     folder: Path | None
     """None if this process does not save the run."""
     is_checked: bool
-    """Whether the engine computes the losses of each step; the record has this, whether or not it is on."""
+    """True if the engine would compute the losses of each step; it is recorded even if the engine is off."""
     shared: _program.Shared | None = None
     """The values that are equal in all lanes, under "vmap"."""
 
