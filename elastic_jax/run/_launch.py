@@ -5,8 +5,9 @@ A *lane* is one seed of a run, or one seed at one point of a sweep.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -340,9 +341,17 @@ def _opened(
     sums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh):
         start = (points[0], params) if points else params
-        # always of the engine's programs, since the switch is no part of a run; but it may be off because they fail
-        with _engine.switched(True), suppress(Exception) if program.is_plain else nullcontext():
-            sums |= changes.of_functions(program, described, options.key, start, params, feed.data)
+        try:
+            with _engine.switched(True):  # the checksums must not depend on the switch
+                sums |= changes.of_functions(program, described, options.key, start, params, feed.data)
+        except Exception as error:
+            if not program.is_plain:  # else this failure may be why the user has turned the engine off
+                raise
+            warnings.warn(
+                f"the engine cannot trace this run ({error}), so resuming {folder} does not notice a change inside "
+                "the loss, the step or a metric",
+                stacklevel=1,
+            )
     records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, sums)
     with (
         together(mesh, folder),

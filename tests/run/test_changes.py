@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from elastic_jax import algorithms, base, clocks, compressors, data, devices, metrics, oracles, run
+from elastic_jax import _engine, algorithms, base, clocks, compressors, data, devices, metrics, oracles, run
 from elastic_jax.algorithms import ef21_sgd, k_async_sgd, local_sgd, synchronous_sgd
 from elastic_jax.run._storage import changes
 from experiments.parts import record
@@ -141,6 +141,15 @@ def test_a_change_that_the_record_cannot_show_gives_a_warning(name, tmp_path):
     start(tmp_path, 2, **make(1.0))
 
 
+def test_a_run_that_only_the_plain_loop_can_trace_says_that_it_is_not_compared(tmp_path):
+    def loss(x, batch):
+        assert not _engine.is_on(), "a bug in the engine"
+        return jnp.sum((x - batch) ** 2)
+
+    with pytest.warns(UserWarning, match="(?s)a bug in the engine.*does not notice a change"):
+        assert start(tmp_path, 2, **with_oracle(oracles.from_loss(loss)), engine=False).num_steps == 2
+
+
 def test_a_loss_is_compared_on_another_mesh(tmp_path):
     start(tmp_path, 1, **HIDDEN["a number"][1](1.0))
     with pytest.warns(UserWarning, match="1 -> 2 devices"), pytest.warns(UserWarning, match=r"began: the loss\. "):
@@ -209,7 +218,7 @@ def test_a_folder_that_knows_only_the_wrapped_functions_resumes(wrap, tmp_path):
 
 SUMS = """
 import json, sys, jax
-from elastic_jax import algorithms, metrics, problems
+from elastic_jax import _engine, algorithms, metrics, problems
 from elastic_jax.run import _program
 from elastic_jax.run._storage import changes
 
