@@ -76,9 +76,9 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import keys, stacked
+from elastic_jax import _engine, keys, stacked
 from elastic_jax._core import arguments, descriptions
-from elastic_jax._core.tracing import or_usual_keys, traced_once
+from elastic_jax._core.tracing import counting, or_usual_keys, traced_once
 
 PyTree: TypeAlias = Any
 """A tree of arrays in JAX's sense: a bare array, or nested tuples, lists and dicts of them."""
@@ -132,6 +132,8 @@ Pushed = Annotated[Leaf, "pushed"]
 """[n, ...]: numerators; a view is a numerator over its weight, and x_t is the mean of the numerators."""
 Learnt = Annotated[Leaf, "learnt"]
 """Control variates: what workers have learnt about each other, and add to their steps until the next exchange."""
+Served = Annotated[Leaf, "served"]
+"""[...]: the model of a server or an outer optimiser, if it is not x_t. Final objectives and test values are of it."""
 NotInViews = Annotated[Leaf, "nothing"]
 """As large as the parameters, but without effect on views. Needed only if no other field has a mark."""
 
@@ -501,7 +503,8 @@ def unchecked(oracle: Oracle | None) -> Oracle | None:
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:
     result = oracle(keys, views, data, workers)
     losses, grads = arguments.pair("oracle(keys, views, data, workers)", result, "(losses, grads)")
-    return arguments.floats("losses", losses, workers.shape), arguments.like("grads", grads, views, "views")
+    losses, grads = arguments.floats("losses", losses, workers.shape), arguments.like("grads", grads, views, "views")
+    return losses, stacked.only_rows(_engine.oracle_calls.marker(grads), grads) if counting.value else grads
 
 
 def make_optimizer(

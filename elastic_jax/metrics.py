@@ -7,6 +7,9 @@ not the fields of a variant's state. So each works for every variant and any num
 A `Total` is summed over *all* steps, so that nothing between two measurements is missed: row t of `total_bits(100)` is
 the sum over the steps 0, ..., t. A `Running` metric carries any other value over all steps, such as the largest value
 so far and its step.
+
+Row t is of x_t, before step t. `objective`, `grad_norm_sq`, `curvature` and `evaluate` are measured once more after the
+last step, at the server's model if there is one: see `run.Result.final`.
 """
 
 from __future__ import annotations
@@ -23,9 +26,10 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import clocks, links, optimizers, stacked
+from elastic_jax import _engine, clocks, links, optimizers, stacked
 from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._engine import packing
+from elastic_jax._methods import stored
 from elastic_jax._metrics import curvature as curvatures
 from elastic_jax._metrics import noise, outer_momentum, rounds, timing
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
@@ -90,6 +94,10 @@ class Metric(NamedTuple):
     measure: Measure | Total | Running
     every: int
     """>= 1, steps: it is measured when t is a multiple of this and at the last step, and not computed otherwise."""
+
+
+class _OfModel(partial[PyTree]):
+    """A measure that reads only the parameters, state and data of a `Moment`, so that it does not need a step."""
 
 
 @descriptions.part(name="metrics.metric")
@@ -331,20 +339,23 @@ def total_parallel_time(every: int) -> Metric:
 
 @descriptions.part(name="metrics.total_gradients")
 def total_gradients(every: int) -> Metric:
-    """float64[], gradients: number used in the updates of steps 0, ..., t."""
+    """float64[], gradients: number that active workers have got from the oracle in steps 0, ..., t.
+
+    All calls of the oracle that `base.bind` got are counted, also under a condition, unless only their losses are used.
+    """
     return metric(Total(_is_active), every)
 
 
 @descriptions.part(name="metrics.objective")
 def objective(problem: Problem, every: int) -> Metric:
     """float[]: f(x_t), exact, on all training data. As in the next two, x_t is `optimizers.evaluation_params`."""
-    return metric(partial(_objective, problem=_check_problem(problem)), every)
+    return metric(_OfModel(_objective, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.grad_norm_sq")
 def grad_norm_sq(problem: Problem, every: int) -> Metric:
     """float[], gradient units squared: ‖∇f(x_t)‖², on all training data."""
-    return metric(partial(_grad_norm_sq, problem=_check_problem(problem)), every)
+    return metric(_OfModel(_grad_norm_sq, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.curvature")
@@ -362,13 +373,13 @@ def curvature(problem: Problem, every: int, *, num_iterations: int = 30) -> Metr
         num_iterations: >= 1.
     """
     number = arguments.integer("num_iterations", num_iterations, low=1, high=limits.MOST_IN_STEP)
-    return metric(partial(_curvature, problem=_check_problem(problem), num_iterations=number), every)
+    return metric(_OfModel(_curvature, problem=_check_problem(problem), num_iterations=number), every)
 
 
 @descriptions.part(name="metrics.evaluate")
 def evaluate(problem: Problem, every: int) -> Metric:
     """{name: float[]}: `problem.evaluate(x_t)`, on held-out data."""
-    return metric(partial(_evaluate, problem=_check_problem(problem)), every)
+    return metric(_OfModel(_evaluate, problem=_check_problem(problem)), every)
 
 
 def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
@@ -437,8 +448,8 @@ def _consensus_distance_sq(moment: Moment) -> Array:
 
 def _mean_over_active(info: Info, values: Array) -> Array:
     """Average over the non-empty slots of a step: [k] -> []."""
-    is_active = info.workers >= 0
-    return jnp.sum(jnp.where(is_active, values, 0)) / jnp.sum(is_active).astype(values.dtype)
+    is_active, wide = info.workers >= 0, stacked.wide(values)
+    return (jnp.sum(jnp.where(is_active, wide, 0)) / jnp.sum(is_active).astype(wide.dtype)).astype(values.dtype)
 
 
 def _staleness(moment: Moment) -> Array:
@@ -555,7 +566,13 @@ def _duration(times: timing.Times, moment: Moment, *, clock: Clock | None, link:
 
 
 def _is_active(moment: Moment) -> Array:
-    return (moment.info.workers >= 0).astype(jnp.float32)
+    """Return float32[k]: the number of gradients of each slot."""
+    is_active, algorithm = (moment.info.workers >= 0).astype(jnp.float32), moment.algorithm
+    # the library's variants have a slot for each gradient, which a test checks; that saves tracing the model again
+    if algorithm is None or moment.key is None or descriptions.is_ours(algorithm.step):
+        return is_active
+    count = _engine.oracle_calls.count(algorithm.step, moment.key, stored.of_variant(moment.state), moment.data)
+    return is_active if count is None else is_active * (jnp.float32(count) / len(is_active))
 
 
 def _evaluated(moment: Moment) -> Params:

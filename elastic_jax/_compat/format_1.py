@@ -28,7 +28,7 @@ def stripped(data: Any, names: Collection[str]) -> Any:
 _NOT_IN_FORMAT_1 = frozenset(
     (
         *("communication", "has_clock", "is_all_reduce", "all_reduce", "is_half_duplex", "group_size", "inner"),
-        *("is_sparse", "num_recorded", "extra_traffic", "extra_cost"),
+        *("is_sparse", "num_recorded", "num_recorded_rounds", "extra_traffic", "extra_cost"),
     )
 )
 """Fields of parts that records of format 1 do not have."""

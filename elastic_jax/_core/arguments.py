@@ -112,6 +112,14 @@ def optimizer(name: str, value: Any) -> optax.GradientTransformation:
     return made
 
 
+def within_record(name: str, value: int, part: str, length: int | None) -> None:
+    """Raise a `ValueError` if a number of steps exceeds the `length` of a recorded part that does not repeat."""
+    if length is not None and value > length:
+        raise ValueError(
+            f"{name} = {value}, but the recorded {part} ends after {length} steps; it must be at most that"
+        )
+
+
 def function(name: str, value: Any, hint: str) -> Any:
     """Return `value`, which must be callable; `hint` gives its signature."""
     if not callable(value):

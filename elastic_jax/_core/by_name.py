@@ -13,7 +13,9 @@ import copy
 import importlib
 import inspect
 import re
-from collections.abc import Callable, Iterable, Mapping
+import typing
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -21,6 +23,7 @@ import optax
 
 from elastic_jax import optimizers
 from elastic_jax._core import arguments, opt_states
+from elastic_jax._io import assignments as typed
 from elastic_jax._io import units
 
 PARTS: Mapping[str, str] = {
@@ -69,20 +72,40 @@ _EXAMPLE = "trace('times.csv')"
 """An example of a part with a string argument."""
 
 
-def assignments(texts: Iterable[str], *, flag: str) -> dict[str, Any]:
+def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., Any]] = ()) -> dict[str, Any]:
     """Parse texts like "period=8" and "delays=uniform(4)" into keyword arguments.
 
     Args:
         texts: "name=value" each; a value is a literal, a bare word (a string), or the call of a part's constructor.
         flag: the command-line flag that they were given to, for errors.
+        of: the functions that get them, whose annotations and defaults decide what texts such as "no" and "1e3" mean.
     """
     bound = {}
     for text in texts:
-        name, equals, value = text.partition("=")
-        if not equals or not name.isidentifier():
+        name, value = typed.split(text)
+        if value is None or not name.isidentifier():
             raise ValueError(f"{flag} {text!r} cannot be read; it must be NAME=VALUE, e.g. period=8")
-        bound[name] = _value(name, value)
+        if name in bound:
+            warnings.warn(f"{flag} has {name} twice, and only the last value counts", UserWarning, stacklevel=1)
+        bound[name] = _of_kinds(name, value, [kind for function in of for kind in typed.kinds(function, name)])
     return bound
+
+
+def _of_kinds(name: str, text: str, kinds: Sequence[Any]) -> Any:
+    """Return what Python would read if that is of one of these types; else the text as such a type, if possible."""
+    is_word = text.isidentifier() and (str in kinds or text.lower() == "none")
+    value = _value("" if is_word else name, text)
+    is_list = isinstance(value, tuple | list) and any(typing.get_origin(kind) in typed.LISTS for kind in kinds)
+    if value is None or is_list or type(value) in kinds or (type(value) is int and {float, bool} & set(kinds)):
+        return value
+    for kind in sorted(kinds, key=lambda kind: kind is str) if type(value) in (str, int, float, tuple) else ():
+        with contextlib.suppress(ValueError):
+            return typed.read(text, kind)
+    if text.lower() in ("true", "false"):
+        return typed.read(text, bool)
+    if isinstance(value, str) and set(kinds) - {type(None)} == {bool}:
+        warnings.warn(f"{name} = {value!r} is a text, which counts as true; write true or false", stacklevel=1)
+    return value
 
 
 def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, **fixed: Any) -> Any:

@@ -23,7 +23,7 @@ Made = TypeVar("Made")
 LIBRARY = "elastic_jax"
 LARGEST = 2**20
 """Largest number of entries for which an array's values are recorded, as a checksum; else only dtype and shape are."""
-UNRECORDED = {"Compressor": ("gathers",)}
+UNRECORDED = {"Compressor": ("gathers",), "Schedule": ("num_recorded_rounds",)}
 """Fields of parts that do not change a result, and that older records do not have."""
 
 

@@ -253,7 +253,7 @@ def _at_step(
     if isinstance(states, optax.MultiStepsState):
         if optimizer is None:
             return states
-        num_updates = num_steps // _num_accumulated(optimizer, params)
+        num_updates = num_steps // num_accumulated(optimizer, params)
         return states._replace(inner_opt_state=_at_step(states.inner_opt_state, num_updates, optimizer, params))
     parts, treedef = jax.tree.flatten(states, is_leaf=lambda part: part is not states)
     if len(parts) == 1 and parts[0] is states:
@@ -269,8 +269,10 @@ def _is_count(leaf: Any) -> bool:
     return hasattr(leaf, "dtype") and jnp.ndim(leaf) <= 1 and bool(jnp.issubdtype(leaf.dtype, jnp.integer))
 
 
-def _num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> int:
-    """Return how many gradients `MultiSteps` in `optimizer` accumulates for its first update."""
+def num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> int:
+    """Return how many gradients `MultiSteps` in `optimizer` accumulates for its first update; 1 without it."""
+    if not optax.tree_utils.tree_get_all_with_path(jax.eval_shape(optimizer.init, params), "gradient_step"):
+        return 1
     leaves, treedef = jax.tree.flatten(params)
     return _num_accumulated_by(optimizer, treedef, tuple((jnp.ndim(leaf), jnp.result_type(leaf)) for leaf in leaves))
 

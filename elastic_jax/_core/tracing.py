@@ -13,6 +13,8 @@ Found = TypeVar("Found")
 
 usual_keys: Any = jax.make_user_context(False)
 """Within `usual_keys(True)`, the library makes keys of JAX's own generator instead of faster ones."""
+counting: Any = jax.make_user_context(False)
+"""Within `counting(True)`, an oracle marks its gradients, see `_engine.oracle_calls`."""
 
 
 def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:

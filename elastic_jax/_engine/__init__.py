@@ -1,8 +1,8 @@
 """The engine: all that reads or rewrites traced programs, sets options of XLA, or touches the internals of JAX.
 
-Its tricks only make a run faster than `run/_reference.py`, and each asks `is_on`. `constant_propagation` and
-`forward_pass` decide results: they are always on, and raise an error if they do not work. Write `_engine.kernels`, so
-that a module is imported when it is first needed.
+Its tricks only make a run faster than `run/_reference.py`, and each asks `is_on`. `constant_propagation`,
+`forward_pass` and `oracle_calls` decide results: they are always on, and raise an error if they do not work. Write
+`_engine.kernels`, so that a module is imported when it is first needed.
 
 A trick must gain a factor of 2 on some job, which its docstring gives. The figures are those of two CPU cores with JAX
 0.10.2, and the jobs are those of `elastic-jax bench --cliffs` unless they are described.
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from elastic_jax._engine import jaxprs as jaxprs
     from elastic_jax._engine import kernels as kernels
     from elastic_jax._engine import linearity as linearity
+    from elastic_jax._engine import oracle_calls as oracle_calls
     from elastic_jax._engine import rows_read as rows_read
     from elastic_jax._engine import shuffles as shuffles
     from elastic_jax._engine import threefry as threefry

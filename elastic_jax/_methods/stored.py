@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,19 +14,53 @@ from elastic_jax.base import Params
 _OF_WORKERS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, base.Pushed)))
 
 
+class Swept(NamedTuple):
+    """The state of one run of a sweep. Metrics can read the fields of the algorithm's state from it, as in any run."""
+
+    point: dict[str, Array]
+    """{name: its value in this run}."""
+    state: Any
+    """The state of the algorithm."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in getattr(self.state, "_fields", ()):
+            raise AttributeError(name)
+        return getattr(self.state, name)
+
+
+def of_variant(state: Any) -> Any:
+    """Return the state that a variant's `step` takes, also in a sweep."""
+    return state.state if isinstance(state, Swept) else state
+
+
+def model(state: Any, global_params: Params) -> Params:
+    """Return the field that is marked `Served`, or named `server_params`; without one, `global_params` themselves."""
+    state = of_variant(state)
+    for name in getattr(state, "_fields", ()):
+        # other annotations are not evaluated, since a user's may have names that exist only inside a function
+        is_named = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
+        is_served = name == "server_params" or (is_named and base.mark(base.Served) in base.marks(type(state), name))
+        field = getattr(state, name) if is_served else ()
+        if jax.tree.leaves(field) and jax.tree.map(jnp.shape, field) == jax.tree.map(jnp.shape, global_params):
+            return field
+    return global_params
+
+
 def is_present(state: Any) -> Array | None:
     """Return which workers have neither left nor crashed, bool[n]; None if the variant's workers never do."""
     return getattr(getattr(state, "membership", None), "is_present", getattr(state, "is_alive", None))
 
 
 def params(state: Any, global_params: Params, *, axis: int) -> Params:
-    """Return the parameters [...] of the first worker that is present if each has its own, else the shared ones.
+    """Return the parameters [...] of the server; else those of the first worker that is present, or the shared ones.
 
     Args:
         state: of any variant.
         global_params: [...], its x_t.
         axis: that of the workers; 1 if all leaves have a seed axis first, which the result then has too.
     """
+    if (served := model(state, global_params)) is not global_params:
+        return served
     for name in getattr(state, "_fields", ()):
         marks, rows = base.marks(type(state), name), getattr(state, name)
         if marks & _OF_WORKERS and jax.tree.leaves(rows):

@@ -98,15 +98,15 @@ def main(argv: Sequence[str] | None = None) -> None:
                 result, status = command.execute()
             if command.json is not None and writes:
                 _write(command.json, texts.as_json(result))
-    except (ValueError, TypeError, OSError, ImportError, MemoryError, RuntimeError) as error:
-        message = _user_message(error, argv)
+    except FloatingPointError as error:
+        _print_error(f"elastic-jax: {error}")
+        sys.exit(1)
+    except Exception as error:
+        message = _in_users_build(error) or _user_message(error, argv)
         if message is None:
             raise
         _print_error(f"elastic-jax: {message}")
         quit_with(2)
-    except FloatingPointError as error:
-        _print_error(f"elastic-jax: {error}")
-        sys.exit(1)
     except KeyboardInterrupt as interrupt:
         _print_error(str(interrupt) or "interrupted")
         sys.exit(130)
@@ -210,9 +210,19 @@ def _print_error(text: str) -> None:
     print(texts.visible(text), file=sys.stderr)
 
 
+def _in_users_build(error: Exception) -> str | None:
+    """Return an error of a user's own `build` or `load` with the user's lines that led to it; None for any other."""
+    others = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(others)]
+    if os.environ.get("ELASTIC_JAX_TRACEBACK") or not {"build", "load"} & {frame.name for frame in frames}:
+        return None
+    return f"{type(error).__name__}: {error}\n{''.join(traceback.format_list(frames)).rstrip()}"
+
+
 def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
     """Return the line that tells the user what is wrong; None for a bug, whose traceback should be shown."""
-    if os.environ.get("ELASTIC_JAX_TRACEBACK"):
+    is_expected = isinstance(error, ValueError | TypeError | OSError | ImportError | MemoryError | RuntimeError)
+    if os.environ.get("ELASTIC_JAX_TRACEBACK") or not is_expected:
         return None
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror

@@ -26,7 +26,6 @@ from elastic_jax import (
     clocks,
     dry_run,
     metrics,
-    optimizers,
     oracles,
     problems,
     processes,
@@ -36,7 +35,7 @@ from elastic_jax import (
 from elastic_jax._core import arguments, by_name, descriptions, layouts, limits, registry
 from elastic_jax._engine import packing
 from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax._io import files, texts, units
+from elastic_jax._io import assignments, files, texts, units
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS
@@ -51,6 +50,9 @@ if TYPE_CHECKING:
     from elastic_jax.cli.train import Train
 
 
+_FEDERATED = "elastic_jax.presets._federated"
+
+
 class Prepared(NamedTuple):
     """A run of `elastic-jax train` that can start."""
 
@@ -62,10 +64,10 @@ class Prepared(NamedTuple):
     start: partial[run.Result]
 
 
-def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
-    """Check the flags and build what they name; a problem that is built already can be passed."""
+def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None = None) -> Prepared:
+    """Check the flags and build what they name; a sweep passes its problem, and the folder in which it has tuned."""
     build = algorithms.variant(flags.algorithm).build
-    bound = by_name.assignments(flags.set, flag="--set")
+    bound = by_name.assignments(flags.set, flag="--set", of=[build])
     bound, times = times_of(flags, build, bound)
     num_workers = arguments.integer("--num-workers", flags.num_workers, low=1)
     num_steps = arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
@@ -74,6 +76,8 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
     if problem is None:
         with counting_seconds("preparing the problem"):
             problem = problem_of(flags, num_workers, mesh, [flags.algorithm])
+    run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
+    bound |= sizes_as_weights(flags, problem, run_dir, *[tuned_in / "0"] if tuned_in else [])
     algorithm = by_name.call(
         partial(build, problem.oracle),
         bound,
@@ -85,7 +89,6 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
     if not flags.dry_run:
         _launch.check_state(algorithm, problem.init, mesh)
     params, key = begin(flags, problem)
-    run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
     measured = measures(problem, every, times) | further_measures(flags.measure, problem, every)
     earlier = run_folder.read_config(run_dir / run_folder.CONFIG)
     if earlier is not None and "total_gradients" not in earlier["run"].get("metrics", {}):
@@ -106,6 +109,29 @@ def prepare(flags: Train, problem: Problem | None = None) -> Prepared:
         config_defaults=flags.defaults(),
     )
     return Prepared(problem, algorithm, params, run_dir, start)
+
+
+def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> dict[str, Any]:
+    """Return `worker_weights` for a federated preset on unequal shards, unless a flag or a stored run has others."""
+    given = [assignments.split(text)[0] for text in (*flags.set, *getattr(flags, "over", ()))]
+    is_federated = getattr(algorithms.variant(flags.algorithm).build, "__module__", "") == _FEDERATED
+    sizes = np.asarray(getattr(problem.data, "sizes", ())).tolist() if is_federated else []
+    if "worker_weights" in given or len(set(sizes)) < 2:
+        return {}
+    for folder in folders:
+        stored = run_folder.read_config(folder / run_folder.CONFIG)
+        if stored is not None and len(set(stored["run"].get("arguments", {}).get("worker_weights", ()))) == 1:
+            warnings.warn(
+                f"{folder} was begun with equal worker_weights, and keeps them; to weight clients by their examples, "
+                "give another --run-dir",
+                stacklevel=1,
+            )
+            return {}
+    print(
+        f"worker_weights: clients count by their {min(sizes)} to {max(sizes)} examples, but equally in the objective; "
+        "--set worker_weights=None gives equal weights"
+    )
+    return {"worker_weights": sizes}
 
 
 def begin(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
@@ -254,6 +280,7 @@ OF_GRADIENTS = (
 )
 OF_OBJECTIVE = ("grad_norm_sq", "curvature")
 """Names for `--measure`; those of the objective need all training data, and are measured as often as it is."""
+_OF_ONE_STEP = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
 WITH_BANDS = ("grad_variance", "heterogeneity")
 """Metrics whose three entries are an estimate and the ends of its band, rather than the values of workers."""
 
@@ -282,8 +309,10 @@ def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, varian
     fixed: dict[str, Any] = {"num_workers": num_workers}
     if mesh is not None and "mesh" in takes:
         fixed["mesh"] = mesh
-    bound = by_name.assignments(flags.problem_set, flag="--problem-set")
     own, settable = _loader_of(module, is_needed=flags.data is not None)
+    bound = by_name.assignments(
+        flags.problem_set, flag="--problem-set", of=[module.build, *([module.load] if settable else [])]
+    )
     of_data = {name: bound.pop(name) for name in settable if name in bound}
     if flags.data is not None or of_data:
         if "dataset" not in takes and not takes_any:
@@ -365,10 +394,8 @@ def _record(
 ) -> dict[str, Any]:
     """Print the last values; return the machine-readable result."""
     final = {name: _plain(values) for name, values in _last_values(flags, result).items()}
-    if flags.num_seeds == 1:
-        params = [optimizers.evaluation_params(result.params, result.state)]
-    else:
-        rows = jax.vmap(optimizers.evaluation_params)(result.params, result.state)
+    params = [rows := result.model_params]
+    if flags.num_seeds > 1:
         params = [jax.tree.map(lambda leaf, s=seed: leaf[s], rows) for seed in range(flags.num_seeds)]
     with counting_seconds("evaluating the result"):
         scores = [problem.evaluate(seed_params) for seed_params in params]
@@ -384,7 +411,8 @@ def _record(
             band = bands.Band(*result.history[name][1][-1])
         is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock
         is_exact = name not in WITH_BANDS and np.ptp(np.asarray(value, float)) == 0
-        table.add_row(name, "–" if is_missing else f"{band.middle:.6g}" if is_exact else bands.as_text(band))
+        label = f"{name} in that step" if name in _OF_ONE_STEP else name
+        table.add_row(label, "–" if is_missing else f"{band.middle:.6g}" if is_exact else bands.as_text(band))
     console.print(table)
     for remark in filter(None, remarks):
         console.print(remark, markup=False, highlight=False)
@@ -413,6 +441,7 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
     last = {
         name: np.take(values, -1, axis=axis) for name, (_, values) in result.history.items() if name not in OF_PROOFS
     }
+    last |= result.final
     last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
     return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}
 

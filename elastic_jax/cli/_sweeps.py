@@ -13,13 +13,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import jax
 import numpy as np
 from rich.table import Table
 from rich.text import Text
 
-from elastic_jax import algorithms, bands, base, dry_run, run
-from elastic_jax._core import arguments, by_name, limits, registry
-from elastic_jax._io import texts
+from elastic_jax import _engine, algorithms, bands, base, dry_run, run
+from elastic_jax._core import arguments, by_name, descriptions, limits, registry
+from elastic_jax._io import assignments, texts
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
@@ -28,7 +29,7 @@ from elastic_jax.cli.compare import Compare
 from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band
 from elastic_jax.cli.train import Train
 from elastic_jax.run._storage import run_folder
-from elastic_jax.run._sweeps import Readable, add_earlier_points, can_widen, labelled_values, numbers_in
+from elastic_jax.run._sweeps import TOLD, Readable, add_earlier_points, can_widen, labelled_values, numbers_in
 
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
@@ -43,7 +44,7 @@ FEWEST_POINTS = 40
 """Smallest number of measurements of the objective in a comparison, of runs that are long enough."""
 FEWEST_SEEDS = 5
 """Smallest default number of runs of each variant in a comparison."""
-SAME_GRADIENTS = 0.95
+SAME_GRADIENTS = 0.99
 """Fraction of another variant's gradients below which a comparison warns that it is unequal."""
 
 
@@ -124,8 +125,9 @@ def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     """Split "local_sgd.period=8" into ("local_sgd", "period", "period=8"); "" means all variants."""
     left, equals, value = text.partition("=")
     owner, dot, argument = left.rpartition(".")
+    argument = argument.replace("-", "_")
     if not (dot and equals):
-        return "", left, text
+        return "", argument, text
     return (
         arguments.one_of(f"variant of --{flag} {left}", algorithms.spelled(owner), names),
         argument,
@@ -162,7 +164,7 @@ class Plan(NamedTuple):
 def _plan(flags: Sweep) -> Plan:
     over, num_seeds = _points(flags)
     variant = algorithms.variant(flags.algorithm).build
-    bound, times = _runs.times_of(flags, variant, by_name.assignments(flags.set, flag="--set"))
+    bound, times = _runs.times_of(flags, variant, by_name.assignments(flags.set, flag="--set", of=[variant]))
     fixed = {"num_workers": flags.num_workers} | ({} if flags.step_size is None else {"step_size": flags.step_size})
     for name in over:
         if name in bound or name in fixed:
@@ -178,14 +180,14 @@ def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
     """Return {name: values} of `--over`, and the number of seeds."""
     over: dict[str, Any] = {}
     for text in flags.over:
-        name, equals, values = text.partition("=")
-        if not equals or not name.isidentifier() or not values:
+        name, values = assignments.split(text)
+        if not name.isidentifier() or not values:
             raise ValueError(
                 f"--over {text!r} cannot be read; it must be NAME=VALUE,VALUE,..., e.g. step_size=0.01,0.1"
             )
         if name in over:
             raise ValueError(f"--over {name} is given twice; give all its values at once")
-        over[name] = _values(name, values)
+        over[name] = _values(name, values, algorithms.variant(flags.algorithm).build)
     num_seeds = arguments.integer("--num-seeds", flags.num_seeds, low=1)
     if "seed" not in over:
         return over, num_seeds
@@ -197,7 +199,7 @@ def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
     return over, len(seeds)
 
 
-def _values(name: str, text: str) -> list[Any] | dict[str, Any]:
+def _values(name: str, text: str, build: Callable[..., Algorithm]) -> list[Any] | dict[str, Any]:
     """Parse the values of one argument; values that are parts, such as 'adam(0.1)', are labelled with their text."""
     if bounds := RANGE.fullmatch(text):
         values_in = range(int(bounds[1]), int(bounds[2]))
@@ -207,7 +209,7 @@ def _values(name: str, text: str) -> list[Any] | dict[str, Any]:
         return list(values_in)
 
     def read(item: str) -> Any:
-        return by_name.assignments([f"{name}={item}"], flag="--over")[name]
+        return by_name.assignments([f"{name}={item}"], flag="--over", of=[build])[name]
 
     values = {item: read(item) for item in _split_at_commas(text)}
     return (
@@ -238,8 +240,9 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
 def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
     """Train at every point; `run_dir` is None in a dry run."""
     params, key = _runs.begin(flags, problem)
+    weights = _runs.sizes_as_weights(flags, problem, Path(str(flags.run_dir)) / "0")
     return run.sweep(
-        partial(plan.build, problem.oracle),
+        partial(plan.build, problem.oracle, **weights),
         params,
         problem.data,
         over=plan.over,
@@ -272,7 +275,7 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
     num_seeds, num_lost = last.shape[1], np.isinf(last).sum(axis=1)
     shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
     table = Table(*names, caption="; ".join([*shown_points, f"{num_seeds} seeds" if num_seeds > 1 else "one seed"]))
-    table.add_column(f"{metric} after {result.num_steps} steps", justify="right")
+    table.add_column(result._label(metric), justify="right")
     for place in sorted(order[:MAX_ROWS]):
         shown = [Text(texts.visible(labels[place][name])) for name in names]
         is_best = has_best and place == order[0]
@@ -390,7 +393,7 @@ def _compare_at_best(
     for number, (flags, best) in enumerate(tuned, 1):
         folder = run_dir / "best" / best["algorithm"]
         _print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
-        if _finishes(_at_best(flags, best["point"], folder), problem):
+        if _finishes(_at_best(flags, best["point"], folder), problem, flags.run_dir):
             folders.append(folder)
             chosen = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
             labels.append(" ".join([best["algorithm"], *chosen]))  # the table has a column for step sizes
@@ -404,7 +407,11 @@ def _compare_at_best(
     most = max(filter(None, counted.values()), default=0)
     for name, num_gradients in counted.items():  # steps were chosen as if every worker took part in each
         if num_gradients is not None and num_gradients < SAME_GRADIENTS * most:
-            _print_line(f"warning: {name} has used {num_gradients:.0f} gradients, and another method {most:.0f}")
+            _print_line(
+                f"warning: {name} has used {num_gradients:.0f} gradients, and another method {most:.0f}: the budgets "
+                "are not equal, as when workers are absent or steps vary in size. For equal ones: elastic-jax compare "
+                f"{run_dir / 'best'} --after gradients={int(num_gradients)}"
+            )
     return record
 
 
@@ -419,9 +426,16 @@ def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Ite
     for choice in itertools.product(*grid.values()):  # refuses invalid values
         plan.build(problem.oracle, **{name: value for name, (_, value) in zip(grid, choice, strict=True)})
     first = {name: pairs[0][1] for name, pairs in grid.items()}
+    stored = [run_folder.read_config(file) for file in Path(str(flags.run_dir)).glob(f"**/0/{run_folder.CONFIG}")]
+    is_uncounted = any(each and TOLD not in each["run"]["config"] for each in stored)  # such a sweep keeps its steps
 
     def num_gradients(point: dict[str, Any]) -> int:
-        return base.num_active(plan.build(problem.oracle, **first | point), params, problem.data)
+        algorithm = plan.build(problem.oracle, **first | point)
+        num_active = base.num_active(algorithm, params, problem.data)
+        if is_uncounted or descriptions.is_ours(algorithm.step):
+            return num_active
+        state = jax.eval_shape(algorithm.init, key := jax.random.key(0), params)
+        return max(num_active, _engine.oracle_calls.count(algorithm.step, key, state, problem.data, at_least=True) or 0)
 
     uneven = {}
     for name, pairs in grid.items():
@@ -437,7 +451,7 @@ def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Ite
         folder = "-".join(re.sub(r"[^\w=.,()]", "_", text) for text in over.values())
         part = replace(
             flags,
-            over=tuple(over.get(text.partition("=")[0], text) for text in flags.over),
+            over=tuple(over.get(assignments.split(text)[0], text) for text in flags.over),
             num_steps=num_steps,
             measure_every=max(1, flags.measure_every * flags.num_workers // gradients),
             run_dir=Path(str(flags.run_dir)) / folder,
@@ -487,19 +501,19 @@ def _measure_every(flags: Sweep, run_dir: Path) -> int:
     return min(flags.measure_every, max(1, flags.num_steps // (10 * FEWEST_POINTS)))
 
 
-def _finishes(flags: Train, problem: Problem) -> bool:
+def _finishes(flags: Train, problem: Problem, tuned_in: Path | None = None) -> bool:
     """Train, or return at once if it has been done; return whether all runs were finite."""
     run_dir = Path(str(flags.run_dir))
     try:
         try:
-            _runs.prepare(flags, problem).start()
+            _runs.prepare(flags, problem, tuned_in).start()
         except run.ConfigMismatch:  # the sweep has grown since, and has another best point
             earlier = run_dir.parents[1] / "earlier"
             earlier.mkdir(exist_ok=True)
             run_dir.rename(
                 next(place for n in itertools.count(1) if not (place := earlier / f"{run_dir.name}-{n}").exists())
             )
-            _runs.prepare(flags, problem).start()
+            _runs.prepare(flags, problem, tuned_in).start()
     except run.Diverged as diverged:
         step = diverged.divergence.step
         _print_line(f"{run_dir.name} is left out of the comparison, since a run has diverged at step {step}")

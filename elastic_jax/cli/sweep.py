@@ -21,7 +21,7 @@ class Sweep(Engine, DryRun, Devices, Flags):
     With several variants, --algorithm local_sgd,k_async_sgd,./my_sgd.py, each is tuned on the same problem and data,
     from the same initial parameters and with the same number of gradients: NUM_STEPS x NUM_WORKERS. A variant that uses
     fewer gradients in a step takes more steps. Then each is trained at its best point with seeds that were not used for
-    tuning, and these runs are compared.
+    tuning, and these runs are compared. A warning says if they have used unequal numbers, as with absent workers.
 
     Arguments apply to all variants. To give one to a single variant, put its name before it:
     --over local_sgd.period=1,8 --set my_sgd.momentum=0.9
@@ -42,7 +42,7 @@ class Sweep(Engine, DryRun, Devices, Flags):
     """Number of runs of each variant in the comparison of several;
     default: as many as at each point, but at least 5."""
     metric: str = "objective"
-    """Metric by which points are compared, after the last step: objective or loss."""
+    """Metric by which points are compared: objective, after the last step; or loss, in it."""
     run_dir: Path | None = None
     """Folder for the runs, sweep.csv and the figures; default runs/sweep-ALGORITHM-PROBLEM-DATA-SEED,
     without ALGORITHM for several variants."""

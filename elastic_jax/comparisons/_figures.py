@@ -13,7 +13,7 @@ from elastic_jax import bands, figures
 from elastic_jax._core import arguments
 from elastic_jax.comparisons import _runs
 from elastic_jax.comparisons._runs import COSTS
-from elastic_jax.run import Sweep
+from elastic_jax.run import Sweep, _doubts
 from elastic_jax.run._results import StoredRun
 
 MAX_PANELS = 40
@@ -111,7 +111,7 @@ def draw_run(
     (cost,) = _costs({str(run.folder): run}, x)
     figure, axes = figures.flat_panels(len(shown[:MAX_PANELS]), height=1.7)
     for axis, label in zip(axes, shown, strict=False):
-        steps, values = _runs.subsample(*run.history[label], _MAX_POINTS)
+        steps, values = _runs.subsample(*_doubts.curve(run, label), _MAX_POINTS)
         rows = np.moveaxis(values, 1, 0).reshape(len(steps), -1)
         spent = _runs.spent(run, cost, steps)
         assert spent is not None
@@ -163,9 +163,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
         if np.isfinite(means[best[label]]):
             shown, course = _runs.subsample(steps, curves[best[label]], _MAX_POINTS)
             figures.draw(courses, shown, bands.of_metric(metric, course), **style)
-    ends.set(
-        xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(f"{metric} after {sweep.num_steps} steps")
-    )
+    ends.set(xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(sweep._label(metric)))
     courses.set(xlabel="steps", ylabel=figures.plain_text(metric), title="at the best point of each line")
     if across is None:
         ends.set_xticks([])

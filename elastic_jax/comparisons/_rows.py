@@ -124,6 +124,8 @@ def _unfinished(run: StoredRun, metrics: Sequence[str]) -> str | None:
 def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
     end = _doubts.early_end(run)
     yield f"{end}; the table has its {row.unfinished}" if row.unfinished else end
+    if early := [name for name in row.values if _doubts.lacks_final(run, name)]:
+        yield f"has its {', '.join(early)} from before the last step; start the same run again to add the final values"
     for (name, goal), between in row.rough.items():
         yield crossings.rough_text(f"reached {name} {goal:g}", between, _doubts.remedy(run))
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}

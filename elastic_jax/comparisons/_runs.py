@@ -113,7 +113,7 @@ def shared_metrics(runs: Mapping[str, StoredRun], metric: str | Sequence[str] | 
 
 def measured(run: StoredRun, metric: str, most: int | None = None) -> tuple[np.ndarray, np.ndarray]:
     """Return steps int64[m] and the metric's mean over entries float64[S, m]; at most `most` measurements."""
-    steps, values = run.history[run.name_of(metric) or metric]
+    steps, values = _doubts.curve(run, run.name_of(metric) or metric)
     if most is not None:
         steps, values = subsample(steps, values, most)
     return steps, values.mean(axis=2)
@@ -165,7 +165,7 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     """
     steps, values = measured(run, metric)
     # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
-    end = steps[-1] + (_doubts.early_end(run) is None)
+    end = _doubts.num_steps(run) if _doubts.early_end(run) is None else steps[-1]
     places, ends = spent(run, cost, steps), spent(run, cost, np.array([end]))
     if places is None or ends is None:
         return None

@@ -168,7 +168,8 @@ def law_bits(case: Case) -> None:
     If messages are sent in fragments, one after the other, `num_fragments` of them form a message. Variants declare the
     bits that they send in addition to the parameters as `BITS_BESIDE`. If gradients enter by layers, a message consists
     of exactly these layers. If the module declares that `bits_sent` depends on the gradients, and does not declare
-    `message_bits`, messages may have any size. A compressor acts after `warmup_steps`.
+    `message_bits`, messages may have any size. A compressor acts after `warmup_steps`. Some messages may be sent
+    uncompressed, as in MARINA, if others are compressed.
     """
     message_bits = case.build().message_bits
     if "bits_sent" in case.adaptive_fields and message_bits is None:
@@ -184,7 +185,9 @@ def law_bits(case: Case) -> None:
             results.bits_sent[runs.BOUNDED :], expected, "bits are not those of the layers sent"
         )
         return
-    compressor = case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity()))
+    chosen = base.hyper_parameters(case.build()).get("compressor")  # `build` may have a default of its own
+    chosen = chosen if isinstance(chosen, compressors.Compressor) else compressors.identity()
+    compressor = case.arguments.get("compressor", case.arguments.get("quantizer", chosen))
     bits = runs.run(case).info.bits_sent.astype(float)
     if "compressor" in case.arguments and (warmup_steps := case.arguments.get("warmup_steps", 0)):
         first, bits = bits[:, :warmup_steps], bits[:, warmup_steps:]
@@ -206,7 +209,8 @@ def law_bits(case: Case) -> None:
         bits = sendings[:, :num_complete].reshape(len(sendings), -1, num_fragments, bits.shape[2])
         assert bits.all(), "a fragment is missing"
         bits = bits.sum(axis=2)
-    messages = bits / bits_per_message
+    is_whole = bits == compressors.identity().bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
+    messages = np.where(is_whole & bits[~is_whole].any(), 1, bits / bits_per_message)
     assert np.all(messages == np.round(messages)), (
         f"{np.unique(bits)} bits are not multiples of {bits_per_message}; if messages have another size, pass "
         "`message_bits` to `base.bind`, or declare the bits in addition to the parameters in the module: BITS_BESIDE"

@@ -7,6 +7,7 @@ Part j has the examples j, j + m, j + 2 m, ... Its weight w_j is 1, or that of a
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -70,11 +71,17 @@ def _part_size(batch: PyTree, num_microbatches: int) -> int:
 def _check_independent(
     of_batch: OfBatch, num_microbatches: int, params: Params, part: PyTree, *, takes_key: bool
 ) -> None:
-    """Refuse flax's batch normalisation, with which the parts would silently train another model."""
+    """Refuse flax's batch normalisation, and warn of a masked mean: the parts would train another model."""
     traced = _engine.forward_pass.trace(of_batch, params, part, takes_key=takes_key)
     if traced is not None and _engine.forward_pass.normalises_by_batch(traced):
         raise ValueError(
             f"num_microbatches = {num_microbatches} cannot be combined with batch normalisation: each part would be "
             "normalised by its own statistics, which gives another gradient. It must be 1; or normalise by groups or "
             "layers"
+        )
+    if traced is not None and traced.result[2] is None and _engine.forward_pass.divides_by_data(traced, ()):
+        warnings.warn(
+            f"the loss divides by a total of its batch, so num_microbatches = {num_microbatches} gives another "
+            "gradient than the whole batch; return oracles.Weighted(mean, that total) from the loss",
+            stacklevel=1,
         )

@@ -83,7 +83,7 @@ def _method(
     unknown: list[str] = []
     if is_of_train:  # a file of recorded times need not exist any more
         texts = [text for text in flags["set"] if text.partition("=")[0] not in (*_methods.REPLACED, *given)]
-        own = by_name.assignments(texts, flag="--set")
+        own = by_name.assignments(texts, flag="--set", of=[method.build])
     else:
         own, unknown = _recorded_arguments(method, recorded, given)
     if (own | given).get(

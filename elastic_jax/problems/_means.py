@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import _engine
+from elastic_jax import _engine, stacked
 from elastic_jax._engine import xla
 from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, PyTree
@@ -50,8 +50,8 @@ def of_workers(values: Array | Weighted, shards: Packed) -> Array:
     """Return the mean over workers of the mean of their values, float[m]; workers of weight 0 are left out."""
     n = shards.shape[0]
     if not isinstance(values, Weighted):
-        dtype = jnp.float64 if values.dtype == jnp.float64 else jnp.float32
-        return (jnp.sum(values.astype(dtype) / shards.sizes.astype(dtype)[shards.owners]) / n).astype(values.dtype)
+        losses = stacked.wide(values)
+        return jnp.sum(losses / shards.sizes.astype(losses.dtype)[shards.owners]) / n
     value, weight = of_values(jax.tree.map(lambda leaf: leaf[:, None], values))
     totals = jax.ops.segment_sum(weight, shards.owners, n, indices_are_sorted=True)
     shares = weight / jnp.where(totals != 0, totals, 1)[shards.owners]

@@ -75,9 +75,9 @@ def moments(problem: Problem, params: Params) -> Moments:
     """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
     batch_size = oracles.batch_size(problem.oracle) or math.inf  # full gradients have no variance
     if isinstance(problem.data, Packed):
-        grads = _grads(problem, params, problem.data.pool)
+        grads = stacked.wide(_grads(problem, params, problem.data.pool))
         return _moments_of_pool(grads, problem.data, batch_size)
-    grads, sizes = enumerate_grads(problem, params), problem.data.sizes
+    grads, sizes = stacked.wide(enumerate_grads(problem, params)), problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
     flat = jnp.concatenate([leaf.reshape(n, longest, -1) for leaf in jax.tree.leaves(grads)], axis=2)
     is_real = jnp.arange(longest, dtype=jnp.int32)[None] < sizes[:, None]
@@ -111,7 +111,7 @@ def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
 
     if isinstance(shards, Packed):
         return _means.of_workers(jax.vmap(of_example)(shards.pool), shards)
-    losses = jax.vmap(jax.vmap(of_example))(shards.examples)
+    losses = stacked.wide(jax.vmap(jax.vmap(of_example))(shards.examples))
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
 

@@ -171,7 +171,7 @@ def _ridge(params: Array, reg: float, intercept: bool) -> Array:
 
 def measure(params: Params, batch: PyTree, *, loss: finite_sum.Loss) -> dict[str, Array]:
     """Return the accuracy and loss on held-out examples."""
-    features, labels = batch
+    (features, labels), params = batch, products.wide(params)
     scores = products.matmul(features.astype(params.dtype), params)
     guesses = (scores > 0).astype(labels.dtype) if params.ndim == 1 else jnp.argmax(scores, axis=1).astype(labels.dtype)
     accuracy = jnp.mean((guesses == labels).astype(params.dtype))

@@ -421,7 +421,7 @@ def _values(
         )
         # in a loop on a CPU, convolutions that are not channels-last would be slow
         values = _checked(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
-        return jax.tree.map(lambda value: value.reshape(n, width), values)
+        return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)
 
     blocks = lax.map(of_block, jnp.arange(0, m, width, dtype=jnp.int32))
     values: dict[str, Any] = jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)

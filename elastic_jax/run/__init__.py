@@ -122,6 +122,10 @@ def run(
         Diverged: a loss is not finite.
         Interrupted: by Ctrl-C or SIGTERM, after finishing the current chunk and saving.
         PeerLostError: another process of the run has ended; see `processes.PeerLostError`.
+
+    Warns:
+        UserWarning: the last parameters are not finite, unless `on_divergence` is "continue"; or the run never does
+            what its method is for, for example because it is shorter than a period.
     """
     with _engine.switched(None if engine is None else arguments.flag("engine", engine)):
         return launch(

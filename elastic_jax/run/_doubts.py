@@ -22,12 +22,28 @@ def num_steps(run: StoredRun) -> int:
     return 1 + max((int(steps[-1]) for steps, _ in run.history.values() if len(steps)), default=-1)
 
 
+def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return the steps taken int64[m] and a metric's values after them float64[S, m, e], with the final one."""
+    steps, values = run.history[name]
+    if name in run.final:
+        return np.append(steps, num_steps(run)), np.concatenate([values, run.final[name][:, None]], axis=1)
+    return steps + (name in map(run.name_of, ("total_gradients", "total_bits", "total_seconds"))), values
+
+
+def lacks_final(run: StoredRun, metric: str) -> bool:
+    """Return whether a finished run does not have a metric's value after its last step, although there is one."""
+    name = run.name_of(metric) or metric
+    part = run.config.get("measures", {}).get(name.partition(".")[0], {}).get("part", f"metrics.{metric}")
+    is_of_model = part.removeprefix("metrics.") in ("objective", "evaluate", "grad_norm_sq", "curvature")
+    return is_of_model and "metrics" in run.config and name not in run.final and early_end(run) is None
+
+
 def mean_curve(run: StoredRun, metric: str) -> tuple[np.ndarray, np.ndarray]:
     """Return steps int64[m] and a metric's mean over seeds and entries float64[m]; m = 0 if it was not measured."""
     name = run.name_of(metric)
     if name is None:
         return np.empty(0, np.int64), np.empty(0)
-    steps, values = run.history[name]
+    steps, values = curve(run, name)
     with np.errstate(invalid="ignore", over="ignore"):  # of seeds that have diverged
         return steps, values.mean(axis=2).mean(axis=0)
 
@@ -55,7 +71,7 @@ def early_end(run: StoredRun) -> str | None:
 def _which_seeds(run: StoredRun) -> str:
     if (divergence := run.divergence) is not None:  # all seeds stop with the first, so the others are not known
         return "" if divergence.seed is None else f" in seed {divergence.seed}"
-    last = [run.history[name][1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
+    last = [curve(run, name)[1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
     is_lost = np.atleast_1d(~np.isfinite(last).all(axis=0))
     return f" in {is_lost.sum()} of {len(is_lost)} seeds" if len(is_lost) > 1 else ""
 

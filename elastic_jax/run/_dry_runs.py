@@ -15,7 +15,7 @@ from elastic_jax import base, costs, dry_run, stacked
 from elastic_jax._core import layouts
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.costs import Cost
-from elastic_jax.run import _footprint, _program
+from elastic_jax.run import _footprint, _outcome, _program
 from elastic_jax.run._program import Program, Shapes, measured_step
 from elastic_jax.run._results import Result
 
@@ -109,6 +109,7 @@ def plan(
         divergence=None,
         seed_strategy=strategy,
         num_failures=0,
+        final={name: stack(given.values[name]) for name in _outcome.final_metrics(program)},
     )
 
 

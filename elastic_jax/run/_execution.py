@@ -180,6 +180,7 @@ def _final(loop: Loop, strategy: str | None) -> tuple[PyTree, Params]:
 
 
 def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
+    final = loop.final_values()  # before the states of the seeds are stacked, which may delete them
     state, params = _final(loop, strategy)
     mesh = loop.program.mesh
     # if no devices share a worker, each has held a whole set of parameters anyway
@@ -196,4 +197,5 @@ def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | 
         divergence=loop.divergence,
         seed_strategy=strategy,
         num_failures=sum(int(core.num_failures) for core in loop.cores()),
+        final=final,
     )

@@ -26,7 +26,7 @@ from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_among_kinds
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric, Running
-from elastic_jax.run import _dry_runs, _gathering, _program, _reading, _seeds
+from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds
 from elastic_jax.run._execution import execute, resume
 from elastic_jax.run._feed import Feed
 from elastic_jax.run._first_lanes import shapes_of, start_lane
@@ -40,7 +40,7 @@ from elastic_jax.run._program import (
     check_metrics,
     separately_evaluated,
 )
-from elastic_jax.run._results import Result, record_divergence
+from elastic_jax.run._results import Result, record_divergence, record_final
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 from elastic_jax.run._start import INIT as INIT
 from elastic_jax.run._start import init_key
@@ -121,7 +121,7 @@ def launch(
     With points, `algorithm.init` gets (point, params) instead of `params`. Lanes are the seeds of the first point, then
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
-    options = _checked(Options(**keywords), algorithm)
+    options = _checked(Options(**keywords), described or algorithm)
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
     params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
     rules = old_rules.of_folder(options.run_dir, described or algorithm)
@@ -131,6 +131,7 @@ def launch(
     if described is None:
         old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
     _gathering.announce(described or ruled, params, layout.program.mesh)
+    is_short = _warn(_outcome.shortfalls(described or ruled, shapes_of(params), options.num_steps))
     if (recorder := dry_run.recorder()) is not None:
         program, feed, key, state, given, num_lanes, strategy, *_ = layout
         sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
@@ -151,9 +152,23 @@ def launch(
         written = layout.folder if processes.writes(layout.program.mesh) else None
         record_divergence(written, None)  # that of an earlier start, which may have had more steps
         try:
-            return execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
+            result = execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
         finally:
             record_divergence(written, loop.divergence)
+        if written is not None and result.final:
+            record_final(written, result)
+    if result.divergence is None and options.on_divergence != "continue" and not _outcome.is_finite(result):
+        _warn([f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"])
+    elif result.divergence is None and not donated and not is_short:
+        _warn(_outcome.standstills(described or ruled, params, result))
+    return result
+
+
+def _warn(reasons: Iterable[str]) -> bool:
+    """Warn of the first reason; return whether there is one."""
+    if reason := next(iter(reasons), None):
+        warnings.warn(reason, UserWarning, stacklevel=4)
+    return bool(reason)
 
 
 def _checked(given: Options, algorithm: Algorithm) -> Options:
@@ -170,6 +185,9 @@ def _checked(given: Options, algorithm: Algorithm) -> Options:
         config=arguments.mapping("config", given.config, "of plain data"),
         config_defaults=arguments.mapping("config_defaults", given.config_defaults, "of plain data"),
     )
+    for name, part in base.hyper_parameters(algorithm).items():
+        if isinstance(part, tuple):
+            arguments.within_record("num_steps", options.num_steps, name, getattr(part, "num_recorded_rounds", None))
     if every is not None and options.run_dir is None:
         raise ValueError(f"checkpoint_every = {every} needs a run_dir to save into")
     arguments.flag("share_schedule", options.share_schedule)

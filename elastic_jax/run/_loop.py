@@ -25,7 +25,7 @@ from elastic_jax import devices, processes
 from elastic_jax._core import arrays
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Running
-from elastic_jax.run import _program, _reading
+from elastic_jax.run import _outcome, _program, _reading
 from elastic_jax.run._feed import Feed
 from elastic_jax.run._program import LoopCarry, Program
 from elastic_jax.run._reading import NUM_AHEAD as NUM_AHEAD
@@ -165,6 +165,14 @@ class Loop:
                 lanes = [devices.gather(read(lane.core.totals[name])) for lane in self.lanes]
                 values[name] = jax.tree.map(_stack_lanes, *lanes) if self._is_looped() else lanes[0]
         return values
+
+    def final_values(self) -> dict[str, PyTree]:
+        """Return `Result.final`."""
+        if self.done < self.num_steps or self.divergence is not None or not _outcome.final_metrics(self.program):
+            return {}
+        measure = partial(_outcome.final_values, self.program)
+        lanes = [devices.gather(measure(core.state, self.feed.data)) for core in self.cores()]
+        return jax.tree.map(_stack_lanes, *lanes) if self._is_looped() else lanes[0]
 
     def _is_looped(self) -> bool:
         return self.history.num_seeds is not None and not self.program.is_batched

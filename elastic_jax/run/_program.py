@@ -22,6 +22,7 @@ from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
 from elastic_jax.run import _reference
 from elastic_jax.run._start import is_carried as is_carried
+from elastic_jax.run._start import moment_of
 from elastic_jax.run._start import start_of as start_of
 
 SMALL_STATE_BYTES = 2**16
@@ -188,7 +189,7 @@ def update_running(
     """Return what a metric carries after one step; for a `Total`, also what the step adds."""
 
     def update_one(carried: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info) -> PyTree:
-        moment = _moment(program.algorithm, num_steps, data, key, state, new_state, info)._replace(is_last=is_last)
+        moment = moment_of(program.algorithm, num_steps, data, key, state, new_state, info)._replace(is_last=is_last)
         if isinstance(metric.measure, Total):
             return _carried_and_added(metric.measure, carried, moment)
         new = cast(Running, metric.measure).update(carried, moment)
@@ -283,7 +284,7 @@ def _value_of_one(
     new_state: PyTree,
     info: Info,
 ) -> PyTree:
-    moment = _moment(algorithm, num_steps, data, key, state, new_state, info)
+    moment = moment_of(algorithm, num_steps, data, key, state, new_state, info)
     if isinstance(metric.measure, Running):  # this function is only called for the shapes of the result
         return metric.measure.update(start_of(metric, algorithm, moment.params), moment)
     if isinstance(metric.measure, Total) and metric.measure.start is not None:
@@ -291,28 +292,6 @@ def _value_of_one(
     if isinstance(metric.measure, Total):
         return jnp.sum(arguments.one_array("measure.per_step(moment)", metric.measure.per_step(moment)))
     return jax.tree.map(jnp.asarray, arguments.arrays("measure(moment)", metric.measure(moment)))
-
-
-def _moment(
-    algorithm: Algorithm,
-    num_steps: Array,
-    data: PyTree,
-    key: Array,
-    state: PyTree,
-    new_state: PyTree,
-    info: Info,
-) -> Moment:
-    return Moment(
-        num_steps=num_steps,
-        params=algorithm.global_params(state),
-        new_params=algorithm.global_params(new_state),
-        info=info,
-        state=state,
-        new_state=new_state,
-        data=data,
-        key=key,
-        algorithm=algorithm,
-    )
 
 
 # Device buffers of fixed size for measurements; the host empties them between chunks.

@@ -16,7 +16,7 @@ from jax import Array, lax
 from elastic_jax import _engine, base
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
-from elastic_jax.run._start import first_carried, first_state, init_key, is_carried
+from elastic_jax.run._start import first_carried, first_state, init_key, is_carried, moment_of
 
 Metrics = Mapping[str, Metric]
 Carry = tuple[PyTree, dict[str, PyTree]]
@@ -49,8 +49,7 @@ def step(
     """Take step t; return the new carry, {metric: its value, or what the step adds to it}, and the step's `Info`."""
     (state, carried), key = carry, base.step_key(key, t)
     new_state, info = algorithm.step(key, state, data)
-    params, new_params = algorithm.global_params(state), algorithm.global_params(new_state)
-    moment = Moment(t, params, new_params, info, state, new_state, data, key, algorithm)
+    moment = moment_of(algorithm, t, data, key, state, new_state, info)
     carried, values = dict(carried), {}
     for name, (measure, every) in metrics.items():
         if isinstance(measure, Running):
@@ -67,5 +66,5 @@ def step(
 
 
 def _if_due(is_due: Array, measure: Callable[[Moment], PyTree], moment: Moment) -> Any:
-    zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(measure, moment))
-    return lax.cond(is_due, measure, lambda _: zeros, moment)
+    zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(lambda: measure(moment)))
+    return lax.cond(is_due, lambda: measure(moment), lambda: zeros)

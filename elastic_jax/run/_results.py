@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import jax
 import numpy as np
 
-from elastic_jax import bands
+from elastic_jax import bands, optimizers
 from elastic_jax._core import arguments, descriptions
+from elastic_jax._io import texts
 from elastic_jax._methods import stored
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run._storage import measurements, run_folder
@@ -52,10 +53,22 @@ class Result(NamedTuple):
     """"vmap" or "loop"; None without seeds."""
     num_failures: int
     """Number of messages that were decoded wrongly: `Info.num_failures`, summed over steps and seeds."""
+    final: Mapping[str, PyTree] = descriptions.Arguments()
+    """{metric: [...] or [S, ...]} at `model_params`, of those that are `metrics.objective`, `evaluate`, `grad_norm_sq`
+    or `curvature`; empty if the run ended early. The last row of `history` is from before the last step."""
+
+    @property
+    def model_params(self) -> Params:
+        """[...] or [S, ...]. The parameters to evaluate: those of the server or the outer optimiser, else `params`.
+
+        With a schedule-free optimiser, they are `optimizers.evaluation_params` of these.
+        """
+        read = optimizers.evaluation_params if self.seed_strategy is None else jax.vmap(optimizers.evaluation_params)
+        return read(stored.model(self.state, self.params), self.state)
 
     @property
     def stored_params(self) -> Params:
-        """[...] or [S, ...]. The parameters of the first present worker, or the server: those to save or export.
+        """[...] or [S, ...]. The parameters of the server, else of the first present worker: those to save or export.
 
         `params` is x, which with error feedback, local steps or late messages is a virtual iterate that no machine has.
         """
@@ -136,6 +149,8 @@ class Sweep(NamedTuple):
     """Wall-clock seconds of compilation."""
     limits: Mapping[str, tuple[float, ...]] = MappingProxyType({})
     """{name: smallest and largest values tried, where `build` accepts none beyond them}."""
+    final: Mapping[str, PyTree] = descriptions.Arguments()
+    """{metric: [P, ...] or [P, S, ...]} after the last step, see `Result.final`."""
 
     def curves(self, metric: str = "objective") -> tuple[np.ndarray, np.ndarray]:
         """Return the mean of a metric over workers: (steps int64[m], values float64[P, S, m]); S = 1 without seeds.
@@ -149,13 +164,20 @@ class Sweep(NamedTuple):
         return steps, values.reshape(*values.shape[:3], -1).mean(axis=3)
 
     def last(self, metric: str = "objective") -> np.ndarray:
-        """Return the last measurement of a metric, float64[P, S]; inf for runs that have diverged.
+        """Return a metric's `final` value, or else that in the last step, float64[P, S]; inf for runs that diverged.
 
         Args:
             metric: as in `curves`.
         """
         values = self.curves(metric)[1][:, :, -1]
-        return np.where(np.isfinite(values), values, np.inf)
+        if metric in self.final:
+            values = np.asarray(self.final[metric], np.float64).reshape(*values.shape, -1).mean(axis=2)
+        leaves = [leaf.reshape(*values.shape, -1) for leaf in (values, *jax.tree.leaves(self.params))]
+        return np.where(np.all([np.isfinite(leaf).all(axis=2) for leaf in leaves], axis=0), values, np.inf)
+
+    def _label(self, metric: str) -> str:
+        """Return the heading of what `last` returns."""
+        return f"{metric} {'after' if metric in self.final else 'in the last of'} {self.num_steps} steps"
 
     def texts(self, place: int) -> dict[str, str]:
         """Return {name: value as text} of one point, for display."""
@@ -206,6 +228,7 @@ class Sweep(NamedTuple):
 
 # Runs read back from their folders, which does not need the algorithm.
 
+FINAL = "final.json"
 FUNCTIONS = {
     "loss": "_loss",
     "objective": "_objective",
@@ -223,6 +246,8 @@ class StoredRun(NamedTuple):
     """The settings that determine the results: `run` in config.json."""
     history: Curves
     """{metric: (steps int64[m], values float64[S, m, e])}, with e numbers in a measurement; S = 1 without seeds."""
+    final: Mapping[str, np.ndarray] = descriptions.Arguments()
+    """{metric: float64[S, e]} after the last step, see `Result.final`; empty if the folder does not have them."""
 
     @property
     def divergence(self) -> Divergence | None:
@@ -277,6 +302,24 @@ def record_divergence(folder: Path | None, divergence: Divergence | None) -> Non
         run_folder.write_atomically(folder / run_folder.DIVERGENCE, json.dumps(divergence._asdict()) + "\n")
 
 
+def record_final(folder: Path, result: Result) -> None:
+    """Write what `StoredRun.final` holds."""
+    rows = {name: (np.zeros(1), tree) for name, tree in result.final.items()}
+    curves = measurements.of_history(rows, has_seeds=result.seed_strategy is not None)
+    values = {name: each[:, 0].astype(float).tolist() for name, (_, each) in curves.items()}
+    run_folder.write_atomically(folder / FINAL, texts.as_json({"num_steps": result.num_steps, "values": values}))
+
+
+def _read_final(folder: Path, curves: Curves) -> dict[str, np.ndarray]:
+    """Return the stored final values, unless the run has continued since."""
+    try:
+        record = json.loads((folder / FINAL).read_text(encoding="utf-8"))
+        is_current = record["num_steps"] == 1 + max(steps[-1] for steps, _ in curves.values() if len(steps))
+        return {name: np.array(values, float) for name, values in record["values"].items() if is_current}
+    except (OSError, ValueError, TypeError, KeyError):  # a comparison says that they are missing
+        return {}
+
+
 def read(folder: Path | str) -> StoredRun:
     """Read a run folder, even while the run is in progress.
 
@@ -294,4 +337,5 @@ def read(folder: Path | str) -> StoredRun:
         raise ValueError(f"{place} is not a run folder: {missing} is missing")
     table = place / run_folder.METRICS
     curves = measurements.curves(table)
-    return StoredRun(place, record["run"], measurements.of_file(table) if curves is None else curves)
+    curves = measurements.of_file(table) if curves is None else curves
+    return StoredRun(place, record["run"], curves, _read_final(place, curves))

@@ -1,4 +1,4 @@
-"""The start of a run: the key of `init`, the first state, and the values that metrics carry into the first step."""
+"""Shared by the reference and the engine: the key of `init`, the first state, and what metrics carry and see."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from jax import Array
 from elastic_jax import base
 from elastic_jax._core import arguments
 from elastic_jax._core.opt_states import with_own_keys
-from elastic_jax.base import Algorithm, Params, PyTree
-from elastic_jax.metrics import Metric, Running, Total
+from elastic_jax._methods.stored import Swept
+from elastic_jax.base import Algorithm, Info, Params, PyTree
+from elastic_jax.metrics import Metric, Moment, Running, Total
 
 INIT = 2**31 - 1
 """The step number from which the key of `init` is derived; no step has it."""
@@ -34,6 +35,16 @@ def with_sample_keys(state: PyTree, key: Array) -> PyTree:
     """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
     parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
     return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else with_own_keys(part, key) for part in parts])
+
+
+def moment_of(
+    algorithm: Algorithm, t: Array, data: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info
+) -> Moment:
+    """Return what metrics see of step t; in a sweep, they see the algorithm of their own point."""
+    params, new_params = algorithm.global_params(state), algorithm.global_params(new_state)
+    if isinstance(state, Swept) and algorithm.variant is not None:
+        algorithm = base.hyper_parameters(algorithm)["build"](**state.point)
+    return Moment(t, params, new_params, info, state, new_state, data, key, algorithm)
 
 
 def is_carried(metric: Metric) -> bool:

@@ -27,6 +27,7 @@ from jax.sharding import Mesh
 from elastic_jax import _engine, base, devices, dry_run, processes
 from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._methods.stored import Swept as Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._feed import is_host_fed
@@ -43,6 +44,9 @@ Kind = tuple[str, ...]
 
 POINTS = "points.json"
 """File of a sweep: {folder of a program: the values of each of its points, as text}."""
+TOLD = "metrics_see_variant"
+"""Key in the record of a program whose metrics know its arguments and its communication. A stored one without the key
+continues without them, since its checkpoints have the shapes that follow from that."""
 MAX_WIDENINGS = 8
 """Largest number of times that a grid is widened."""
 
@@ -147,7 +151,7 @@ def sweep(
     numbers = [name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1]
     dtype, traced = min(dtypes, key=str), _traceable(build, points[0].values, shapes_of(params), data, numbers)
 
-    swept: dict[Kind, Algorithm] = {}
+    swept: dict[tuple[Kind, bool], Algorithm] = {}
     compiled: set[tuple[Kind, int]] = set()
 
     def start(places: Sequence[Point], folder: str, recorded: Mapping[str, Any]) -> Result:
@@ -157,7 +161,10 @@ def sweep(
         fixed = {name: value for name, value in first.values.items() if name not in traced}
         # points that are added later use the same object, and with it the compiled program
         compiled.add((kind, len(places)))
-        algorithm = swept.setdefault(kind, _with_points(partial(build, **fixed), first.algorithm))
+        earlier = None if run_dir is None else run_folder.read_config(run_dir / folder / run_folder.CONFIG)
+        is_told = earlier is None or TOLD in (earlier["run"].get("config") or {})
+        algorithm = _with_points(partial(build, **fixed), first.algorithm, is_told=is_told)
+        algorithm = swept.setdefault((kind, is_told), algorithm)
         with _engine.switched(engine):
             result = launch(
                 algorithm,
@@ -178,6 +185,7 @@ def sweep(
                 config={
                     **(config or {}),
                     **recorded,
+                    **({TOLD: True} if is_told else {}),
                     "points": [{name: point.values[name] for name in traced} for point in places],
                 },
                 config_defaults=config_defaults,
@@ -512,24 +520,14 @@ def _are_numbers(values: Iterable[Any]) -> bool:
     return float in kinds and kinds <= {int, float}
 
 
-class Swept(NamedTuple):
-    """The state of one run of a sweep."""
-
-    point: dict[str, Array]
-    """{name: its value in this run}."""
-    state: PyTree
-    """The state of the algorithm."""
-
-
-def _with_points(build: Build, example: Algorithm) -> Algorithm:
-    """Return an algorithm that calls `build` with the point in its state wherever it is traced."""
-    return Algorithm(
+def _with_points(build: Build, example: Algorithm, *, is_told: bool = True) -> Algorithm:
+    """Return an algorithm that calls `build` with the point in its state wherever it is traced; see `TOLD`."""
+    swept = example._replace(
         init=partial(_init, build=build),
         step=partial(_step, build=build, oracle=base.oracle_of(example)),
         global_params=partial(_global_params, build=build),
-        consistency_bound=example.consistency_bound,
-        num_workers=example.num_workers,
     )
+    return swept if is_told else Algorithm(*swept[:5])
 
 
 def _init(key: Array, start: tuple[dict[str, Array], Params], *, build: Build) -> Swept:
@@ -596,4 +594,5 @@ def _merge_results(
         num_programs=len(results),
         seconds=sum(result.seconds for result in results),
         compile_seconds=sum(result.compile_seconds for result in results),
+        final=jax.tree.map(by_point, *(dict(result.final) for result in results)),
     )

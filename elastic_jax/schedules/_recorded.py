@@ -35,6 +35,7 @@ def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: 
     """
     arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
     num_rounds = arguments.integer("num_rounds", num_rounds, low=1)
+    arguments.within_record("num_rounds", num_rounds, "schedule", schedule.num_recorded_rounds)
     sizes = {"num_rounds": num_rounds, "num_awaited": schedule.num_awaited}
     limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, limits.of_device)
     seconds = arguments.real("message_seconds", message_seconds, low=0.0)
@@ -51,7 +52,7 @@ def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: 
 
 @descriptions.part(name="schedules.replay")
 def replay(table: Round, *, num_workers: int) -> Schedule:
-    """Replay a table as a schedule; after its last round all values are NaN.
+    """Replay a table as a schedule. `run.run` refuses more steps than it has; in your own loop they give NaN.
 
     Args:
         table: of `record`, or of `from_csv`: leaves [T, ...].
@@ -76,6 +77,7 @@ def replay(table: Round, *, num_workers: int) -> Schedule:
         may_repeat=bool(table.repeats.any()),
         state_bytes=0,
         staleness_second_moment=float(staleness.max()) ** 2,
+        num_recorded_rounds=len(table.workers),
     )
 
 

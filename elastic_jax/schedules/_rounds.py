@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from elastic_jax import stacked
+from elastic_jax import base, stacked
 from elastic_jax._core import layouts
 from elastic_jax.base import PyTree
 from elastic_jax.schedules._schedule import Round, Schedule
@@ -55,6 +55,7 @@ def gradients(
         return oracle(keys, views, data, found.workers)
     if k // 2 % layouts.num_groups(layouts.mesh_of(views)):  # every device would compute all gradients of a half
         twice = jax.tree.map(lambda leaf: jnp.repeat(leaf, 2, axis=0), (keys, views, found.workers))
+        oracle = base.unchecked(oracle)  # so that the copies are not counted as gradients
         return jax.tree.map(lambda leaf: leaf[::2], oracle(*twice[:2], data, twice[2]))
     parts = []
     for part in (slice(0, k // 2), slice(k // 2, k)):

@@ -51,6 +51,8 @@ class Schedule(NamedTuple):
     """Bytes of its state."""
     staleness_second_moment: float | None
     """E[s²], steps²: for the gradient of an update that is stalest on average; None if unknown."""
+    num_recorded_rounds: int | None = None
+    """Length of a replayed table, and so the largest number of steps of a run; None if the schedule does not end."""
 
     def covers(self, num_workers: int, staleness: int) -> bool:
         """Return whether bounds computed from E[s²] hold for every single schedule, not only on average.

@@ -11,16 +11,16 @@ import itertools
 import math
 import re
 import textwrap
-import types
 import typing
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from elastic_jax._io import assignments
+
 Config = TypeVar("Config")
 
-WORDS = {int: "an integer", float: "a number", bool: "true or false", str: "a text", type(None): "None"}
 USUAL = {
     "num_workers": "Number of workers.",
     "numbers_of_workers": "Numbers of workers.",
@@ -122,10 +122,10 @@ def changed(config: Config, given: Sequence[str]) -> Config:
     """
     fields, done = of(config), set()
     for text in given:
-        short, is_set, value = text.partition("=")
-        if not is_set:
+        short, value = assignments.split(text)
+        if value is None:
             raise ValueError(f"--set {text} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=...")
-        if (name := _full_name(short.replace("-", "_"), fields)) in done:
+        if (name := _full_name(short, fields)) in done:
             raise ValueError(f"--set has {name} twice; give it once, and write a list as {name}=1,2")
         done.add(name)
         config = _replaced(config, name, _checked(name, value, fields[name]))
@@ -196,15 +196,15 @@ def _replaced(config: Any, name: str, value: Any) -> Any:
 
 def _checked(name: str, text: str, field: Field) -> Any:
     try:
-        value = _read(text, field.kind, ",:")
+        value = assignments.read(text, field.kind)
     except ValueError:
-        raise ValueError(f"--set {name}={text} is not valid; it must be {_in_words(field.kind)}") from None
+        raise ValueError(f"--set {name}={text} is not valid; it must be {assignments.in_words(field.kind)}") from None
     # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
     old, new = (each if isinstance(each, tuple) else (each,) for each in (field.value, value))
     if any(each in (math.inf, -math.inf) for each in new) and "alpha" not in name and math.inf not in old:
         raise ValueError(f"--set {name}={text} is out of range; it must be finite")  # α = ∞ is the i.i.d. split
     if new == () != old:
-        raise ValueError(f"--set {name}={text} is empty; it must be {_in_words(field.kind)}")
+        raise ValueError(f"--set {name}={text} is empty; it must be {assignments.in_words(field.kind)}")
     if field.choices and (unknown := [each for each in new if each not in field.choices]):
         valid = as_text(_quoted(field.choices))
         raise ValueError(f"--set {name} has the unknown {unknown[0]!r}; give any of {valid} (no blank after a comma)")
@@ -214,45 +214,6 @@ def _checked(name: str, text: str, field: Field) -> Any:
             why = ", since claims are judged by bands over seeds" * (least == 2)
             raise ValueError(f"--set {name}={text} is out of range; it must be at least {least}{why}")
     return value
-
-
-def _read(text: str, kind: Any, separators: str) -> Any:
-    """Return the value of a text; raise `ValueError` if it is not of this type."""
-    text, origin, parts = text.strip(), typing.get_origin(kind), typing.get_args(kind)
-    if origin in (types.UnionType, typing.Union):
-        for each in sorted(parts, key=lambda each: each is str):  # any text is a str
-            try:
-                return _read(text, each, separators)
-            except ValueError:
-                continue
-    elif origin is tuple:
-        inner = text[1:-1] if text[:1] + text[-1:] in ("()", "[]") else text
-        if not inner:
-            return ()
-        # names of methods may have a comma and a blank in them, as in "swarm, ring"
-        pieces = re.split(f"{separators[0]}(?! )" if parts[0] is str else separators[0], inner.rstrip(","))
-        kinds = parts[:1] * len(pieces) if ... in parts else parts
-        return tuple(_read(piece, each, separators[1:]) for piece, each in zip(pieces, kinds, strict=True))
-    elif origin is typing.Literal and (known := {str(each): each for each in parts}).keys() >= {text}:
-        return known[text]
-    elif kind is type(None) and text.lower() == "none":
-        return None
-    elif kind is bool and text.lower() in ("true", "false"):
-        return text.lower() == "true"
-    elif kind in (int, float) and not math.isnan(number := float(text)) and (kind is float or number.is_integer()):
-        return int(text) if kind is int and text.isdigit() else kind(number)
-    elif kind is str and text:
-        return text.strip("'\"")
-    raise ValueError(text)
-
-
-def _in_words(kind: Any, separators: str = ",:") -> str:
-    origin, parts = typing.get_origin(kind), typing.get_args(kind)
-    if origin is tuple:
-        each = (_in_words(part, separators[1:]) for part in parts if part is not ...)
-        number = "one or more values" if ... in parts else f"{len(parts)} values"
-        return f"{number} separated by '{separators[0]}' ({'; '.join(dict.fromkeys(each))})"
-    return " or ".join(_in_words(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))
 
 
 def _meaning(name: str, owner: type) -> str:

@@ -1,6 +1,6 @@
 """The server of federated methods: its parameters z, its optimiser, and the pull of the clients towards z.
 
-The functions read `server_params`, `server_opt_state` and `local_params` of a state.
+The functions read `server_params`, `server_opt_state`, `last_average` and `local_params` of a state.
 """
 
 from __future__ import annotations
@@ -39,6 +39,11 @@ def average(weights: Array, rows: PyTree, state: Any) -> Params:
     return stacked.add(state.server_params, stacked.weighted_sum(weights, changes))
 
 
+def mean_of_clients(state: Any) -> Params:
+    """Return z for a checkpoint without it, of one seed or all. Within a round it is lost, and the mean replaces it."""
+    return (jax.vmap(stacked.worker_mean) if state.num_steps.ndim else stacked.worker_mean)(state.local_params)
+
+
 def around_round(
     step: Step,
     key: Array,
@@ -51,6 +56,9 @@ def around_round(
 ) -> tuple[Any, Info]:
     """Take a step of federated averaging; after a round with the average ȳ, all start from z = z + server(z - ȳ)."""
     new, info = step(key, state, data)
+    if jax.tree.leaves(state.last_average):
+        is_due, mean = timetables.is_due(new.num_steps, period, first_exchange), pooling.common_row(new.local_params)
+        return new._replace(last_average=stacked.where(is_due, mean, state.last_average)), info
     if not jax.tree.leaves(state.server_params):
         return new, info
     z, mean = state.server_params, pooling.common_row(new.local_params)

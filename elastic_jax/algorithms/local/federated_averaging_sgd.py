@@ -42,7 +42,7 @@ from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import bounds, frozen, options, timetables
 from elastic_jax.algorithms.local import _servers
-from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Served, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
@@ -51,13 +51,15 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
 )
 """Arguments with which all workers participate, and those with which `cooperative_sgd` on n workers is the same."""
 
+ADDED = {"last_average": _servers.mean_of_clients}
+
 OPT_STATES = ("kept", "reset")
 
 _SAMPLED = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
 
 
 class State(NamedTuple):
-    """State of federated averaging. Bytes: 4 + num_sampled * (4 + P) + n * O + has_server * (P + server_O)."""
+    """State of federated averaging. Bytes: 4 + num_sampled * (4 + P) + n * O + P + server_O."""
 
     num_steps: Array
     """int32[]. Steps taken, by each participant."""
@@ -67,10 +69,12 @@ class State(NamedTuple):
     """[c, ...], parameter units. x_t^i of the participants."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
-    server_params: PyTree = ()
+    server_params: Served[PyTree] = ()
     """[...], parameter units. z_r; () without a server optimiser and a proximal term."""
     server_opt_state: PyTree = ()
     """The state of the server's optimiser; () without one."""
+    last_average: Served[PyTree] = ()
+    """[...], parameter units. z_r if no step reads it; () if `server_params` has it."""
 
 
 def init(
@@ -92,10 +96,11 @@ def init(
         opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
         server_params=params if has_server else (),
         server_opt_state=() if server_optimizer is None else stacked.init_optimizer(server_optimizer, params, key),
+        last_average=() if has_server else params,
     )
 
 
-@frozen.kept_in("local_params", "server_params")
+@frozen.kept_in("local_params", "server_params", "last_average")
 @options.around(_servers.around_round)  # adds `server_optimizer`
 def step(
     key: Array,

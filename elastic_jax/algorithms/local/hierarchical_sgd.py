@@ -41,7 +41,19 @@ from jax import Array, lax
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, products, sparse_matrices
 from elastic_jax._methods import averagings, bounds, frozen, timetables
-from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import (
+    Algorithm,
+    Constants,
+    Info,
+    Oracle,
+    Params,
+    Pooled,
+    PyTree,
+    Served,
+    Stacked,
+    StepSize,
+    Unmixed,
+)
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
 
@@ -62,7 +74,7 @@ class State(NamedTuple):
 
     num_steps: Array
     """int32[]. Steps taken, by each worker."""
-    outer_params: Pooled[Params]
+    outer_params: Served[Pooled[Params]]
     """[...], parameter units. w."""
     outer_opt_state: Pooled[PyTree]
     """The state of the outer optimiser."""

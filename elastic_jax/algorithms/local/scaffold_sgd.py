@@ -42,7 +42,19 @@ from jax import Array, lax
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, duals, frozen, timetables
-from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
+from elastic_jax.base import (
+    Algorithm,
+    Constants,
+    Info,
+    Learnt,
+    Oracle,
+    Params,
+    PyTree,
+    Served,
+    Stacked,
+    StepSize,
+    Unmixed,
+)
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
@@ -61,7 +73,7 @@ class State(NamedTuple):
     """int32[c]. S_r, ascending."""
     local_params: Unmixed[Stacked[Params]]
     """[c, ...], parameter units. x_t^i of the participants."""
-    round_start: Params
+    round_start: Served[Params]
     """[...], parameter units. z_r: the parameters from which all participants started this round."""
     controls: Learnt[Stacked[Params]]
     """[n, ...], gradient units. q_r^i."""

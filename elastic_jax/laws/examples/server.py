@@ -25,7 +25,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax.base import Stacked, Unmixed
+from elastic_jax.base import Served, Stacked, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
 """With these arguments of `build`, the variant equals synchronous SGD."""
@@ -35,8 +35,8 @@ class State(NamedTuple):
     """The state between steps. Bytes: 4 + (n + 1) * P + outer_O."""
 
     num_steps: Array
-    server_params: base.Params
-    """[...]: z_t."""
+    server_params: Served[base.Params]
+    """[...]: z_t. `Served`: final objectives and test values are of this model."""
     server_opt_state: base.PyTree
     """The state of the server's optimiser."""
     local_params: Unmixed[Stacked[base.Params]]

@@ -7,6 +7,7 @@ import inspect
 import itertools
 import json
 import math
+import os
 import re
 import sys
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ from typing import Any
 from elastic_jax._compat import moved
 from elastic_jax._compat.format_1 import RENAMED
 from elastic_jax._core.descriptions import as_record
+from elastic_jax._io import assignments
 from elastic_jax.run._storage.changes import are_comparable
 
 PROBE_TOLERANCE = 1e-4
@@ -71,12 +73,21 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
         tolerance = PROBE_TOLERANCE if is_trial else SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING
         return math.isclose(old, new, rel_tol=tolerance, abs_tol=1e-12 * is_trial)
     if not (isinstance(old, str) and isinstance(new, str)):
-        return False
+        return _is_read_otherwise(old, new)
+    if path in ("config.algorithm", "config.problem", "config.data", "config.clock"):  # such as ./p.py and p.py
+        return os.path.realpath(os.path.expanduser(old)) == os.path.realpath(os.path.expanduser(new))
     if path.endswith(".program"):
         return not are_comparable(old, new)
     if path.startswith("data["):  # several processes of earlier versions recorded keys without their kind
         return old == re.sub(r"key<\w+> ", "", new)
     return new in RENAMED.get(old, ())
+
+
+def _is_read_otherwise(old: Any, new: Any) -> bool:
+    """Return whether an earlier version has read the same NAME=VALUE as another type, with the same meaning."""
+    if new is True:  # every text was true
+        return isinstance(old, str) and assignments.FLAGS.get(old.lower(), False)
+    return (old, new) == ("none", None) or (type(old) in (int, float) and new in (old, str(old), [old]))
 
 
 def _defaults_of(part: Any) -> dict[str, Any]:

@@ -1,0 +1,104 @@
+"""Count the gradients that a step gets from its oracle, also in branches, in loops and under `vmap`.
+
+The step is traced once more, with a marker on the gradients of each call. A call of which only the losses are used does
+not count. The program of the run itself does not have the markers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+
+from elastic_jax._core.tracing import counting
+from elastic_jax._engine import jaxprs
+from elastic_jax._engine.jax_internals import JaxprEqn
+
+
+def marker(grads: Any) -> Array:
+    """Return True for each of the gradients [k, ...], by an operation that can be found in a traced program."""
+    leaf = jax.tree.leaves(grads)[0]
+    return _counted_gradients(jnp.any(leaf != 0, axis=range(1, leaf.ndim)))
+
+
+@jax.jit
+def _counted_gradients(rows: Array) -> Array:
+    return rows | True  # it depends on the gradients, so that `vmap` enlarges it with them
+
+
+def count(step: Callable[..., Any], *given: Any, at_least: bool = False) -> Any:
+    """Return the number of gradients in `step(*given)`; None if it does not call an oracle of `base.bind`.
+
+    With `at_least`, shapes are enough, and the result is the integer that the cheapest branches give.
+    """
+    with counting(True), jax.disable_jit(False):
+        program = jaxprs.without_dead_code(jax.make_jaxpr(step)(*given))
+    around = {each.primitive.name for each in jaxprs.equations(program.jaxpr) if _has_marker(each)}
+    if not around:
+        return None
+    if at_least or not around & {"cond", "while"}:
+        return _fewest(program.jaxpr)
+    return _evaluated(program, *jax.tree.leaves(given))[1]  # XLA keeps only what the conditions need
+
+
+def _is_marker(equation: JaxprEqn) -> bool:
+    return equation.params.get("name") == "_counted_gradients"
+
+
+def _has_marker(equation: JaxprEqn) -> bool:
+    nested = (each for program in jaxprs.jaxprs_in_params(equation.params) for each in program.eqns)
+    return _is_marker(equation) or any(map(_has_marker, nested))
+
+
+def _fewest(program: Any) -> int:
+    total = 0
+    for equation in program.eqns:
+        nested = min(map(_fewest, jaxprs.jaxprs_in_params(equation.params)), default=0)
+        total += equation.outvars[0].aval.size if _is_marker(equation) else nested * equation.params.get("length", 1)
+    return total
+
+
+def _evaluated(program: Any, *inputs: Any) -> tuple[list[Any], Array]:
+    """Return the results of a program, and the number of gradients on the path that it takes, int32[]."""
+    counts = []
+
+    def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        results, number = _of_equation(equation, operands)
+        counts.append(number)
+        return results
+
+    return jaxprs.walk(program, inputs, rule), jnp.int32(sum(counts))
+
+
+def _of_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], Any]:
+    kind, given = equation.primitive.name, equation.params
+    if _is_marker(equation) or not _has_marker(equation):
+        return jaxprs.bind(equation, operands), operands[0].size if _is_marker(equation) else 0
+    if kind == "cond":
+        return lax.switch(operands[0], [partial(_evaluated, each) for each in given["branches"]], *operands[1:])
+    if kind == "scan":
+        constants, start, rows = (operands[part] for part in jaxprs.parts_of_scan(equation))
+
+        def of_row(carry: list[Any], row: list[Any]) -> tuple[list[Any], Any]:
+            results, number = _evaluated(given["jaxpr"], *constants, *carry, *row)
+            return results[: len(carry)], (results[len(carry) :], number)
+
+        end, (stacked, numbers) = lax.scan(of_row, start, rows, given["length"], given["reverse"])
+        return [*end, *stacked], jnp.sum(numbers, dtype=jnp.int32)
+    if kind == "while":
+        first, second = given["cond_nconsts"], given["cond_nconsts"] + given["body_nconsts"]
+
+        def test(carry: list[Any], total: Any) -> tuple[Any, ...]:
+            (goes_on,), number = _evaluated(given["cond_jaxpr"], *operands[:first], *carry)
+            return goes_on, carry, total + number
+
+        def one_pass(loop: tuple[Any, ...]) -> tuple[Any, ...]:
+            carry, number = _evaluated(given["body_jaxpr"], *operands[first:second], *loop[1])
+            return test(carry, loop[2] + number)
+
+        return lax.while_loop(lambda loop: jnp.any(loop[0]), one_pass, test(operands[second:], 0))[1:]
+    return _evaluated(jaxprs.called_program(equation) or given["jaxpr"], *operands)

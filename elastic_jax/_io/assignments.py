@@ -1,0 +1,86 @@
+"""Read the NAME=VALUE of all commands. The annotation or the default of NAME says what VALUE means."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+import types
+import typing
+from collections.abc import Callable, Sequence
+from typing import Any
+
+WORDS = {int: "an integer", float: "a number", bool: "true or false", str: "a text", type(None): "None"}
+FLAGS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
+LISTS = (tuple, list, Sequence)
+
+
+def split(text: str) -> tuple[str, str | None]:
+    """Return the name, which may be written with hyphens as flags are, and the value; None if there is no "="."""
+    name, equals, value = text.partition("=")
+    return name.replace("-", "_"), value if equals else None
+
+
+def kinds(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
+    """Return the types that an argument may have, by its annotation, else by its default; () if neither says."""
+    parameter = inspect.signature(function).parameters.get(name)
+    if parameter is None:
+        return ()
+    alone = types.SimpleNamespace(__annotations__={name: parameter.annotation})
+    try:
+        kind = typing.get_type_hints(alone, getattr(inspect.unwrap(function), "__globals__", {}))[name]
+    except Exception:  # an annotation may be any text, or have names that exist only for type checkers
+        kind = Any
+    if kind not in (Any, parameter.empty):
+        return typing.get_args(kind) if typing.get_origin(kind) in (types.UnionType, typing.Union) else (kind,)
+    default = parameter.default
+    if type(default) in (tuple, list) and default:
+        return (types.GenericAlias(type(default), (type(default[0]), ...)),)
+    return () if default is parameter.empty else (type(default),)
+
+
+def read(text: str, kind: Any, separators: str = ",:") -> Any:
+    """Return the value of a text; raise `ValueError` if it is not of this type."""
+    text, origin, parts = text.strip(), typing.get_origin(kind), typing.get_args(kind)
+    if origin in (types.UnionType, typing.Union):
+        for each in sorted(parts, key=lambda each: (each is str, each is bool)):  # any text is a str, and 1 is a number
+            try:
+                return read(text, each, separators)
+            except ValueError:
+                continue
+    elif origin in LISTS and parts and separators:
+        inner = text[1:-1] if text[:1] + text[-1:] in ("()", "[]") else text
+        if not inner:
+            return ()
+        # names of methods may have a comma and a blank in them, as in "swarm, ring"
+        pieces = re.split(f"{separators[0]}(?! )" if parts[0] is str else separators[0], inner.rstrip(","))
+        parts = parts[:1] * len(pieces) if ... in parts or origin is not tuple else parts
+        values = [read(piece, each, separators[1:]) for piece, each in zip(pieces, parts, strict=True)]
+        return values if origin is list else tuple(values)
+    elif origin is typing.Literal and (known := {str(each): each for each in parts}).keys() >= {text}:
+        return known[text]
+    elif kind is type(None) and text.lower() == "none":
+        return None
+    elif kind is bool and text.lower() in FLAGS:
+        return FLAGS[text.lower()]
+    elif kind in (int, float) and not math.isnan(number := _number(text)) and (kind is float or number.is_integer()):
+        return int(text) if kind is int and text.isdigit() else kind(number)
+    elif kind is str and text:
+        return text.strip("'\"")
+    raise ValueError(text)
+
+
+def _number(text: str) -> float:
+    """Return a number, or a quotient such as 1/64; NaN if it divides by 0."""
+    above, slash, below = text.partition("/")
+    return float(above) / (float(below) or math.nan) if slash else float(text)
+
+
+def in_words(kind: Any, separators: str = ",:") -> str:
+    """Describe the texts that `read` takes."""
+    origin, parts = typing.get_origin(kind), typing.get_args(kind)
+    if origin is tuple:
+        each = (in_words(part, separators[1:]) for part in parts if part is not ...)
+        number = "one or more values" if ... in parts else f"{len(parts)} values"
+        return f"{number} separated by '{separators[0]}' ({'; '.join(dict.fromkeys(each))})"
+    return " or ".join(in_words(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))
