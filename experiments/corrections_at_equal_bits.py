@@ -9,7 +9,7 @@ corrects for different data is compared with a method without the correction:
     EF21                                    classical error feedback
 
 Graphs are rings. CHOCO and LEAD send powers of two in 4 bits; error feedback and EF21 send a tenth of the entries. The
-gap f(x) - f* of the global parameters, on all training data, is measured over the last tenth of a budget:
+gap f(x) - f* on all training data, for SCAFFOLD of the server's model, is measured over the last tenth of a budget:
 
     bits        copies of the parameters that a worker sends, on average
     fast, slow  seconds, if a gradient takes 1 s and sending a copy takes 0.1 or 10 s, without overlap
@@ -27,7 +27,7 @@ Dirichlet 100 corrections neither help nor harm.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -39,11 +39,12 @@ from jax import Array, lax
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, compressors, data, dry_run, figures, stacked
+from elastic_jax._methods import stored
 from elastic_jax._reports.console import page
 from elastic_jax.problems import finite_sum, logistic
-from experiments.parts import panels, ratios, record, splits, sweeps, tables
+from experiments.parts import curves, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.judging import Claim, above, claim_each
+from experiments.parts.judging import Claim, above, claim
 from experiments.parts.splits import Splits
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -101,7 +102,8 @@ class Config:
     """Budget of simulated seconds on the fast network."""
     slow_seconds: float = 4000.0
     """Budget of simulated seconds on the slow network."""
-    num_steps: int = 1600
+    num_steps: int = 2000
+    """Steps of a run. A method does not have a result for a budget that it has not spent by then."""
     every: int = 10
     """Steps between two measurements."""
     num_splits: int = 5
@@ -118,14 +120,19 @@ class Config:
         """{budget: copies or seconds}."""
         return {BITS: self.copies, FAST: self.fast_seconds, SLOW: self.slow_seconds}
 
+    def replaced(self) -> Config | None:
+        """Return the configuration with the fewer steps that older run folders have."""
+        former = {400: 200, 2000: 1600, 20_000: 16_000}.get(self.num_steps)
+        return replace(self, num_steps=former) if former else None
+
 
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
-        alphas=(0.1,), batch_sizes=(32,), ways=("gossip SGD", "exact diffusion"), exponents=(1, 3), num_steps=200
+        alphas=(0.1,), batch_sizes=(32,), ways=("gossip SGD", "exact diffusion"), exponents=(1, 3), num_steps=400
     ),
     "small": Config(),
     "paper": Config(
-        dataset="mnist", num_steps=16_000, copies=2000.0, fast_seconds=4e3, slow_seconds=4e4, num_splits=10
+        dataset="mnist", num_steps=20_000, copies=2000.0, fast_seconds=4e3, slow_seconds=4e4, num_splits=10
     ),
 }
 
@@ -151,16 +158,24 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 
 def within(gaps: np.ndarray, spent: np.ndarray, limit: float) -> np.ndarray:
-    """Average gaps over the last tenth of a budget; ∞ if a run has diverged: [S, A, m], [S, m] -> [S, A]."""
+    """Average gaps over the last tenth of a budget: [S, A, m], [S, m] -> [S, A].
+
+    The mean is ∞ if a run has diverged, and NaN if it ended before it had spent the budget.
+    """
     is_last = (spent > 0.9 * limit) & (spent <= limit)
     is_last |= ~is_last.any(axis=1, keepdims=True) & (spent == np.where(spent <= limit, spent, 0).max(1)[:, None])
     means = np.where(is_last[:, None], gaps, 0).sum(axis=-1) / is_last.sum(axis=-1)[:, None]
-    return np.where(np.isfinite(means), means, np.inf)
+    return np.where(curves.ends_before(spent, limit), np.nan, np.where(np.isfinite(means), means, np.inf))
 
 
 def reported(config: Config, kept: Mapping[str, np.ndarray], budget: str) -> Result:
-    """Return the gaps on the reported splits, at the step size that is best on the other splits."""
+    """Return the gaps on the reported splits, at the step size that is best on the other splits.
+
+    Both are NaN if the run on any split ended before it had spent the budget.
+    """
     gaps = within(kept["gaps"], kept[budget], config.budgets[budget])
+    if np.isnan(gaps).any():
+        return {"step_size": np.nan, "gap": np.full(config.num_splits, np.nan)}
     best = int(np.log(np.maximum(gaps[config.num_splits :], 1e-12)).mean(axis=0).argmin())
     return {"step_size": float(config.step_sizes[best]), "gap": gaps[: config.num_splits, best]}
 
@@ -223,7 +238,8 @@ def tracer(config: Config, problem: base.Problem, way: str) -> Tracer:
             def block(carry: Any, number: Array) -> tuple[Any, tuple[Array, ...]]:
                 first = number * config.every
                 carry = lax.fori_loop(first, first + config.every, step, carry)
-                return carry, (problem.objective(algorithm.global_params(carry[0]), shards), *carry[1:])
+                model = stored.model(carry[0], algorithm.global_params(carry[0]))
+                return carry, (problem.objective(model, shards), *carry[1:])
 
             start = algorithm.init(key, params), nothing, nothing, nothing
             return lax.scan(block, start, jnp.arange(config.num_steps // config.every, dtype=jnp.int32))[1]
@@ -251,12 +267,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged = []
     for budget, title in BUDGETS.items():
         own = results.where(examples=batch_size, alpha=alpha, budget=budget)
-        corrected, plain = (
-            np.stack([own.only(method=each)["gap"] for each in methods], axis=1) for methods in zip(*pairs, strict=True)
-        )
-        ratio = ratios.of_means(plain, corrected, bands.simultaneous(len(pairs)))
-        text = f"{title}, Dirichlet {alpha:g}, {batch_size} examples: gap of {{}}"
-        judged += claim_each(text, ratio, above(1), [f"{plain} / {corrected}" for corrected, plain in pairs])
+        for corrected, plain in pairs:
+            gaps = own.only(method=plain)["gap"], own.only(method=corrected)["gap"]
+            ratio = ratios.of_means(*gaps, bands.simultaneous(len(pairs)))
+            text = f"{title}, Dirichlet {alpha:g}, {batch_size} examples: gap of {plain} / {corrected}"
+            judged.append(claim(text, ratio, above(1).simultaneous).unless_ended(np.isnan(gaps)))
     return judged
 
 
@@ -264,8 +279,11 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method and size of mini-batch."""
     lines = []
     for (batch_size, method), own in results.by("examples", "method").items():
-        cells = {f"{row['alpha']:g}, {row['budget']}": f"{row['gap'].mean():.3g} ({row['step_size']:g})" for row in own}
-        lines.append({"": method, "examples": batch_size, **cells})
+        line = {"": method, "examples": batch_size}
+        for row in own:
+            cell = f"{row['gap'].mean():.3g} ({row['step_size']:g})"
+            line[f"{row['alpha']:g}, {row['budget']}"] = tables.unless_ended(cell, np.isnan(row["gap"]))
+        lines.append(line)
     caption = "f(x) − f* at the best step size of each method and budget"
     return [tables.titled(lines, title=f"{config.num_splits} splits", caption=caption)]
 

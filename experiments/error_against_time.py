@@ -43,7 +43,7 @@ from scipy import optimize
 from elastic_jax import bands, base, clocks, data, dry_run, figures
 from elastic_jax._reports.console import page
 from elastic_jax.bands import Band
-from experiments.parts import panels, published, ratios, record, tables, training_in_time
+from experiments.parts import curves, panels, published, ratios, record, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
 from experiments.parts.training_in_time import Path, Softmax
@@ -202,22 +202,24 @@ def at(results: Results, ways: tuple[str, ...], name: str, times: np.ndarray) ->
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that waiting for less is better early and worse late, and that K-batch-async is a faster K-async."""
     early, late, judged = np.array([config.early]), late_times(results, config), []
+    is_short = late[0] > late[-1]
     for pair in ORDERED:
         faster, slower = at(results, pair, "excess", early)[:, :, 0]
         text = f"f after {config.early:g} s: {pair[1]} minus {pair[0]}"
-        judged.append(claim(text, slower - faster, above(0), source=PAPER))
+        has_ended = [curves.ends_before(row["seconds"], early) for row in results.where(way=pair)]
+        judged.append(claim(text, slower - faster, above(0), source=PAPER).unless_ended(has_ended))
     for pair in config.settled:
         floors = at(results, pair, "excess", late).mean(axis=2)
         text = f"f - f*, mean over the end: {pair[0]} / {pair[1]}"
-        judged.append(claim(text, ratios.of_means(*floors), above(1)))
+        judged.append(claim(text, ratios.of_means(*floors), above(1)).unless_ended(is_short))
     for pair in config.settled:
         higher, lower = 100 * at(results, pair, "test_error", late).mean(axis=2)
         text = f"test error (%), mean over the end: {pair[0]} minus {pair[1]}"
-        judged.append(claim(text, higher - lower, above(0)))
+        judged.append(claim(text, higher - lower, above(0)).unless_ended(is_short))
     judged += [time_claim(results, config, *pair) for pair in ((SYNC, ASYNC), (K_BATCH, ASYNC))]
     for pair in config.settled:
         text = f"seconds until the loss of {pair[1]} stays below that of {pair[0]}"
-        judged.append(claim(text, overtaken(results, pair), above(config.early)))
+        judged.append(claim(text, overtaken(results, pair), above(config.early)).unless_ended(config.early > late[-1]))
     if config.dataset == "mnist":
         judged += [published_claim(results, number, way) for number, ways in PUBLISHED.items() for way in ways]
     return [*judged, same_claim(results), time_claim(results, config, K_ASYNC, K_BATCH)]
@@ -234,11 +236,13 @@ def time_claim(results: Results, config: Config, slower: str, faster: str) -> Cl
     """Judge that early updates of both make equal progress, so that only the time per update matters."""
     times, goals = grid(results), np.array(config.goals) - results["minimum"][0]
     statistic: Callable[[np.ndarray], float] = partial(training_in_time.reaching, times=times, goals=goals)
-    band = bands.of_time(statistic, np.moveaxis(at(results, (slower, faster), "excess", times), 0, 1))
+    excess = at(results, (slower, faster), "excess", times)
+    band = bands.of_time(statistic, np.moveaxis(excess, 0, 1))
+    has_ended = np.isinf(band.middle) and np.all(excess[..., -1] < excess[..., 0])  # short of a goal, not diverged
     expected = expected_seconds(config, slower) / expected_seconds(config, faster)
     text = f"seconds to losses of {config.goals[0]:g} to {config.goals[-1]:g}: {slower} / {faster}"
     whose = PAPER if (slower, faster) == (K_ASYNC, K_BATCH) else OURS
-    return claim(text, band, near(expected, TOLERANCE * expected), source=whose)
+    return claim(text, band, near(expected, TOLERANCE * expected), source=whose).unless_ended(has_ended)
 
 
 def overtaken(results: Results, pair: tuple[str, str]) -> Band:
@@ -253,10 +257,7 @@ def same_claim(results: Results) -> Claim:
     one, other = (results.only(way=way) for way in (K_BATCH, K_ASYNC))
     steps = one["updates"][0, 1:]
     logs = np.log(steps[steps <= other["updates"][0, -1]])
-    both = [
-        [np.interp(logs, np.log(row["updates"][0, 1:]), seed) for seed in np.log(row["excess"][:, 1:])]
-        for row in (one, other)
-    ]
+    both = [curves.at(np.log(row["updates"][:, 1:]), np.log(row["excess"][:, 1:]), logs) for row in (one, other)]
     text = f"f - f* after equally many updates: {K_BATCH} / {K_ASYNC}, geometric mean over updates"
     return claim(text, bands.of_positive(_mean_ratio, np.exp(np.stack(both, axis=1))), near(1, SAME))
 
@@ -270,18 +271,15 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     times = config.early * 10.0 ** np.arange(1 + int(np.log10(config.late * config.horizon / 10)))
     late, lines = late_times(results, config), []
     for row in results:
-        way = (row["way"],)
-        excess = at(results, way, "excess", times)[0].T
-        lines.append(
-            {
-                "": row["way"],
-                "seconds per update": row["seconds"][:, -1] / row["updates"][0, -1],
-                "expected": expected_seconds(config, row["way"]),
-                **{f"f − f*, {time:g} s": values for time, values in zip(times, excess, strict=True)},
-                "f − f*, end": at(results, way, "excess", late)[0].mean(axis=1),
-                "test error, end (%)": 100 * at(results, way, "test_error", late)[0].mean(axis=1),
-            }
-        )
+        seconds = row["seconds"]
+        line = {"": row["way"], "seconds per update": seconds[:, -1] / row["updates"][0, -1]}
+        line["expected"] = expected_seconds(config, row["way"])
+        columns = {f"f − f*, {time:g} s": (row["excess"], np.array([time])) for time in times}
+        columns |= {"f − f*, end": (row["excess"], late), "test error, end (%)": (100 * row["test_error"], late)}
+        for heading, (values, when) in columns.items():
+            means = training_in_time.at(seconds, values, when).mean(axis=1)
+            line[heading] = tables.unless_ended(means, curves.ends_before(seconds, when))
+        lines.append(line)
     minimum = results["minimum"][0]
     caption = f"f(x) minus its minimum, {minimum:.5f}, and test error in %, after the given number of seconds"
     return [tables.titled(lines, title=f"{config.num_seeds} seeds", caption=caption)]
@@ -312,9 +310,8 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_log(axis: Axes, row: Result, config: Config, number: int) -> None:
     """Draw the logarithm of f on the axes of one of the paper's figures."""
     way, where = row["way"], np.linspace(0, ENDS[number], 200)
-    positions = np.broadcast_to(row["seconds" if number == 8 else "updates"], row["loss"].shape)
-    logs = [np.interp(where, *each, right=np.nan) for each in zip(positions, np.log(row["loss"]), strict=True)]
-    figures.draw(axis, where, bands.of_mean(np.stack(logs)), label=way, color=COLORS[way])
+    logs = curves.at(row["seconds" if number == 8 else "updates"], np.log(row["loss"]), where)
+    figures.draw(axis, where, bands.of_mean(logs), label=way, color=COLORS[way])
     if config.dataset == "mnist":
         published.draw(axis, published.curve(number, way), color=COLORS[way])
 

@@ -195,7 +195,7 @@ def train(
     promised = algorithm.consistency_bound(base.Constants(grad_second_moment=second_moment), params)
     bits = history["bits"][1].sum(-1, dtype=np.float64)
     bits_before = np.cumsum(bits, axis=1) - bits  # communication up to x_t, at which the loss of step t is measured
-    params = jax.device_get(result.params)  # slicing JAX arrays would compile a program for each leaf
+    params = jax.device_get(result.model_params)  # slicing JAX arrays would compile a program for each leaf
     accuracies = [
         float(problem.evaluate(jax.tree.map(lambda leaf, s=seed: leaf[s], params))["test_accuracy"])
         for seed in range(config.num_seeds)

@@ -198,7 +198,7 @@ def train(config: Config, stages: tuple[Stage, Stage], setting: Setting, run_dir
     pretraining, diloco = stages
     num_done, params = start(config, pretraining, run_dir, share, number)
     trained = follow(config, diloco, params, config.num_steps - num_done, number)
-    return {"loss": diloco[0].evaluate(trained.params)["test_loss"]}
+    return {"loss": diloco[0].evaluate(trained.model_params)["test_loss"]}
 
 
 def follow(config: Config, stage: Stage, params: base.Params, num_steps: int, number: int) -> run.Result:

@@ -2,14 +2,15 @@
 
 A decoder-only transformer is trained on an English dictionary. Methods that send little are compared with data-parallel
 AdamW. Each method has its own best constant learning rates, found on a separate seed and separate held-out windows.
-Measured is the held-out perplexity of x at the budget that DiLoCo needs for its full run:
+Measured is the held-out perplexity, of the server's model or else of x, at the budget of DiLoCo's full run:
 
     tokens      gradients of a worker, on average
     bits        copies of all parameters that a worker has sent
     seconds     for workers that are equal, differ in speed by a factor of 4, or have heavy-tailed compute times
 
 The model is small enough to train here, but the seconds are those of a large one: a gradient takes one second on
-average, and a message holds 150 million numbers of 32 bits. A method that finishes earlier keeps its last value.
+average, and a message holds 150 million numbers of 32 bits. A method that ends earlier does not have a value at that
+budget; claims compare it with another method at the largest budget that both reach.
 
 DiLoCo also runs with more workers, a longer period and different shards, to compare with the ratios of perplexities
 that its authors published, arXiv 2311.08105 (read); each claim shows them. Finally B = √E‖x - v‖² over the whole
@@ -19,7 +20,7 @@ does either show which method has the higher perplexity?
 Answer (small: 8 workers, 300 steps from scratch, H = 20, 81,344 parameters, 5 seeds; 95 % bands). At equal tokens
 data-parallel AdamW is the best: the perplexity of streaming DiLoCo with 4 bits is 1.34 [1.30, 1.38] times as high, that
 of NoLoCo and the swarm 1.43 times, that of DiLoCo 1.51 [1.48, 1.53] times, and that of asynchronous DiLoCo 2.4 [2.3,
-2.6] times. In equal time all methods except the asynchronous ones beat it on all networks, with at most 0.72 [0.69,
+2.6] times. In equal time DiLoCo, its streaming form, NoLoCo and the swarm always beat it, with at most 0.72 [0.69,
 0.76] times its perplexity. Delayed Nesterov momentum does not help. Of the signs in DiLoCo's tables, those for more
 workers and longer periods agree. The lead over data-parallel training, which was published after 64,000 steps, does not
 appear. No form of B predicts which method is better.
@@ -39,7 +40,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, clocks, dry_run, figures
 from elastic_jax._reports.console import page
 from elastic_jax.bands import Band
-from experiments.parts import language_training, ratios, record, round_times, sweeps, tables
+from experiments.parts import curves, language_training, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim
 from experiments.parts.language_training import (
@@ -182,10 +183,13 @@ def of_key(results: Results, key: Key) -> Result:
     return results.only(way=own.way, workers=own.num_workers, period=own.period, network=network, split=split)
 
 
-def losses(results: Results, config: Config, way: str, budget: Budget) -> np.ndarray:
-    """Return the losses of a method at the budget that DiLoCo needs for its full run: [S], nats per token."""
+def losses(results: Results, config: Config, way: str, budget: Budget, within: tuple[str, ...] = ()) -> np.ndarray:
+    """Return the losses of a method at the largest budget that DiLoCo and all methods `within` reach: [S], nats.
+
+    They are NaN for a seed that ends before.
+    """
     row, name = of(results, config, way, budget), in_words(budget)
-    limits = of(results, config, DILOCO, budget)[name][:, -1]
+    limits = np.min([of(results, config, each, budget)[name][:, -1] for each in (DILOCO, *within)], axis=0)
     return np.array([language_training.at(*seed) for seed in zip(row[name], row["loss"], limits, strict=True)])
 
 
@@ -302,8 +306,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 
 def perplexity(results: Results, config: Config, ways: tuple[str, str], budget: Budget) -> Band:
-    """Estimate the ratio of the perplexities of two methods."""
-    first, second = (losses(results, config, way, budget) for way in ways)
+    """Estimate the ratio of the perplexities of two methods, at a budget that both reach."""
+    first, second = (losses(results, config, way, budget, ways) for way in ways)
     return ratios.geometric(first - second, bands.simultaneous(len(config.budgets)))
 
 
@@ -327,7 +331,7 @@ def spread_claims(results: Results, config: Config) -> list[Claim]:
     from scipy import stats  # slow to import
 
     own = Results([of(results, config, way) for way in config.ways])
-    at_tokens = np.stack([losses(results, config, way, TOKENS) for way in config.ways], axis=1)
+    at_tokens = np.stack([losses(results, config, way, TOKENS, config.ways) for way in config.ways], axis=1)
     declared = np.array([np.inf if bound is None else bound for bound in own["declared"]])
     judged = []
     for title, values in {
@@ -354,7 +358,11 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     lines = []
     for way in config.ways:
         row = of(results, config, way)
-        reached = {in_words(each): np.exp(losses(results, config, way, each).mean()) for each in config.budgets}
+        reached = {"at its end": np.exp(row["loss"][:, -1].mean())}
+        for budget in config.budgets:
+            spent, limits = (of(results, config, each, budget)[in_words(budget)] for each in (way, DILOCO))
+            value = np.exp(losses(results, config, way, budget).mean())
+            reached[in_words(budget)] = tables.unless_ended(value, curves.ends_before(spent, limits[:, -1:]))
         measured = np.round((row["spread"] / row["update"]).mean(), 3)  # the mean of equal rows is rounded
         constants = {"B": measured, "declared": row["declared"]}
         rates = {"inner rate": row["inner_rate"], "outer rate": row["outer_rate"]}

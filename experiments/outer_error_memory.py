@@ -152,14 +152,17 @@ def effect(
     return ratios.geometric(np.subtract(*(own.only(memory=each)["loss"][:, -1] for each in (memory, reference))), level)
 
 
-def saved(row: Result, full: Result) -> Band:
-    """Return how many times as many bits the uncompressed run `full` needs for the last loss of `row`."""
+def saved(row: Result, full: Result) -> Band | str:
+    """Return how many times as many bits the uncompressed run `full` needs for the last loss of `row`.
+
+    If a seed of `full` does not reach that loss, return `tables.ENDED`.
+    """
     factors = []
     for bits, loss, full_bits, full_loss in zip(row["bits"], row["loss"], full["bits"], full["loss"], strict=True):
         is_sent = full_bits > 0
         lowest = np.minimum.accumulate(full_loss[is_sent])
         factors.append(np.interp(-loss[-1], -lowest, np.log(full_bits[is_sent])) - np.log(bits[-1]))
-    return ratios.geometric(np.array(factors))
+    return tables.unless_ended(ratios.geometric(np.array(factors)), row["loss"][:, -1] < full["loss"].min(axis=1))
 
 
 def claims(results: Results, _: Config) -> list[Claim]:

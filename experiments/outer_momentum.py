@@ -6,8 +6,9 @@ over a round as a gradient. How much of the gap does it close, with equally many
 
 Plain averaging, DiLoCo's Nesterov momentum, SlowMo and Adam are compared on a convolutional network for CIFAR-10, with
 alike or different shards. In further runs the inner states are kept, averaged or reset, and messages are sent in
-fragments, late, and in four bits. The measure is the loss of x on held-out images after the last step, where all
-periods end. Bands are over paired seeds: a seed is one split and one order of examples for all methods.
+fragments, late, and in four bits. The measure is the held-out loss after the last step: of the server's model if there
+is an outer optimiser, else of x. Bands are over paired seeds: a seed is one split and one order of examples for all
+methods.
 
 All learning rates are tuned at H = 50, by doubling and halving until both sides are worse, on separate seeds and other
 held-out images: first the inner rate with the published outer rate, then the outer rate, if there is one. Every method,
@@ -302,9 +303,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
                     "gap closed": share,
                 }
             )
-    caption = (
-        "loss of x on held-out images after the last step; copies: of all parameters, sent by a worker; 95 % bands"
-    )
+    caption = "held-out loss after the last step; copies: of all parameters, sent by a worker; 95 % bands"
     return [tables.titled(lines, title=f"H = {config.period}", caption=caption)]
 
 

@@ -299,6 +299,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for row in results
     ]
     caption = "held-out images, in per cent; copies: of all parameters, sent by a worker per step; 95 % bands"
+    caption += "; one node at the end: before the last step and its communication"
     return [tables.titled(lines, title=f"{config.num_seeds} seeds", caption=caption)]
 
 

@@ -15,7 +15,7 @@ import experiments
 from elastic_jax._io import texts
 from elastic_jax._reports import provenance
 from experiments.parts import catalogue, settings
-from experiments.parts.judging import FAILS, HOLDS, OURS, UNDECIDED
+from experiments.parts.judging import FAILS, HOLDS, NOT_REACHED, OURS, UNDECIDED
 from experiments.parts.judging import Claim as Claim
 
 SMOKE = "smoke"
@@ -110,13 +110,14 @@ def script_of(question: str) -> tuple[str, Any]:
 
 
 def _counted(claims: Sequence[Claim], num_known: int) -> str:
-    counts = Counter(claim.verdict for claim in claims)
+    counts = Counter(NOT_REACHED if claim.expected == NOT_REACHED else claim.verdict for claim in claims)
     known = (
         "" if not num_known else " (as known at this size)" if num_known == counts[FAILS] else f" ({num_known} known)"
     )
     parts = {
         HOLDS: ("holds", "hold"),
         UNDECIDED: ("is undecided, since its band is too wide", "are undecided, since their bands are too wide"),
+        NOT_REACHED: ("is not judged, since a run ended too early", "are not judged, since runs ended too early"),
         FAILS: (f"fails{known}", f"fail{known}"),
     }
     found = "; ".join(f"{counts[each]} {words[counts[each] > 1]}" for each, words in parts.items() if counts[each])

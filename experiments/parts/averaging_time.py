@@ -83,8 +83,8 @@ def crossing(first: np.ndarray, second: np.ndarray) -> float:
 
 
 def losses_at(curve: np.ndarray, times: np.ndarray) -> np.ndarray:
-    """Interpolate the losses of a curve [2, m] at times within its range."""
-    return np.exp(np.interp(times, curve[0], np.log(curve[1])))
+    """Interpolate the losses of a curve [2, m] at `times`; NaN beyond its end."""
+    return np.exp(np.interp(times, curve[0], np.log(curve[1]), right=np.nan))
 
 
 def time_to(curve: np.ndarray, goal: float) -> float:

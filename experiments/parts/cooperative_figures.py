@@ -136,13 +136,12 @@ def trainer(
         losses["anchor"] = metrics.metric(partial(_at_anchor, problem=problem), 1)
     sgd = optimizer(config, step_size, epoch_length)
     algorithm = way.with_optimizer(problem.oracle, sgd, num_workers=problem.num_workers)
-    measured = {**losses, "test": metrics.evaluate(problem, num_steps)}
-    given = {"num_steps": num_steps, "metrics": measured, "on_divergence": "continue"}
+    given = {"num_steps": num_steps, "metrics": losses, "on_divergence": "continue"}
 
     def train_seed(number: int) -> dict[str, np.ndarray]:
-        history = runs.of_one(algorithm, problem, number, seed=config.seed, **given).history
-        means = {name: history[name][1].reshape(-1, epoch_length).mean(axis=1, dtype=np.float64) for name in losses}
-        return means | {"accuracy": np.asarray(100.0 * history["test"][1]["test_accuracy"][-1])}
+        result = runs.of_one(algorithm, problem, number, seed=config.seed, **given)
+        means = {name: result.history[name][1].reshape(-1, epoch_length).mean(1, np.float64) for name in losses}
+        return means | {"accuracy": 100.0 * np.asarray(problem.evaluate(result.params)["test_accuracy"])}
 
     return train_seed
 

@@ -1,8 +1,25 @@
-"""Average over parts of curves, whose points are on axis 1: [S, T, ...]."""
+"""Read curves up to their ends, and average over parts of them. Their points are on axis 1: [S, T, ...]."""
 
 from __future__ import annotations
 
 import numpy as np
+
+
+def ends_before(positions: np.ndarray, wanted: np.ndarray | float) -> np.ndarray:
+    """Return whether runs, measured at ascending positions [S, m], end before `wanted` [k] or [S, k]: bool[S, k].
+
+    A run that is short only by the rounding of float32 counts as long enough.
+    """
+    return np.asarray(positions[..., -1:] < wanted - 1e-6 * np.abs(wanted))
+
+
+def at(positions: np.ndarray, values: np.ndarray, wanted: np.ndarray) -> np.ndarray:
+    """Interpolate values [S, m] at positions [S, m] or [1, m] linearly at `wanted` [k]: [S, k]; NaN beyond a run's end.
+
+    A figure leaves NaN out. Tables and claims also ask `ends_before`, since a run that has diverged gives NaN too.
+    """
+    rows = [np.interp(wanted, *seed) for seed in zip(np.broadcast_to(positions, values.shape), values, strict=True)]
+    return np.where(ends_before(positions, wanted), np.nan, rows)
 
 
 def last_quarter(values: np.ndarray) -> np.ndarray:

@@ -84,7 +84,7 @@ def train(
     for name, (_, values) in result.history.items():
         leaves = values.items() if isinstance(values, dict) else [(name, values)]
         found |= {leaf: np.asarray(value, np.float64) for leaf, value in leaves}
-    return {**found, PARAMS: np.asarray(ravel_pytree(result.params)[0])}
+    return {**found, PARAMS: np.asarray(ravel_pytree(result.model_params)[0])}
 
 
 def train_on_splits(

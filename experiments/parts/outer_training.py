@@ -19,6 +19,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, compressors, data, run, stacked
+from elastic_jax._methods import stored
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
 from elastic_jax.problems import cnn
 from experiments.parts import one_network
@@ -120,7 +121,7 @@ class Trainer:
         self.program = cache(self._program)
 
     def _program(self, setting: Setting) -> Callable[..., tuple[base.Params, Array, Array]]:
-        """Return the training of a setting: x at the end, and losses and bits of a worker in each step, float32[T]."""
+        """Return the training of a setting: the final model, and losses and bits of a worker by step, float32[T]."""
         num_steps = self.sizes.num_steps
 
         def follow(rates: Rates, params: base.Params, shards: base.Shards, key: Array) -> Any:
@@ -132,7 +133,7 @@ class Trainer:
 
             state = algorithm.init(base.step_key(key, num_steps), params)
             state, (losses, bits) = lax.scan(advance, state, jnp.arange(num_steps, dtype=jnp.int32))
-            return algorithm.global_params(state), losses, bits
+            return stored.model(state, algorithm.global_params(state)), losses, bits
 
         return jax.jit(follow)
 

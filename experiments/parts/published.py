@@ -27,7 +27,8 @@ from matplotlib.axes import Axes
 from scipy import stats
 
 from elastic_jax import bands
-from experiments.parts.judging import PAPER, Claim
+from experiments.parts import curves
+from experiments.parts.judging import NOT_REACHED, PAPER, Claim
 
 FILE = Path(__file__).parents[1] / "published" / "slow_and_stale_gradients.csv"
 
@@ -67,7 +68,7 @@ def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray
     found = np.interp(theirs.x, positions, values, left=np.nan, right=np.nan)
     for place, (x, half) in enumerate(zip(theirs.x, theirs.half_window, strict=True)):
         near = (positions >= x - half) & (positions <= x + half)
-        if half > 0 and near.any():
+        if half > 0 and near.any() and x <= positions[-1]:
             found[place] = values[near].mean()
     return found
 
@@ -89,6 +90,8 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
 
 def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: Curve) -> Claim:
     """Judge whether the paper's curve could be one of ours: values [S, m] at positions [S, m] or [1, m]."""
+    if curves.ends_before(positions, theirs.x.min()).any():
+        return Claim.exact(text, NOT_REACHED, np.nan, holds=True, source=PAPER)
     both = zip(np.broadcast_to(positions, values.shape), values, strict=True)
     return claim(text, np.stack([ours(*each, theirs) for each in both]), theirs)
 

@@ -44,8 +44,10 @@ class _Carried(NamedTuple):
     step: Array
     seconds: Array
     """Seconds since the measurement before; a sum over the whole run would lose digits."""
-    grads: Array
-    updates: Array
+    counts: Array
+    """int32[2]: gradients and updates so far."""
+    before: tuple[Params, Array]
+    """x and `counts` before the latest step, which is still running at the time of a measurement."""
 
 
 def follow(
@@ -53,22 +55,22 @@ def follow(
 ) -> Course:
     """Run all seeds from `params` [...], each with its key [S].
 
-    x is measured after the first step that ends at each of `times` [m] or later; they ascend from 0.
+    x is measured after the last step that has ended by each of `times` [m]; they ascend from 0.
     """
     start = _start(keys.unrolled(seed_keys), params, algorithm=algorithm)
     stretches = jnp.asarray(np.diff(times), jnp.float32)
     static = {"algorithm": algorithm, "objective": problem.objective, "evaluate": problem.evaluate}
     _, found = _run(keys.unrolled(seed_keys), start, data, stretches, **static)
-    losses, accuracies, grads, awaited = (np.asarray(each, np.float64) for each in found)
-    return Course(losses, accuracies, np.cumsum(grads, axis=1), awaited)
+    losses, accuracies, grads, updates = (np.asarray(each, np.float64) for each in found)
+    return Course(losses, accuracies, grads, np.diff(grads, prepend=0) / np.maximum(np.diff(updates, prepend=0), 1))
 
 
 @partial(jax.jit, static_argnames="algorithm")
 def _start(keys: Array, params: Params, *, algorithm: Algorithm) -> _Carried:
     def one(key: Array) -> _Carried:
         state = algorithm.init(base.step_key(key, INIT), params)
-        zero = jnp.zeros((), jnp.float32)
-        return _Carried(state, jnp.zeros((), jnp.int32), zero, zero, zero)
+        counts = jnp.zeros(2, jnp.int32)
+        return _Carried(state, jnp.int32(0), jnp.float32(0), counts, (algorithm.global_params(state), counts))
 
     return lax.map(one, keys)
 
@@ -84,24 +86,17 @@ def _run(
         return carried.step, jax.tree.map(lambda a, b: jnp.concatenate([a[None], b]), first, others)
 
     def advance(key: Array, carried: _Carried, stretch: Array) -> tuple[_Carried, Any]:
-        fresh = carried._replace(grads=jnp.zeros((), jnp.float32), updates=jnp.zeros((), jnp.float32))
-        done = lax.while_loop(lambda each: each.seconds < stretch, partial(update, key), fresh)
+        done = lax.while_loop(lambda each: each.seconds <= stretch, partial(update, key), carried)
         return done._replace(seconds=done.seconds - stretch), measure(done)
 
     def update(key: Array, carried: _Carried) -> _Carried:
         state, info = algorithm.step(base.step_key(key, carried.step), carried.state, data)
-        return _Carried(
-            state,
-            carried.step + 1,
-            carried.seconds + info.elapsed,
-            carried.grads + info.workers.shape[0],
-            carried.updates + jnp.any(info.weights > 0).astype(jnp.float32),
-        )
+        counts = carried.counts + jnp.array([info.workers.shape[0], jnp.any(info.weights > 0)], jnp.int32)
+        before = algorithm.global_params(carried.state), carried.counts
+        return _Carried(state, carried.step + 1, carried.seconds + info.elapsed, counts, before)
 
     def measure(carried: _Carried) -> Any:
-        params = algorithm.global_params(carried.state)
-        loss = objective(params, data)
-        accuracy = evaluate(params)["test_accuracy"]
-        return loss, accuracy, carried.grads, carried.grads / jnp.maximum(carried.updates, 1.0)
+        params, counts = carried.before
+        return objective(params, data), evaluate(params)["test_accuracy"], *counts
 
     return lax.map(one, (keys, start))

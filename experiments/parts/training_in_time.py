@@ -19,7 +19,7 @@ from jax import Array, lax
 from elastic_jax import algorithms, base, clocks, data, keys
 from elastic_jax.base import Algorithm, Oracle, Params, Problem, PyTree
 from elastic_jax.problems import logistic
-from experiments.parts import averaging_time
+from experiments.parts import averaging_time, curves
 from experiments.parts.experiment import Result
 
 INIT = 2**31 - 1
@@ -117,9 +117,8 @@ def follow(
     rows = [row(np.zeros(len(own)), np.ones(len(own)))]
     for before, after in pairwise(steps):
         carried = _advance(own, carried, data, np.int32(before), np.int32(after), algorithm=algorithm)
-        seconds = np.asarray(
-            carried.seconds, np.float64
-        )  # since the measurement before: a sum over the whole run would lose digits
+        # since the measurement before: a sum over the whole run would lose digits
+        seconds = np.asarray(carried.seconds, np.float64)
         shares = np.asarray(carried.shares, np.float64) / (after - before)
         rows.append(row(seconds, shares))
     seconds, *others = (np.asarray(column, np.float64).T for column in zip(*rows, strict=True))
@@ -162,9 +161,12 @@ def _measure(state: PyTree, *, data: PyTree, algorithm: Algorithm, objective: An
 
 
 def at(seconds: np.ndarray, values: np.ndarray, times: np.ndarray) -> np.ndarray:
-    """Interpolate values [S, m], measured at seconds [S, m], at `times` [k] > 0, linearly in log seconds: [S, k]."""
-    logs = np.log(seconds[:, 1:])
-    return np.stack([np.interp(np.log(times), own, row) for own, row in zip(logs, values[:, 1:], strict=True)])
+    """Interpolate values [S, m], measured at seconds [S, m], at `times` [k] > 0, linearly in log seconds: [S, k].
+
+    Until the first measurement after the start, the value is that of the start. Beyond a run's end it is NaN.
+    """
+    between = curves.at(np.log(seconds[:, 1:]), values[:, 1:], np.log(times))
+    return np.where(times < seconds[:, 1:2], values[:, :1], between)
 
 
 def overtaking(means: np.ndarray, *, times: np.ndarray) -> float:

@@ -53,7 +53,7 @@ def course(losses, awaited=1.0):
 
 
 def test_a_course_is_what_steps_one_by_one_are():
-    """Measurements follow the first step that ends at or after a given time, for all seeds, with gradients and K."""
+    """Measurements follow the last step that has ended by a given time, for all seeds, with gradients and K."""
     clock = clocks.per_worker(clocks.constant(), (1.0, 1.7, 0.6))
     algorithm = algorithms.variant("k_async_sgd").build(
         oracles.from_loss(lambda x, row: 0.5 * jnp.sum((x - row) ** 2)),
@@ -77,9 +77,11 @@ def test_a_course_is_what_steps_one_by_one_are():
     found = training_at_times.follow(algorithm, problem, jnp.ones(1), data, times=times, seed_keys=keys)
     state, now, num_steps = algorithm.init(keys[0], jnp.ones(1)), 0.0, 0
     for place, time in enumerate(times):
-        while now < time - 1e-6:
-            state, info = algorithm.step(base.step_key(keys[0], num_steps), state, data)
-            now, num_steps = now + float(info.elapsed), num_steps + 1
+        while True:
+            following, info = algorithm.step(base.step_key(keys[0], num_steps), state, data)
+            if now + float(info.elapsed) > time + 1e-6:
+                break
+            state, now, num_steps = following, now + float(info.elapsed), num_steps + 1
         for values, wanted in (
             (found.losses, float(problem.objective(state.params, data))),
             (found.accuracies, float(state.params[0])),

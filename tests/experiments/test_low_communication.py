@@ -41,10 +41,10 @@ def test_gradients_take_what_the_clock_says():
 
 
 def test_a_budget_is_read_off_between_measurements():
-    """Losses are interpolated in log budget; a run that spends less keeps its last loss."""
+    """Losses are interpolated in log budget; a run that spends less does not have a loss there."""
     spent, losses = np.array([0.0, 1.0, 4.0, 16.0]), np.array([6.0, 5.0, 4.0, 3.0])
-    found = [language_training.at(spent, losses, budget) for budget in (1.0, 2.0, 16.0, 99.0)]
-    assert found == pytest.approx([5.0, 4.5, 3.0, 3.0])
+    found = [language_training.at(spent, losses, budget) for budget in (0.5, 1.0, 2.0, 16.0, 99.0)]
+    assert found == pytest.approx([6.0, 5.0, 4.5, 3.0, np.nan], nan_ok=True)
 
 
 @pytest.fixture(scope="module")
@@ -96,3 +96,13 @@ def test_claims_hold_or_fail(loss, seconds, holds, monkeypatch):
     assert judged[0].measured == pytest.approx(np.exp(loss - 1))
     signs = [claim.holds for claim in low.claims(results, CONFIG) if "published" in claim.claim]
     assert signs == [False, False, False, False, True]
+
+
+def test_a_method_that_ends_early_is_compared_where_it_ends(monkeypatch):
+    """It ends after 10 of DiLoCo's 40 seconds, when data-parallel training has made one step."""
+    monkeypatch.setattr(low, "timed", timed)
+    seconds, labels = {DELAYED: 0.25, DATA_PARALLEL: 10.0}, dict.fromkeys(("declared", "inner_rate", "outer_rate"))
+    courses = {key: course(1.0, seconds=seconds.get(key[0].way, 1.0)) for key in low.keys(CONFIG)}
+    results = Results([low.result(CONFIG, *key, runs) | labels for key, runs in courses.items()])
+    assert low.budget_claims(results, CONFIG, DELAYED)[2].measured == pytest.approx(np.exp(1.001 - 2.9))
+    assert [line.count("ended before") for line in low.table(results, CONFIG)[0].lines] == [0, 0, 1]

@@ -82,7 +82,7 @@ class TestTraining:
             num_steps=TINY.num_steps,
             key=run.seed_key(jax.random.key(1), 0),
         )
-        expected = ravel_pytree(expected.params)[0]
+        expected = ravel_pytree(expected.model_params)[0]
         np.testing.assert_allclose(last_params(trainer, setting, RATES), expected, rtol=1e-5, atol=1e-6)
         names = ("inner", "outer") if setting.method == NESTEROV else ("inner",)
         for name in names:
