@@ -32,7 +32,7 @@ WITH_PAGE = PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html"
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-other test-optimized test-proofs test-smoke
-.PHONY: measure test-wheel test-site test-pytorch check-all check-release
+.PHONY: measure test-wheel test-lowest test-site test-pytorch check-all check-release
 .PHONY: install-peers test-peers peers-table lint types prove bench bench-peers data test-data docs site accelerator clean
 
 help:  ## what can be made
@@ -85,6 +85,9 @@ measure: install  ## time the tests with nothing compiled, which decides which a
 test-wheel: install  ## the wheel alone, on the newest Python with the newest packages: commands, first examples, some tests
 	$(KEPT) .ci/wheel
 
+test-lowest:  ## the lowest versions that pyproject.toml admits: the README's first commands, resuming, and docs/start.md
+	PYTHON="$(PYTHON)" .ci/lowest
+
 test-site: install-docs  ## every page, notebook and docstring of the site, without a warning
 	$(QUICK) $(KEPT) PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m sphinx -q -W --keep-going docs site/html
 
@@ -117,8 +120,8 @@ peers-table: install-peers  ## measure the differences from PyTorch and Flower, 
 check-all: install-docs  ## lint, types, every test that needs no download, and all proofs; continues after a failure
 	$(MAKE) --keep-going lint types test-all test-optimized
 
-check-release: install-peers data  ## the site, the wheel, PyTorch and Flower, downloaded data, every experiment at size smoke
-	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-peers test-pytorch test-data test-smoke
+check-release: install-peers data  ## the site, the wheel, the lowest versions, PyTorch and Flower, downloaded data, every experiment at size smoke
+	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-lowest test-peers test-pytorch test-data test-smoke
 
 lint: install  ## style and imports
 	$(BIN)/ruff check .

@@ -7,6 +7,7 @@ such times.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import sys
@@ -836,11 +837,12 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     """Read times from a file: a line for each gradient, with columns `worker` (0, 1, ...) and `seconds` (its duration).
 
     Headings of training logs are read, too: `rank` or `global_rank`, and e.g. `step_time_ms`, `iter_time_s` or
-    `duration (us)`, whose end is the unit.
+    `duration (us)`, whose end is the unit. Such a column is read instead of `seconds` if those count from the start.
 
     The lines of one worker must be in the order of its gradients, which is checked if there is a column `step`; lines
     of different workers may be mixed. Other columns are ignored. The times must not include communication, which links
-    and methods add. A `UserWarning` says if they seem to, or if the first steps are far longer than the others.
+    and methods add. A `UserWarning` says if they seem to, if they keep rising like seconds since the start, or if the
+    first steps are far longer than the others.
 
     Args:
         path: the file, with a line of headings.
@@ -864,6 +866,12 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
 def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
     """Yield why the times of the workers are probably not those of their gradients alone."""
     length = min(map(len, rows))
+    if max(map(len, rows)) > 2 and _is_rising(np.concatenate([np.diff(own[:1000]) for own in rows]), MIN_STEPS - 1):
+        yield (
+            "the times of each worker keep rising, like seconds since the start, but are read as durations of steps. "
+            "If they count from the start, give their differences, or replay them with schedules.from_csv"
+        )
+        return
     if length < MIN_STEPS:
         return
     for worker, own in enumerate(rows):
@@ -884,15 +892,33 @@ def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
         )
 
 
+def _is_rising(changes: np.ndarray, fewest: int) -> bool:
+    """Return whether times rise at least `fewest` times, and fall as rarely as a clock that a restart resets."""
+    return bool(np.sum(changes > 0) >= fewest + 5 * np.sum(changes < 0))
+
+
+def _durations(table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tables.Column) -> csv_tables.Column:
+    """Return the column `times`; it prefers another heading if the first one has a running total of that column."""
+    table.find(ranks, times, warn=False)
+    for name in times.among(table.headings)[1:]:
+        other = times._replace(names=(name, *times.names))
+        with contextlib.suppress(ValueError):  # a column that is not read may hold anything
+            block = next(table.blocks(table.find(ranks, times._replace(low=0), other, warn=False)))
+            workers, totals, steps = np.stack(block)[:, np.argsort(block[0], kind="stable")]
+            changes, steps = np.stack([np.diff(totals), steps[1:]])[:, np.diff(workers) == 0]
+            if _is_rising(changes, 1) and changes.clip(0).sum() >= 0.8 * steps.sum():  # totals may be rounded
+                return other
+    return times
+
+
 def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndarray]:
     """Return the seconds of each worker."""
     table = csv_tables.Table(path, f"the columns {COLUMNS}")
     ours, logged = ([csv_tables.Column((name,)) for name in names] for names in (COLUMNS, ("rank", "step_time_ms")))
     order = -1 if table.locate(*logged) and not table.locate(*ours) else 1  # of preference, if a table has both
-    columns = table.find(
-        csv_tables.workers(num_workers, ("worker", "rank")[::order]),
-        csv_tables.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=csv_tables.SECONDS),
-    )
+    ranks = csv_tables.workers(num_workers, ("worker", "rank")[::order])
+    times = csv_tables.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=csv_tables.SECONDS)
+    columns = table.find(ranks, _durations(table, ranks, times))
     counters = [place for place, name in enumerate(table.headings) if csv_tables.STEP.fullmatch(name)]
     if len(counters) == 1 and "".join(next(table.rows())[1][counters[0] :][:1]).isdecimal():
         columns.append(csv_tables.Column(("step",), word=lambda _: -1, is_count=True, places=counters))

@@ -264,7 +264,7 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
     chosen = costs.accelerator(arguments.instance("accelerator", accelerator, str, 'e.g. "h100"'))
     usable = chosen.usable_memory
     with (
-        open(os.devnull, "w") as nowhere,
+        open(os.devnull, "w", encoding="utf-8") as nowhere,
         contextlib.redirect_stdout(nowhere),
         warnings.catch_warnings(),
         np.errstate(all="ignore"),

@@ -7,6 +7,7 @@ registered by an import line in this module, and imported when it is first used.
 from __future__ import annotations
 
 import importlib
+import pkgutil
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
     from experiments import variable_step_size as variable_step_size
     from experiments import who_computes_next as who_computes_next
 
+# Otherwise this package would hide a user's folder of its name without `__init__.py`. The search path sets the order.
+__path__ = list(dict.fromkeys([*pkgutil.extend_path([], __name__), *__path__]))
 registry.import_on_demand(__name__)
 
 

@@ -9,6 +9,7 @@ runs define them. To register a statement, import it in its family's `__init__`.
 from __future__ import annotations
 
 import importlib
+import pkgutil
 import re
 import sys
 from types import ModuleType
@@ -35,6 +36,9 @@ from proofs_check.theory import (
     swarms,
     times,
 )
+
+# A user's folder of this name stays importable. It comes last, since the commands need the modules of this one.
+__path__ = pkgutil.extend_path(__path__, __name__)
 
 FAMILIES = (
     *(identities, compression, pathwise, consistency, pipelines, rates),

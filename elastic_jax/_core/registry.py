@@ -182,7 +182,7 @@ def bundled_package(package: str) -> Iterator[ModuleType]:
     home = Path(__file__).parents[1]
     places = [place for place in (home / f"_{package}", home.parent / package) if (place / "__init__.py").exists()]
     imported = sys.modules.get(package)
-    if imported is not None and Path(imported.__file__ or "").parent in places:
+    if imported is not None and Path(next(iter(getattr(imported, "__path__", ())), "")) in places:
         yield imported
         return
     others = {name: sys.modules.pop(name) for name in list(sys.modules) if f"{name}.".startswith(f"{package}.")}
@@ -191,6 +191,7 @@ def bundled_package(package: str) -> Iterator[ModuleType]:
         module = module_from_spec(cast(ModuleSpec, spec))
         sys.modules[package] = module
         cast(Loader, module.__loader__).exec_module(module)
+        module.__path__ = [str(places[0]), *module.__path__]  # before the user's folders
         yield module
     finally:
         for name in [name for name in sys.modules if f"{name}.".startswith(f"{package}.")]:

@@ -46,7 +46,7 @@ class Column(NamedTuple):
     valid: str = ""
     """Description of a valid cell, for errors; default: a number in [low, high]."""
     aliases: str = "(?!)"
-    """Pattern of the headings that count if none of `names` is there; one of `units` must follow."""
+    """Pattern of the headings that are read if none of `names` is there; one of `units` must follow."""
     units: Mapping[str, float] = {}
     """{end of a heading: factor of its numbers}."""
     word: Callable[[str], float] = lambda _: math.nan
@@ -59,11 +59,11 @@ class Column(NamedTuple):
     factor: float = 1.0
 
     def among(self, headings: Sequence[str]) -> list[str]:
-        """Return the headings that name this column, or failing that, those that would with a unit."""
+        """Return the headings that name this column, best first, or failing that, those that would with a unit."""
         unit = rf"([_ (\[]+|(?!s$))({'|'.join(self.units)})[)\]]?"  # the s of 'times' is not a unit
-        patterns = [f"({self.aliases}){unit}"] * bool(self.units) + [f"({self.aliases})s?"]
-        choices = ([name for name in headings if re.fullmatch(pattern, name)] for pattern in patterns)
-        return [name for name in self.names if name in headings] or next(filter(None, choices), [])
+        with_unit = [name for name in headings if self.units and re.fullmatch(f"({self.aliases}){unit}", name)]
+        named = [name for name in dict.fromkeys([*self.names, *with_unit]) if name in headings]
+        return named or [name for name in headings if re.fullmatch(f"({self.aliases})s?", name)]
 
     def is_wrong(self, values: Any) -> Any:
         """Return for each number, as it is written, whether it is invalid."""
@@ -96,7 +96,7 @@ class Table:
         self.path = files.expanded(path)
         if not self.path.exists():
             raise FileNotFoundError(f"{self.path} does not exist; it must be a file with {content}")
-        self._texts = text_blocks.Blocks(files.as_input(self.path))
+        self._texts = text_blocks.Blocks(self.path)
         self.head = next(iter(self._texts), "").split("\n")
         self.separator = max(";\t, ", key=self._num_numbers)  # the first wins a tie, as in 0,5;1,5
         self.top, self.repeated = 0, ""  # the number of the line above the data, and that line if it has only names
@@ -118,7 +118,7 @@ class Table:
                     break
         return found
 
-    def find(self, *columns: Column) -> list[Column]:
+    def find(self, *columns: Column, warn: bool = True) -> list[Column]:
         """Return the columns with their places and units, without optional ones that are missing."""
         needed = [column for column in columns if not column.is_optional]
         partly = (self.locate(column) for column in needed)
@@ -138,7 +138,7 @@ class Table:
                 raise ValueError(f"{here}: the heading {name!r} appears twice; it must appear once")
             if len(names) > 1 and name not in column.names:
                 raise ValueError(f"{doubt}; rename the one to read to {' or '.join(map(repr, column.names))}")
-            if len(names) > 1:
+            if len(names) > 1 and warn:
                 warnings.warn(f"{doubt}; {name!r} is read. Rename those that are not meant", UserWarning, stacklevel=3)
             if column.units and re.fullmatch(f"({column.aliases})s?", name):
                 ends = ", ".join(f"_{unit}" for unit in column.units)

@@ -1,4 +1,4 @@
-"""Paths as users write them, checksums of files, and recognition of files that are not text."""
+"""Paths as users write them, shared storage, checksums, and recognition of files that are not text."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ import codecs
 import os
 import re
 import struct
+import time
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 
+SHARING_SECONDS = 65.0
+"""Longest wait for a file of another machine. By default, NFS remembers for up to 60 s that a name was missing."""
 _KNOWN = {
     b"\x93NUMPY": "an array of NumPy; numpy.load reads it",
     b"PK\x03\x04": "a zip archive, such as an Excel workbook or arrays of numpy.savez; save a table as CSV",
@@ -70,6 +74,29 @@ def expanded(path: str | os.PathLike[str], name: str = "path") -> Path:
     check_local(name, path)
     # the methods of Path raise errors for names that are too long, and for ~old if there is no such user
     return Path(path if os.path.exists(path) else os.path.expanduser(path))
+
+
+def is_visible(path: Path, *, wait: bool = False) -> bool:
+    """Return whether a path exists, even if another machine has just created or replaced it.
+
+    Its parents are listed first, which makes an NFS client forget its earlier look-ups. Pass `wait` if another process
+    is known to have created the path; it is then looked up again for `SHARING_SECONDS`.
+    """
+    deadline = time.monotonic() + wait * SHARING_SECONDS
+    while True:
+        for parent in reversed(Path(os.path.realpath(path)).parents):
+            with suppress(OSError), os.scandir(parent) as entries:
+                next(entries, None)
+        if (exists := path.exists()) or time.monotonic() >= deadline:
+            return exists
+        time.sleep(0.1)
+
+
+def write_shared(path: Path, write: Callable[[Path], object]) -> None:
+    """Replace a file at once by what `write` puts at the path that it gets; other processes may be doing the same."""
+    draft = path.with_suffix(f".{os.urandom(8).hex()}.part{path.suffix}")  # process ids repeat on other machines
+    write(draft)
+    draft.replace(path)
 
 
 on_input: ContextVar[Callable[[Path], None] | None] = ContextVar("on_input", default=None)

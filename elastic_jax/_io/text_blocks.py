@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import bz2
-import contextlib
-import gzip
 import io
-import lzma
 import warnings
-import zlib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 from elastic_jax._io import files, texts
 
@@ -19,7 +14,6 @@ MOST_BYTES = 2**30
 """Largest size of a file, unpacked."""
 BLOCK, LONGEST_LINE = 2**18, 2**22
 """Numbers of characters."""
-_OPENERS: dict[bytes, Any] = dict(zip(texts.PACKED, (gzip.open, bz2.open, lzma.open), strict=True))
 
 
 class Blocks:
@@ -27,11 +21,8 @@ class Blocks:
 
     def __init__(self, path: Path) -> None:
         """Raise a `ValueError` if the file is not text, damaged, or too large."""
-        if path.is_char_device():  # such as /dev/zero, which never ends
-            raise ValueError(f"{path} is a device; it must be a file or a pipe")
-        self.path, self._is_damaged = path, False
-        with path.open("rb") as file:
-            self._piped = None if file.seekable() else file.read(MOST_BYTES + 1)
+        self.path, self._is_damaged = files.as_input(path), False
+        self._opened = partial(texts.opened, path, texts.piped(path, MOST_BYTES + 1))
         with self._opened() as stream:
             if (kind := files.kind(begin := stream.read(100))) is not None:
                 raise ValueError(f"{path} is not text but {kind}")
@@ -58,17 +49,3 @@ class Blocks:
                     warnings.warn(f"{self.path}, line {at}: a character is damaged; it is read as \ufffd", stacklevel=2)
                 line += text.count("\n")
                 yield text.replace("\ufeff", "").removesuffix("\n") + "\n"  # files that were joined keep their marks
-
-    @contextlib.contextmanager
-    def _opened(self) -> Iterator[Any]:
-        with self.path.open("rb") if self._piped is None else io.BytesIO(self._piped) as file:
-            begin = file.read(10)
-            file.seek(0)
-            unpack = next((opener for mark, opener in _OPENERS.items() if begin.startswith(mark)), None)
-            try:
-                with (unpack or contextlib.nullcontext)(file) as stream:
-                    yield stream
-            except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-                if unpack is None:
-                    raise
-                raise ValueError(f"{self.path} is a damaged compressed file ({error}); get a new copy") from error

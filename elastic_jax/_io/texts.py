@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import bz2
 import codecs
+import contextlib
 import gzip
+import io
 import json
 import lzma
 import re
 import warnings
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from elastic_jax._io import files
 
 PACKED = {b"\x1f\x8b": gzip.decompress, b"BZh": bz2.decompress, b"\xfd7zXZ\x00": lzma.decompress}
 """{first bytes of a compressed file: function that decompresses it}."""
+_OPENERS: dict[bytes, Any] = dict(zip(PACKED, (gzip.open, bz2.open, lzma.open), strict=True))
 MARKS = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",  # must come before UTF-16, whose mark is the beginning of this one
@@ -49,21 +53,43 @@ def read(path: Path) -> str:
             UserWarning,
             stacklevel=3,
         )
-    return text
+    # files that were joined keep their byte-order marks, and `copy` of Windows ends them with Ctrl-Z
+    return text.replace("\n\ufeff", "\n").replace("\r\ufeff", "\r").removeprefix("\ufeff").removesuffix("\x1a")
+
+
+def lines(text: str) -> list[str]:
+    """Split a text at the line ends of any system; `str.splitlines` also splits at characters within sentences."""
+    return re.split("\r\n?|\n", text)
 
 
 def unpacked(path: Path) -> bytes:
     """Return the bytes of a file, decompressed if it was packed by gzip, bzip2 or xz."""
+    with opened(path, piped(path)) as stream:
+        return stream.read()
+
+
+def piped(path: Path, most_bytes: int = -1) -> bytes | None:
+    """Return the content of a pipe, which can be read only once; None for a file."""
     if path.is_char_device():  # such as /dev/zero, which never ends
         raise ValueError(f"{path} is a device; it must be a file or a pipe")
-    content = path.read_bytes()
-    for beginning, decompress in PACKED.items():
-        if content.startswith(beginning):
-            try:
-                return decompress(content)
-            except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
-                raise ValueError(f"{path} is a damaged compressed file ({error}); get a new copy") from error
-    return content
+    with path.open("rb") as file:
+        return None if file.seekable() else file.read(most_bytes)
+
+
+@contextlib.contextmanager
+def opened(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
+    """Yield a stream of the decompressed bytes of a file, or of the `content` that `piped` has returned."""
+    with path.open("rb") if content is None else io.BytesIO(content) as file:
+        begin = file.read(10)
+        file.seek(0)
+        unpack = next((opener for mark, opener in _OPENERS.items() if begin.startswith(mark)), None)
+        try:
+            with (unpack or contextlib.nullcontext)(file) as stream:
+                yield stream
+        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+            if unpack is None:
+                raise
+            raise ValueError(f"{path} is a damaged compressed file ({error}); get a new copy") from error
 
 
 def decoded(found: bytes) -> str:

@@ -81,7 +81,8 @@ def time_python(home: Path, *arguments: str, **variables: str) -> float:
         [sys.executable, *arguments],
         env=environment | {"XDG_CACHE_HOME": str(home), **variables},
         capture_output=True,
-        text=True,
+        encoding="utf-8",
+        errors="replace",
         check=False,
     )
     if process.returncode:

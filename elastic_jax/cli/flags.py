@@ -169,7 +169,7 @@ class Distributed(Devices):
                 print(warning, file=sys.stderr)
             yield True
             return
-        with open(os.devnull, "w") as nowhere, contextlib.redirect_stdout(nowhere):
+        with open(os.devnull, "w", encoding="utf-8") as nowhere, contextlib.redirect_stdout(nowhere):
             yield False
 
     def _count(self) -> tuple[int | None, str]:
@@ -210,6 +210,7 @@ class Distributed(Devices):
         tables to a temporary folder.
         """
         from elastic_jax import processes
+        from elastic_jax._io import files
 
         mesh = self.mesh()
         with self.spreading(mesh), tempfile.TemporaryDirectory() as own:
@@ -219,8 +220,11 @@ class Distributed(Devices):
                 processes.exchange(mesh, (0,))
                 yield run_dir
                 return
+            if files.is_visible(config := run_dir / "config.json"):  # an older folder continues with its settings
+                (Path(own) / config.name).write_bytes(config.read_bytes())
             processes.exchange(mesh, (0,))
             for name in SHARED:
+                files.is_visible(run_dir / name, wait=True)
                 (Path(own) / name).symlink_to((run_dir / name).resolve())
             yield Path(own)
 

@@ -29,7 +29,7 @@ def _read() -> tuple[np.ndarray, np.ndarray]:
     folders = spec.submodule_search_locations if spec else None
     file = Path(next(iter(folders or ()), "")) / "datasets" / "data" / "digits.csv.gz"
     if file.is_file():
-        with gzip.open(file, "rt") as lines:
+        with gzip.open(file, "rt", encoding="utf-8") as lines:
             rows = np.loadtxt(lines, delimiter=",")
         return rows[:, :-1], rows[:, -1]
     from sklearn.datasets import load_digits  # a version that keeps its file elsewhere

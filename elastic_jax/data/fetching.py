@@ -212,7 +212,7 @@ def _recorded(folder: Path) -> dict[str, str]:
     """Return {file: sha256} from the record in the folder, or {} without one."""
     if not (folder / RECORD).is_file():
         return {}
-    lines = (line.partition("  ") for line in (folder / RECORD).read_text().splitlines())
+    lines = (line.partition("  ") for line in (folder / RECORD).read_text(encoding="utf-8").splitlines())
     return {file: sha256 for sha256, _, file in lines}
 
 
@@ -222,7 +222,7 @@ def _write_record(folder: Path, files: tuple[str, ...]) -> None:
         path = _present(folder, file)
         recorded[path.name] = digest(path, "sha256")
     fresh = folder / f"{RECORD}.part"
-    fresh.write_text("".join(f"{sha256}  {file}\n" for file, sha256 in sorted(recorded.items())))
+    fresh.write_text("".join(f"{sha256}  {file}\n" for file, sha256 in sorted(recorded.items())), encoding="utf-8")
     os.replace(fresh, folder / RECORD)
 
 

@@ -23,6 +23,7 @@ from elastic_jax._io import files
 from elastic_jax.data import checksums
 from elastic_jax.data.dataset import Dataset, check_labels, fetch_hint, find_folder
 
+_GZIP = b"\x1f\x8b"
 FOLDERS = {
     "mnist": ("mnist", "MNIST/raw", "MNIST"),
     "fashion_mnist": ("fashion_mnist", "fashion-mnist", "FashionMNIST/raw", "FashionMNIST"),
@@ -87,17 +88,12 @@ def read(path: str | Path, how: str = "replace the file") -> np.ndarray:
     """
     path = files.expanded(path)
     try:
-        with gzip.open(path) if _is_packed(path) else path.open("rb") as file:
+        with path.open("rb") as raw, gzip.open(raw) if raw.peek(2).startswith(_GZIP) else raw as file:
             return _read(file, path, how)  # type: ignore[arg-type]  # GzipFile is binary here
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise ValueError(f"{path} is truncated or corrupt ({error}); {how}") from error
-
-
-def _is_packed(path: Path) -> bool:
-    with path.open("rb") as file:
-        return file.read(2) == b"\x1f\x8b"
 
 
 def _read(file: BinaryIO, path: Path, how: str) -> np.ndarray:

@@ -124,10 +124,10 @@ def _read(paths: list[Path], num_features: int | None, how: str) -> tuple[list[n
             )
     try:
         try:
-            loaded = load_svmlight_files([io.BytesIO(text) for text in contents], n_features=num_features)
+            streams = [io.BytesIO(text.replace(b"\r", b"\n")) for text in contents]  # only a line feed ends a comment
+            loaded = load_svmlight_files(streams, n_features=num_features)
         except ValueError:  # not in strict format: rewrite it line by line
-            contents = [_tidy(texts.decoded(text), file) for text, file in zip(contents, paths, strict=True)]
-            loaded = load_svmlight_files([io.BytesIO(text) for text in contents], n_features=num_features)
+            loaded = load_svmlight_files([io.BytesIO(_tidy(file)) for file in paths], n_features=num_features)
     except (ValueError, OverflowError, OSError, EOFError) as error:
         raise _refused(paths, error, how) from error
     inputs = [_dense(matrix, file, how) for matrix, file in zip(loaded[::2], paths, strict=True)]
@@ -142,10 +142,10 @@ def _refused(paths: list[Path], error: Exception, how: str) -> ValueError:
     return ValueError(f"{' or '.join(map(str, paths))} is truncated or not in LIBSVM format ({error}); {how}")
 
 
-def _tidy(text: str, path: Path) -> bytes:
-    """Return the text with sorted indices in each line, and without blanks around colons."""
+def _tidy(path: Path) -> bytes:
+    """Return the text of a file with sorted indices in each line, and without blanks around colons."""
     lines = []
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in enumerate(texts.lines(texts.read(path)), 1):
         cells = re.sub(r"\s*:\s*", ":", line.partition("#")[0]).split()
         if not cells:
             continue

@@ -3,6 +3,9 @@
 A line has page, source and target, separated by tabs. Whole pages are held out, chosen by a hash of their names. The
 sentences of a page are similar, so with a random split, a model would be tested on sentences that it has seen. Test
 sentences that also occur in the training set, ignoring case, digits and punctuation, are removed.
+
+A line of headings is optional; with it, the columns may be in any order and among others. Empty lines are skipped, and
+so are titles above the headings and lines that begin with #, unless they are pairs.
 """
 
 from __future__ import annotations
@@ -36,24 +39,37 @@ def load(path: Path, how: str = "replace the file") -> Split:
         FileNotFoundError: if the file does not exist.
         ValueError: if a line is not a pair (names the line), or there are no training or test pairs.
     """
-    files.check_local("path", path)
-    try:
-        lines = texts.read(path).splitlines()
-    except FileNotFoundError:
-        raise FileNotFoundError(f"{path} does not exist; {how}") from None
-    fields = [line.split("\t") for line in lines]
-    for number, line in enumerate(fields, start=1):
-        if len(line) != 3 or not all(field.strip() for field in line):
-            raise ValueError(
-                f"{path}, line {number}: {len(line)} fields, must be page, source and target, separated by tabs; {how}"
-            )
-    sides = split([Pair(*line) for line in fields])
+    path = files.expanded(path)
+    if not path.exists():
+        raise FileNotFoundError(f"{path} does not exist; {how}")
+    lines = texts.lines(texts.read(path))
+    pairs, places, width = [], [0, 1, 2], 3
+    top = next((number for number, line in enumerate(lines[:100], start=1) if _places(line)), 0)
+    for number, line in enumerate(lines, start=1):
+        fields = line.split("\t")
+        if all(field.startswith('"') and field.endswith('"') for field in fields):  # as R writes tables
+            fields = [field[1:-1].replace('""', '"') for field in fields]
+        cells = [fields[place] for place in places if place < len(fields) and fields[place].strip()]
+        if named := _places(line):
+            places, width = named, len(line.rstrip().split("\t"))
+        elif len(cells) == 3 and not "".join(fields[width:]).strip():
+            pairs.append(Pair(*cells))
+        elif number > top and line.strip() and not line.lstrip().startswith("#"):
+            problem = f"{len(fields)} fields, must be page, source and target, separated by tabs"
+            raise ValueError(f"{path}, line {number}: {problem}; {how}")
+    sides = split(pairs)
     if not sides.train or not sides.test:
         raise ValueError(
-            f"{path}: {len(fields)} lines are {len(sides.train)} training and {len(sides.test)} test pairs, must be at "
+            f"{path}: {len(pairs)} lines are {len(sides.train)} training and {len(sides.test)} test pairs, must be at "
             f"least 1; one page of {HELD_OUT} is held out, by the hash of its name; {how}"
         )
     return sides
+
+
+def _places(line: str) -> list[int]:
+    """Return the columns of page, source and target if this is a line of headings; otherwise an empty list."""
+    names = [name.strip(' "#') for name in line.lower().split("\t")]
+    return [names.index(name) for name in Pair._fields] if set(Pair._fields) <= set(names) else []
 
 
 def split(pairs: list[Pair]) -> Split:

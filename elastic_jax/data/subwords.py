@@ -103,9 +103,7 @@ def cached(texts: Sequence[str], num_subwords: int, folder: Path, **options: Any
         return Subwords(path.read_bytes())
     model = train(texts, num_subwords, **options)
     if os.access(folder, os.W_OK):
-        fresh = path.with_name(f"{path.name}.{os.getpid()}.part")
-        fresh.write_bytes(model)
-        os.replace(fresh, path)
+        files.write_shared(path, lambda draft: draft.write_bytes(model))
     return Subwords(model)
 
 

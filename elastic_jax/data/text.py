@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax._io import texts
+from elastic_jax._io import files, texts
 from elastic_jax.data import dictionary, stand_ins, subwords
 from elastic_jax.data.dataset import Dataset, check_limit, default_root, find_file
 from elastic_jax.data.subwords import Subwords
@@ -158,10 +158,7 @@ def _encoded(lines: list[str], words: Subwords, num_subwords: int, folder: Path)
         return np.asarray(np.load(path, allow_pickle=False))
     tokens = words.stream(lines)
     if os.access(folder, os.W_OK):
-        fresh = path.with_name(f"{path.name}.{os.getpid()}.part")
-        with fresh.open("wb") as file:
-            np.save(file, tokens)
-        os.replace(fresh, path)
+        files.write_shared(path, lambda draft: np.save(draft, tokens))
     return tokens
 
 

@@ -67,7 +67,7 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
         >>> wmt.load(folder, ("en", "de")).test
         [Pair(page='newstest2014', source='A house', target='Ein Haus')]
     """
-    files.check_local("folder", folder)
+    folder = files.expanded(folder, "folder")
     source, target = languages
     trained = [files for files in _plain(folder, languages) if _is_for_training(files, folder)]
     if not trained:
@@ -108,7 +108,7 @@ def _marked(folder: Path, languages: tuple[str, str]) -> list[Files]:
     test_sets = [
         Files(path.name.partition(".")[0], path, path)
         for path in folder.rglob(f"*.{source}-{target}*.xml")
-        if path.name.startswith(_TESTS) and b"<ref" in path.read_bytes()  # others are for participants
+        if path.name.startswith(_TESTS) and "<ref" in texts.decoded(texts.unpacked(path))  # others are for participants
     ]
     for path in sorted(folder.rglob(f"{TEST}*-src.{source}.sgm")):
         stem = path.name.removesuffix(f"-src.{source}.sgm")
@@ -131,12 +131,12 @@ def _pairs(files: Files) -> list[Pair]:
     if files.source == files.target:
         return [Pair(files.name, *sides) for sides in _referenced(as_input(files.source)) if all(sides)]
     sources, targets = (_sentences(as_input(path)) for path in (files.source, files.target))
-    if len(sources) != len(targets):
+    if any(sources[len(targets) :] + targets[len(sources) :]):  # one file may end with more empty lines
         raise ValueError(
             f"{files.source} has {len(sources)} sentences and {files.target} {len(targets)}; they must have the same "
             "number, one per line: get both from the same archive"
         )
-    return [Pair(files.name, *sides) for sides in zip(sources, targets, strict=True) if all(sides)]
+    return [Pair(files.name, *sides) for sides in zip(sources, targets, strict=False) if all(sides)]
 
 
 def _referenced(path: Path) -> Iterator[tuple[str, str]]:
@@ -145,7 +145,10 @@ def _referenced(path: Path) -> Iterator[tuple[str, str]]:
     Some files also contain test suites for single phenomena, which are skipped.
     """
     try:
-        root = ElementTree.fromstring(path.read_bytes())
+        try:
+            root = ElementTree.fromstring(path.read_bytes())
+        except ElementTree.ParseError:  # it may be compressed, or saved in another encoding than it declares
+            root = ElementTree.fromstring(texts.read(path).strip())
     except ElementTree.ParseError as error:
         raise ValueError(f"{path} is damaged, or not XML ({error}); get it from its archive again") from error
     for document in root.iter("doc"):
@@ -164,9 +167,10 @@ def _text(segment: ElementTree.Element) -> str:
 
 
 def _sentences(path: Path) -> list[str]:
-    """Return the sentences with single blanks. Lines end only at line feeds; sentences contain other separators."""
+    """Return the sentences with single blanks. If there are line feeds, other separators are part of sentences."""
     text = texts.read(path)
-    sentences = _SEGMENT.findall(text) if path.suffix == ".sgm" else text.removesuffix("\n").split("\n")
+    end = "\n" if "\n" in text.rstrip() else "\r"
+    sentences = _SEGMENT.findall(text) if path.suffix == ".sgm" else text.removesuffix(end).split(end)
     return [" ".join(sentence.split()) for sentence in sentences]
 
 

@@ -124,7 +124,7 @@ def kept(run_dir: Path, name: str, compute: Callable[[], Mapping[str, np.ndarray
     """Return `compute()`, or read it from the folder if it was computed before.
 
     Raises:
-        ValueError: if the stored file is damaged.
+        ValueError: if the stored file is damaged, or this process does not see it.
     """
     path = run_dir / PIECES / f"{name}.npz"
     mesh = processes.get_default_mesh()
@@ -137,6 +137,8 @@ def kept(run_dir: Path, name: str, compute: Callable[[], Mapping[str, np.ndarray
                 np.savez(file, **{**found, SECONDS: np.asarray(time.perf_counter() - start)})  # type: ignore[arg-type]  # a stub's flaw
             unfinished.rename(path)
         processes.exchange(mesh, (0,))
+    if not processes.writes(mesh) and not files.is_visible(path, wait=True):
+        raise ValueError(f"only process 0 sees {path.resolve()}; --run-dir must be on storage that all processes share")
     try:
         with path.open("rb") as piece, np.load(piece) as stored:
             return {key: stored[key] for key in stored.files if key != SECONDS}

@@ -132,8 +132,8 @@ def _python(minor: int) -> str:
     raise RuntimeError(f"it needs Python 3.{minor} or newer on the path")
 
 
-def _run(*command: object) -> None:
-    process = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False)
+def _run(*command: str | Path) -> None:
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", check=False)
     if process.returncode:
         raise RuntimeError(_reason(process.stderr) or f"{command[0]} failed")
 
@@ -148,8 +148,10 @@ def _reason(errors: str) -> str:
 def _served(python: Path, script: str, arguments: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
     """Start a program that answers `_ask`, and kill it at the end."""
     command = [str(python), str(PROGRAMS / script), *arguments]
-    with tempfile.TemporaryFile("w+") as errors:
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True)
+    with tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as errors:
+        process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, encoding="utf-8"
+        )
         try:
             if _answer(process) != "ready":
                 errors.seek(0)

@@ -92,7 +92,8 @@ class Checkpoints:
             _check_writable(folder)
             clear_unfinished(folder)
             _remove_old_unreadable(folder)
-        processes.exchange(mesh, (0,))
+        newest = processes.exchange(mesh, (_newest_step(folder) if processes.writes(mesh) else -1,))[0, 0]
+        files.is_visible(folder if newest < 0 else folder / str(newest), wait=not processes.writes(mesh))
         self._is_new = jax.process_count() == 1 and not any(folder.iterdir())
 
     def prepare(self) -> None:
@@ -276,6 +277,7 @@ class Checkpoints:
         """Return the saved leaves, on the devices of those of the template."""
         import orbax.checkpoint as ocp
 
+        files.is_visible(self.folder / str(num_steps), wait=not processes.writes(self._mesh))
         metadata = self._manager.metadata(num_steps).custom_metadata or {}
         if metadata.get("format", 1) > FORMAT:
             raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", metadata["format"], FORMAT)
@@ -462,11 +464,15 @@ def _check_writable(folder: Path) -> None:
         raise OSError(f"no checkpoint can be written to {folder}: {error.strerror}") from error
 
 
+def _newest_step(folder: Path) -> int:
+    """Return the step of the newest checkpoint, or -1."""
+    return max((int(path.name) for path in folder.iterdir() if path.name.isdecimal()), default=-1)
+
+
 def _remove_old_unreadable(folder: Path) -> None:
     """Remove renamed unreadable checkpoints once the run has saved the same or a later step again."""
-    newest = max((int(path.name) for path in folder.iterdir() if path.name.isdecimal()), default=-1)
     for path in folder.glob(f"*{_UNREADABLE}"):
-        if path.stem.isdecimal() and int(path.stem) <= newest:
+        if path.stem.isdecimal() and int(path.stem) <= _newest_step(folder):
             shutil.rmtree(path, ignore_errors=True)
 
 

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 import jax
 import numpy as np
 
+from elastic_jax._io import files
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Metric, Total
 
@@ -116,15 +117,19 @@ class History:
             ValueError: another program has changed the file; it is left as it is.
             OSError: the file cannot be written.
         """
-        if self._path is None or not self._path.exists():
+        if self._path is None or not files.is_visible(self._path, wait=done > 0 and not self._writes):
             return
         if self._writes:
-            self._path.open("a").close()  # report missing permissions here, not after the first steps
+            self._path.open("ab").close()  # report missing permissions here, not after the first steps
         span = Span(done, last)
         if self._load_arrays(span):
             return
-        columns = self._empty_columns(span)
-        values, mark = read(self._path, columns, span, writes=self._writes)
+        try:
+            values, mark = read(self._path, columns := self._empty_columns(span), span, writes=self._writes)
+        except OSError:  # on NFS, an open file is lost when the writing process replaces it, which it does once
+            if self._writes or not files.is_visible(self._path, wait=True):
+                raise
+            values, mark = read(self._path, columns := self._empty_columns(span), span, writes=False)
         self._continue_from([column.steps for column in columns.values()], values)
         if self._writes:
             self._columns.begin(mark, self._packed(), done, {})

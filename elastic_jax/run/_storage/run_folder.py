@@ -139,7 +139,7 @@ def opened(folder: Path, records: Records, mesh: Mesh | None) -> Iterator[None]:
             yield
         return
     processes.exchange(mesh, (0,))
-    if not (folder / CONFIG).exists():
+    if not files.is_visible(folder / CONFIG, wait=True):
         raise ValueError(
             f"run_dir = {folder} is not what process 0 sees there; it must be on storage that all processes share"
         )
@@ -278,7 +278,7 @@ def write_atomically(path: Path, text: str) -> None:
 
 def read_config(path: Path) -> dict[str, Any] | None:
     """Return the recorded configuration of a run folder; None if there is none yet."""
-    if not path.exists():
+    if not files.is_visible(path):
         return None
     try:
         record = json.loads(path.read_text(encoding="utf-8"))
