@@ -18,7 +18,7 @@ from test_runs_in_processes import ends, launch, train
 from elastic_jax import algorithms, metrics, oracles, processes, run
 from elastic_jax._io import files
 from elastic_jax.cli.reproduce import Reproduce
-from elastic_jax.run._storage import measurements
+from elastic_jax.run._storage import checkpointing, measurements
 from experiments.parts import record
 
 
@@ -91,6 +91,14 @@ def test_measurements_are_read_again_if_they_are_replaced_meanwhile(tmp_path, mo
     monkeypatch.setattr(measurements, "read", stale)
     history.load(1, 0)
     assert history.read()["loss"][1].tolist() == [2.5]
+
+
+def test_the_newest_checkpoint_of_process_0_is_awaited(tmp_path, monkeypatch):
+    monkeypatch.setattr(processes, "writes", lambda _: False)
+    monkeypatch.setattr(processes, "exchange", lambda *_: np.array([[20], [-1]]))
+    threading.Timer(0.5, (tmp_path / "20").mkdir).start()
+    checkpointing.Checkpoints(tmp_path)
+    assert (tmp_path / "20").exists()
 
 
 @dataclass
