@@ -216,7 +216,8 @@ def _in_users_build(error: Exception) -> str | None:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(others)]
     if os.environ.get("ELASTIC_JAX_TRACEBACK") or not {"build", "load"} & {frame.name for frame in frames}:
         return None
-    return f"{type(error).__name__}: {error}\n{''.join(traceback.format_list(frames)).rstrip()}"
+    lines = dict.fromkeys(f"{Path(frame.filename).name}, line {frame.lineno}: {frame.line}" for frame in frames)
+    return f"{_user_message(error) or f'{type(error).__name__}: {error}'} ({'; '.join(lines)})"
 
 
 def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:

@@ -76,8 +76,8 @@ def test_an_error_in_a_users_build_shows_only_the_users_lines(command, capsys):
     assert exit_status(*command, *FEDAVG, "--problem", "two_clients.py", "--problem-set", "size=huge") == 2
     error = capsys.readouterr().err
     assert "KeyError: 'huge'" in error
-    assert 'two_clients.py", line 6' in error
-    assert error.count("File ") == 1
+    assert "two_clients.py, line 6: scale =" in error
+    assert error.count(".py") == 1
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,9 @@ def test_a_sweep_gives_equal_budgets_or_says_that_they_differ(capsys):
 @pytest.mark.parametrize(("other", "is_right"), [("100.0", True), ("101.0", False), ("whole", False)])
 def test_some_messages_may_be_sent_whole(other, is_right, monkeypatch):
     sizes = f"whole := 8.0 * stacked.num_bytes(new.params), {other}"
-    write_variant(f"new, info._replace(bits_sent=0 * info.bits_sent + jnp.where(jax.random.bernoulli(base.split_key(key).schedule), {sizes}))")
+    write_variant(
+        f"new, info._replace(bits_sent=0 * info.bits_sent + jnp.where(jax.random.bernoulli(base.split_key(key).schedule), {sizes}))"
+    )
     module = registry.from_user("changed_sgd.py")
     build = module.build
     monkeypatch.setattr(module, "build", lambda *a, **k: build(*a, **k)._replace(message_bits=lambda _: 100))
