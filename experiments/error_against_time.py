@@ -238,7 +238,7 @@ def time_claim(results: Results, config: Config, slower: str, faster: str) -> Cl
     statistic: Callable[[np.ndarray], float] = partial(training_in_time.reaching, times=times, goals=goals)
     excess = at(results, (slower, faster), "excess", times)
     band = bands.of_time(statistic, np.moveaxis(excess, 0, 1))
-    has_ended = np.isinf(band.middle) and np.all(excess[..., -1] < excess[..., 0])  # short of a goal, not diverged
+    has_ended = np.isinf(band.middle) and np.isfinite(excess).all()  # short of a goal, not diverged
     expected = expected_seconds(config, slower) / expected_seconds(config, faster)
     text = f"seconds to losses of {config.goals[0]:g} to {config.goals[-1]:g}: {slower} / {faster}"
     whose = PAPER if (slower, faster) == (K_ASYNC, K_BATCH) else OURS
