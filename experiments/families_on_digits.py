@@ -110,7 +110,9 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     console = page()
     files.check_local("run_dir", run_dir)
     run_dir.mkdir(parents=True, exist_ok=True)
-    (run_dir / "config.json").write_text(json.dumps({"size": size, **asdict(config)}, indent=2) + "\n")
+    (run_dir / "config.json").write_text(
+        json.dumps({"size": size, **asdict(config)}, indent=2) + "\n", encoding="utf-8"
+    )
 
     problem = problems.problem("cnn").build(num_workers=config.num_workers, batch_size=config.batch_size)
 

@@ -33,7 +33,7 @@ def commit() -> str:
     folder = Path(__file__).resolve().parent
     try:
         command = ["git", "describe", "--always", "--exclude=*", "--dirty=+"]  # no tags
-        return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout.strip()
+        return subprocess.check_output(command, cwd=folder, stderr=subprocess.DEVNULL).decode(errors="replace").strip()
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 

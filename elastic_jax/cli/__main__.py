@@ -1,6 +1,11 @@
 """`python -m elastic_jax.cli`: the command line where `elastic-jax` is not on the path."""
 
-from elastic_jax.cli import main
+import sys
+from pathlib import Path
+
+from elastic_jax.cli import PACKAGES, main
 
 if __name__ == "__main__":
+    if Path(sys.path[0]) == Path.cwd() != PACKAGES:  # a user's package `proofs_check` must not hide the library's
+        sys.path.append(sys.path.pop(0))
     main()

@@ -27,6 +27,7 @@ from jax.sharding import Mesh
 from elastic_jax import _engine, base, devices, dry_run, processes
 from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._io import files
 from elastic_jax._methods.stored import Swept as Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -314,7 +315,7 @@ def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[st
 def read_points(run_dir: Path) -> dict[str, list[tuple[str, ...]]]:
     """Return {folder of a program: the values of each point, as text}; empty for sweeps of earlier versions."""
     file = run_dir / POINTS
-    stored = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
+    stored = json.loads(file.read_text(encoding="utf-8")) if files.is_visible(file) else {}
     return {folder: [tuple(each) for each in texts] for folder, texts in stored.items()}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from functools import partial
 from typing import Any
 
@@ -134,9 +135,12 @@ def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> t
     )
     read = csv_tables.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
     times, workers, *reads = table.read(table.find(seconds, csv_tables.workers(num_workers), read))
+    hint = "they count from the start, and clocks.from_csv reads durations of steps"
     for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
         problem = f"seconds = {times[row]:g} is less than {times[row - 1]:g} in the line before"
-        raise table.error(row, f"{problem}; times must not decrease")
+        raise table.error(row, f"{problem}; times must not decrease: {hint}")
+    if 2 * len(set(zip(workers[-1000:], times[-1000:], strict=True))) <= len(times[-1000:]):
+        warnings.warn(f"{path}: workers arrive repeatedly at the same seconds; {hint}", UserWarning, stacklevel=3)
     if not reads:
         return workers, _last_reads(workers, num_awaited), times
     for row in np.flatnonzero(reads[0] > np.arange(len(times), dtype=np.int32) // num_awaited)[:1]:

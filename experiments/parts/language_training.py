@@ -20,12 +20,12 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, clocks, compressors, data, links, optimizers, run, stacked
+from elastic_jax._io import files
 from elastic_jax._methods import stored
 from elastic_jax.algorithms import fedbuff_sgd, noloco_sgd, outer_optimizer_sgd, swarm_sgd
 from elastic_jax.data import help_pages, stand_ins
 from elastic_jax.data.dataset import default_root, find_file
 from elastic_jax.problems import language_model, sequences
-from elastic_jax.run._storage.run_folder import write_atomically
 from experiments.parts import curves
 
 CHAIN = "chain"
@@ -162,7 +162,8 @@ def two_languages(name: str = LANGUAGES) -> Path:
     path = pairs.with_name("languages.txt")
     if not path.exists():
         fields = [line.split("\t") for line in pairs.read_text(encoding="utf-8").splitlines()]
-        write_atomically(path, "".join(f"{line[side]}\n" for side in (1, 2) for line in fields))
+        text = "".join(f"{line[side]}\n" for side in (1, 2) for line in fields)
+        files.write_shared(path, lambda draft: draft.write_text(text, encoding="utf-8"))
     return path
 
 

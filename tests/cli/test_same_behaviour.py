@@ -139,10 +139,8 @@ def test_a_sweep_gives_equal_budgets_or_says_that_they_differ(capsys):
 
 @pytest.mark.parametrize(("other", "is_right"), [("100.0", True), ("101.0", False), ("whole", False)])
 def test_some_messages_may_be_sent_whole(other, is_right, monkeypatch):
-    sizes = f"whole := 8.0 * stacked.num_bytes(new.params), {other}"
-    write_variant(
-        f"new, info._replace(bits_sent=0 * info.bits_sent + jnp.where(jax.random.bernoulli(base.split_key(key).schedule), {sizes}))"
-    )
+    choice = "jax.random.bernoulli(base.split_key(key).schedule), whole := 8.0 * stacked.num_bytes(new.params)"
+    write_variant(f"new, info._replace(bits_sent=0 * info.bits_sent + jnp.where({choice}, {other}))")
     module = registry.from_user("changed_sgd.py")
     build = module.build
     monkeypatch.setattr(module, "build", lambda *a, **k: build(*a, **k)._replace(message_bits=lambda _: 100))

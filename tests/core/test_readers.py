@@ -136,6 +136,13 @@ def test_a_pair_may_begin_with_a_hash_and_contain_other_line_separators(tmp_path
     assert pair in train + test
 
 
+def test_step_times_are_not_taken_for_arrivals(tmp_path):
+    with pytest.raises(ValueError, match="reads durations"):
+        read("arrivals", tmp_path, b"worker,seconds\n" + b"0,0.25\n1,0.26\n" * 2)
+    with pytest.warns(UserWarning, match="reads durations"):
+        read("arrivals", tmp_path, b"worker,seconds\n" + b"0,0.25\n1,0.25\n" * 2)
+
+
 def step_times(path, **columns):
     """Write arrays [workers, steps] under these headings, and read them as a clock."""
     rows = np.stack([values.T.ravel() for values in columns.values()], axis=1)

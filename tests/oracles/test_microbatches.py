@@ -76,7 +76,7 @@ def test_half_precision_is_summed_in_float32():
 
 
 def test_a_gradient_that_is_not_finite_in_one_part_shows_in_the_loss():
-    oracle = oracles.from_grad(lambda x, batch: x / batch.sum(), num_microbatches=2)
+    oracle = oracles.from_grad(lambda x, batch: x * jnp.mean(1 / batch), num_microbatches=2)
     np.testing.assert_array_equal(evaluated(oracle, np.ones(2), np.array([[1.0, 0.0], [1.0, 1.0]]))[0], [np.nan, 0])
 
 

@@ -30,6 +30,12 @@ def test_folders_of_a_user_are_imported_beside_ours(is_package, tmp_path):
     assert ran.returncode == 0, ran.stderr
 
 
+def test_commands_work_beside_a_package_named_proofs_check(tmp_path):
+    (tmp_path / "proofs_check").mkdir()
+    (tmp_path / "proofs_check/__init__.py").touch()
+    subprocess.run([sys.executable, "-m", "elastic_jax.cli", "prove", "--list"], cwd=tmp_path, check=True)
+
+
 def test_no_page_upgrades_jax_without_the_library():
     """Otherwise pip takes the newest JAX, even one that the library excludes."""
     upgrade = re.compile(rb"""pip install (-U|--upgrade) ["']?jax""")
