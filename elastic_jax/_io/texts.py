@@ -35,7 +35,7 @@ _UNUSUAL = re.compile(r"[^ -~\n\t\xa0\u2000-\u200a\u200c\u200d\u202f\u3000]")
 """All but printable ASCII, and the spaces and joiners that are part of ordinary writing."""
 
 
-def read(path: Path, *, warn: bool = True) -> str:
+def read(path: Path) -> str:
     """Return the text of a file with its original line ends. If a character is damaged, a warning names the line.
 
     Raises:
@@ -46,7 +46,7 @@ def read(path: Path, *, warn: bool = True) -> str:
     if (kind := files.kind(content)) is not None:
         raise ValueError(f"{path} is not text but {kind}")
     text, encoding, damage = decoding(content)
-    if damage is not None and warn:
+    if damage is not None:
         warnings.warn(
             f"{path}, line {damage.count(chr(10)) + 1}: a character is damaged, as the text is {encoding.upper()} "
             "otherwise; it is read as \ufffd, and so is every other one like it",

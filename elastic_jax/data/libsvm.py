@@ -145,8 +145,7 @@ def _refused(paths: list[Path], error: Exception, how: str) -> ValueError:
 def _tidy(path: Path) -> bytes:
     """Return the text of a file with sorted indices in each line, and without blanks around colons."""
     lines = []
-    text = texts.read(path, warn=False)  # a damaged character is in a comment, or its line is refused
-    for number, line in enumerate(texts.lines(text), 1):
+    for number, line in enumerate(texts.lines(texts.read(path)), 1):
         cells = re.sub(r"\s*:\s*", ":", line.partition("#")[0]).split()
         if not cells:
             continue

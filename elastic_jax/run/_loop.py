@@ -101,8 +101,12 @@ class Loop:
             if self._run is None and self._windows is None:  # JAX caches the result
                 _program.compiled(self.program).lower(*self._arguments(self.lanes[0], self.done))
             meanwhile()
-        for lane in self.lanes:
-            jax.block_until_ready(self._advance(lane, self.done))
+        with ThreadPoolExecutor(1) as thread:
+            if self.program.mesh is None and _outcome.final_metrics(self.program):  # JAX caches this result, too
+                final = _outcome.final_values.lower(self.program, self.lanes[0].core.state, self.feed.data)
+                thread.submit(final.compile)
+            for lane in self.lanes:
+                jax.block_until_ready(self._advance(lane, self.done))
         is_on_cpu = self.program.mesh is None and jax.default_backend() == "cpu"
         if len(self.lanes) > 1 and is_on_cpu and not self.feed.is_host_fed and not self.program.is_plain:
             self._start_threads_if_small()
