@@ -8,13 +8,6 @@ measured once per window. AdaSync starts from the best K of 1, 2 and 4 on separa
 The model is a convolutional network on CIFAR-10, with plain SGD. 8 workers, mini-batches of 32, the step size of 0.12
 and the comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Of the paper itself
 only the abstract was read, so all claims are our own expectations.
-
-Answer (small: 2,048 images of 16 x 16 pixels, 300 s, 5 seeds; 95 % bands). No. Averaged over time, the loss of AdaSync
-is 0.76 [0.67, 0.87] times that of the best of K = 2, 4 and 8 for K-sync with exponential times, and 1.00 to 1.10 times
-in the three other cases. K = 1 beats all others for K-sync with exponential
-times. K grows from 1 or 2 to 3 or 5. That is too much once the network has memorised its images: gradients then have
-hardly any noise, and the fewest gradients per update end lowest, by factors of 16 and 4 with exponential times. Where
-the loss stays above 0.7, AdaSync ends 0.99 [0.94, 1.04] and 1.15 [1.00, 1.32] times as high as the best K.
 """
 
 from __future__ import annotations

@@ -16,13 +16,6 @@ exponential with each worker slower than the one before, the last 30 times as sl
 
 Each method uses the smallest step size, from a grid of powers of 2, that reaches the target loss within 5 % of its best
 time on separate seeds. B = K = n/4.
-
-Answer (size small): with heavy tails, Ringmaster with stops is the fastest, in 0.75 [0.64, 0.86] times the time of
-plain asynchronous SGD; with equal workers the two cannot be distinguished, 0.84 [0.60, 1.17]. If some workers are
-always slow, plain asynchronous SGD is the fastest, and K-batch-async takes 1.03 times as long. Rennala takes 2.1 to 2.3
-times as long, FedBuff 1.3 to 1.5 times. With unequal workers, delay-adaptive steps cost 11 % [3, 20], and discarding
-late gradients without stopping workers costs 18 % [11, 26]. There the best step size of Ringmaster with stops is twice
-that of the others, which proved to be too large on the measured seeds: 1.48 [0.55, 4.0].
 """
 
 from __future__ import annotations

@@ -14,11 +14,6 @@ The two differ in several ways at once, so each is changed alone, at equal numbe
 - the inner learning rate: constant instead of falling, or larger.
 
 All workers draw from the same data, and each job has a new AdamW state. Bands are over paired seeds.
-
-Answer (small: 4 workers, 1,200 gradients, 5 seeds; 95 % bands). Asynchronous local SGD with the published weights has a
-held-out loss that is 0.035 [0.029, 0.040] lower. Synchronous local SGD with the same outer step ε = 2 gains 0.81 [0.62,
-0.99] of that, and with a larger inner learning rate more than all of it. At equal ε <= 2 the methods do not differ
-significantly. At ε = 4, which is too large for both, asynchronous updates lose less.
 """
 
 from __future__ import annotations

@@ -16,12 +16,6 @@ gap f(x) - f* on all training data, for SCAFFOLD of the server's model, is measu
 
 Each method has its own best step size for each budget, from a grid and on separate splits. Bands are over splits, which
 all methods share.
-
-Answer (small: 32 examples a gradient, 5 splits; 95 % bands, simultaneous). With Dirichlet 0.1, all corrections except
-EF21 pay off. At equal bits the gap of local SGD is 37 [26, 52] times that of SCAFFOLD, the gap of CHOCO 17 [10, 30]
-times that of LEAD, and the gap of gossip 9.7 [5.5, 17] times that of exact diffusion. Gradient tracking pays off only
-in equal time. Classical error feedback is as good as the best methods, and EF21 matches it only with momentum. With
-Dirichlet 100 corrections neither help nor harm.
 """
 
 from __future__ import annotations

@@ -14,14 +14,6 @@ workers, of which one is slow. Its images have the same contrast as the others, 
 than half of the curvature. The gap f(x) - f* is measured in the last tenth of a run, in which the slow worker computes
 60 gradients. Each method has its own best step size from a grid, found on separate splits. Bands are over splits, which
 all methods share; gaps are geometric means over them.
-
-Answer (small: 12 splits, 95 % bands). IA²SGD, with a step size tuned to the slow worker. If this worker is 30 times
-slower, IA²SGD ends 1.9 [1.6, 2.3] times closer to f* than Ringleader ASGD and 1.8 [1.4, 2.2] times closer than Malenia
-SGD; if curvatures are alike, 2.6 [1.3, 5.5] and 8.0 [6.1, 10] times. But its step size must shrink as the worker gets
-slower: with the best one for 4 times slower, its gap is 5.1 [2.0, 13] times as large. Ringleader and Malenia can keep
-theirs. On quadratics, the largest stable step size of IA²SGD is 24 times smaller if the worker is 100 instead of 4
-times slower, and those of the other two do not change. Plain asynchronous SGD is the first to a gap of 0.1, and then
-stops improving.
 """
 
 from __future__ import annotations

@@ -15,19 +15,6 @@ without memory, the loss of gradients is measured against the sequence that appl
 Gradients grow while a network begins to learn, and B grows with them. Later they shrink, and what was held back of
 larger ones shrinks more slowly. So B counts as growing only if both B and B_t / M_t grow, where M_t² is the mean of
 ‖g‖² in the same steps.
-
-Answer (small: 8 workers, 20 epochs of 2,048 images of MNIST with 14 x 14 pixels, 640 steps of 64 examples, a CNN with
-9,098 parameters, 5 seeds; 95 % bands). Every relaxation that has a bound stays elastic to the end of training. From the
-second quarter of the run to the last, B falls to 0.35 to 0.70 of its value. It stays constant for crashes, whose
-missing gradients never arrive, and grows by factors of 1.23 [1.17, 1.28] if messages are lost and 1.25 [1.23, 1.27] for
-compression without memory. No bound is exceeded: B_t reaches 0.28 of the declared bound for drops, 0.05 to 0.20 for
-late messages, crashes, shared memory and schedulers, and 1 % or less with error feedback, whose worst case does not
-occur in training. In shared memory the recalled √d τ M is 95 times the declared τ M.
-
-B alone does not predict the cost of a relaxation. Shared memory (4.9, at an α of one eighth) and sign with error
-feedback (2.9) end at the synchronous loss of 0.011 [0.008, 0.013], but stand-ins for late messages, with B = 2.4, end
-at 0.047 [0.042, 0.052]. Of the relaxations that lose gradients, compression without memory ends at 0.032 [0.024,
-0.041], and drops cannot be distinguished from synchronous SGD.
 """
 
 from __future__ import annotations

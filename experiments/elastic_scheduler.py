@@ -11,19 +11,6 @@ takes time in proportion to its share of operations, its backward pass twice tha
 its share of parameters. The unit is the compute time of an iteration, and ρ is the time in which the link sends all
 layers, in that unit. So the network is real, but link and machine are reduced to a ratio: message latency and
 unsynchronised machines are not modelled.
-
-Answer (small: ResNet-8 of half the width, 20 epochs of 2,048 images of MNIST with 14 x 14 pixels, 2 workers, 5 seeds;
-95 % bands). If the link takes as long as the machine, ρ = 1, an iteration at β = 0.25 takes 1.05 units, compared with
-1.47 if all layers are awaited and 1.24 for a cross-barrier, which sends first what is needed first. It waits for 28 %
-of the layers. No loss of accuracy is visible at the end of training: 92.8 % [92.3, 93.3] compared with 92.5 % [91.8,
-93.3], with a training loss of 0.013 [0.010, 0.016] compared with 0.011 [0.006, 0.015]. β = 0.5 waits for 49 % of the
-layers and takes 1.33 units. That is less than the control, but 1.066 [1.064, 1.068] times the cross-barrier, so the
-claim that half the norm beats both fails there.
-
-At ρ = 2 the link is the bottleneck: 2.00 to 2.18 units for β up to a half, 2.22 for the cross-barrier, 2.44 for the
-control. At ρ = 0.5 there is nothing to gain. Without any waiting, β = 0, the final training loss is 0.079 [0.018,
-0.141] if norm-bounded and 0.052 [0.013, 0.092] with stand-ins; the seeds show no loss of accuracy. B falls from 1.5 at
-β = 0 to 1.2 and 0.9, and with stand-ins from 1.4 to 1.0 and 0.7. All times are those of the model, not of a clock.
 """
 
 from __future__ import annotations

@@ -4,11 +4,6 @@ Nothing is trained. `planning.round_by_layers` gives the time of a round if each
 is known, for the models and methods of two papers. The result is the smallest bandwidth with which workers compute for
 50, 80, 90, 95 and 99 % of the time. The papers try 50 bandwidths between 0.1 and 1000 Gbit/s and print the first that
 suffices; neighbours differ by 21 %.
-
-Answer: data-parallel training needs 90 to 1000 Gbit/s. DiLoCo with H = 100 needs 1.4 to 4.3 Gbit/s to compute for half
-of the time, and 90 to 270 for 99 %. Streaming DiLoCo, which hides its messages behind a step, needs at most 11 for 99
-%, and 3 with 4 bits. All 120 published values are at most one tried bandwidth away from ours, if each parameter is sent
-with 12.8 bits. With 16, as the papers say, ours are up to three bandwidths higher; the reason is unknown.
 """
 
 from __future__ import annotations

@@ -14,15 +14,6 @@ same α, asynchronous SGD moves 22 times as far per second as synchronous SGD, a
 from iid shards; the paper does not say how its workers draw, nor on which examples it measures the loss. Its figure 8
 ends after 1350 seconds. Figure 10 is reproduced by updates, because the paper's axis of seconds contradicts the times
 in its caption.
-
-Answer (small: 5 seeds, 40 000 seconds; 95 % bands). At first the server that waits for no worker, later one that waits
-for some. After 10 seconds f - f* is 1.14 for async, 1.48 for K-batch-async and 1.61 for sync. K-batch-async stays ahead
-of async after 820 [650, 1030] seconds, and from 10 000 seconds on f - f* is 4.0 [3.4, 4.8] times as high for async.
-Sync is still improving at the end, when it has reached K-batch-async. To reach losses of 1.8 to 1.2 it takes 17.4
-[14.5, 20.8] times as long as async; by the number of updates alone it would be 21.7. After equally many updates K-async
-and K-batch-async have the same loss, 1.00 [0.98, 1.02], and K-async takes 1.26 [1.19, 1.33] times as long (1.27). Each
-of the five published curves could be one of our runs; those of figure 8 lie 0.03 to 0.06 higher in ln f, within the
-spread of single runs.
 """
 
 from __future__ import annotations

@@ -10,19 +10,6 @@ instead of memory. The step size is found by doubling and halving, by the mean l
 separate seeds; the results are over five others. α falls to a tenth after half and after three quarters of the run. The
 advantage of memory is the ratio of the losses without and with it, seed by seed, because both use the same batches and
 the same reads. Test loss and accuracy are those of the shared parameters at the end, without what processes hold back.
-
-Answer (small: 20 epochs of 2,048 images of MNIST with 14 x 14 pixels, 4 processes, 2,560 gradients, a CNN of 9,098
-parameters, 5 seeds; 95 % bands). Yes, if much is left out, and until the end of training. At top 1 % the loss without
-memory is 9.4 [5.4, 16], 8.9 [6.4, 12] and 3.2 [2.0, 5.2] times that with memory for τ = 1, 4 and 16, and 10.5 [4.2, 26]
-times for the control. At top 5 % the factors are 3.2 [1.8, 5.8], 2.0 [1.6, 2.6] and 2.0 [1.1, 3.6], and 2.1 [1.5, 3.2]
-for the control. In test accuracy memory gains 1.5 to 2.3 points at top 1 %, and 5.7 [2.4, 8.9] for the control. At top
-10 % the factor is 1.4 at τ = 1 and 16, and for the control; at τ = 4 the search chose such a large step size that the
-seeds differ by more than the effect of memory.
-
-At top 30 % only the control shows a difference, 1.09 [1.04, 1.15]: if little is lost, little is gained. Only in this
-sense do the results support the remark in version 1 of arXiv 2001.05918 (recalled) that memory does not necessarily
-help. With memory, top 1 % ends at the loss of sending everything, within the bands, with 1/70 of the bits. The best α
-of each setting is found to a factor of two, on one seed.
 """
 
 from __future__ import annotations

@@ -10,12 +10,6 @@ On a quadratic with equal workers, both losses are known exactly at every step (
 at which curves cross. At x no falling curves cross: x takes the same path for any τ, and on the common floor only
 chance decides. A convolutional network is also trained on CIFAR-10. At size paper it is VGG-16, as in figures 5 and 6
 of Cooperative SGD, arXiv 1808.07576 (read), and is judged by their values (`cooperative_figures`).
-
-Answer (small: 32 workers on a quadratic, 16 seeds; 8 workers with a CNN on CIFAR-10, 5 seeds; 95 % bands). At the
-workers' parameters, each period is overtaken by the next shorter one, within 7 % of the expected time: with ρ = 1, τ =
-1 overtakes τ = 50 after 875 [841, 910] seconds (872), with ρ = 10 after 4970 [4800, 5130] (5040). At x no falling
-curves cross. The network is far from its floor: at ρ = 10, τ = 1 takes 3.7 [3.1, 4.4] times as long as the best other
-period to the same loss at x; at ρ = 0.1 no period beats τ = 1, except τ = 2 for local SGD at x.
 """
 
 from __future__ import annotations

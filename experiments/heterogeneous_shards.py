@@ -13,12 +13,6 @@ shards. Comparisons are made
 The heterogeneity of a split is measured at the final x of synchronous SGD: ζ² = (1/n) Σ_i ‖∇f_i(x) - ∇f(x)‖². Methods
 are judged by the final x: its training loss, with equal weight for all examples, and its test accuracy. What a method
 loses is its loss minus that of synchronous SGD on the same splits, which excludes what all methods lose.
-
-Answer (small: 8 workers, 576 steps, 10 seeds; 95 % bands, for all methods at once). Methods that communicate rarely
-lose. From α = 100 to 0.1 the loss above synchronous SGD rises at equal bits by 0.071 [0.035, 0.106] for local SGD,
-0.068 [-0.028, 0.164] for federated averaging and up to 0.178 [0.105, 0.252] for elastic averaging. Test accuracy at x
-falls from 82.6 % to 79.8 and 75.6 %. Local SGD with a period of 2, for four times the bits, and gossip in every step
-can hardly be distinguished from synchronous SGD. Overlap local SGD loses 0.051 [0.029, 0.074] even if shards are alike.
 """
 
 from __future__ import annotations

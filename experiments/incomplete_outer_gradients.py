@@ -10,12 +10,6 @@ start after pretraining by AdamW with equally many examples per step. Each run c
 Measured is the held-out perplexity of x after equally many steps. The published values (arXiv 2311.08105 (read), table
 6, figures 3 and 8, one run each) are those of much larger models, whose outer gradients were pruned by sign. Here a
 lost outer gradient counts as 0 in the mean, and its worker still receives the new parameters.
-
-Answer (small: 8 workers, 81,344 parameters, 600 steps, H = 20, 5 seeds; 95 % bands, simultaneous). Pruning costs as
-little as published: 25, 50 and 75 % multiply the perplexity by 1.001, 1.006 and 1.031 [1.013, 1.048], compared with the
-published 0.999, 1.004 and 1.017. Lost outer gradients cost more: 1.12 [1.09, 1.15] if half are lost, compared with
-1.021; a loss of 10 % costs 1 %. A start from scratch also costs more, 1.13 [1.08, 1.18] compared with 1.007, because 30
-rounds are few. The split between pretraining and DiLoCo matters little as long as there is some pretraining.
 """
 
 from __future__ import annotations

@@ -16,14 +16,6 @@ DiLoCo also runs with more workers, a longer period and different shards, to com
 that its authors published, arXiv 2311.08105 (read); each claim shows them. Finally B = √E‖x - v‖² over the whole
 training, and the value that each method declares for plain SGD, both in norms of an update, are tested as predictors:
 does either show which method has the higher perplexity?
-
-Answer (small: 8 workers, 300 steps from scratch, H = 20, 81,344 parameters, 5 seeds; 95 % bands). At equal tokens
-data-parallel AdamW is the best: the perplexity of streaming DiLoCo with 4 bits is 1.34 [1.30, 1.38] times as high, that
-of NoLoCo and the swarm 1.43 times, that of DiLoCo 1.51 [1.48, 1.53] times, and that of asynchronous DiLoCo 2.4 [2.3,
-2.6] times. In equal time DiLoCo, its streaming form, NoLoCo and the swarm always beat it, with at most 0.72 [0.69,
-0.76] times its perplexity. Delayed Nesterov momentum does not help. Of the signs in DiLoCo's tables, those for more
-workers and longer periods agree. The lead over data-parallel training, which was published after 64,000 steps, does not
-appear. No form of B predicts which method is better.
 """
 
 from __future__ import annotations

@@ -8,14 +8,6 @@ uncompressed messages, each with plain outer steps and with Nesterov momentum 0.
 method is tuned by doubling and halving, on a separate seed and other held-out windows.
 
 The text is LibreOffice's help in English and German. Workers have windows from the whole text, or different languages.
-
-Answer (small: 4 workers, 20,384 parameters, 1,000 steps, H = 5, 5 seeds; 95 % bands, simultaneous). With plain outer
-steps, a memory multiplies the last perplexity by 0.90 [0.87, 0.94] (β = 0.95) and 0.89 [0.86, 0.92] (β = 1) if data
-are alike, and by 0.84 [0.80, 0.88] and 0.89 [0.84, 0.94] if languages differ. For the same perplexity, uncompressed
-training needs 108 and 113 times as many bits, or 64 and 54 times if languages differ. For that of compressed training
-without a memory, it needs 82 and 38 times as many. If data are alike, a memory hurts in the first 80 of 200 rounds:
-sending every number once takes 64. It also hurts with outer momentum, by factors of 1.20 [1.16, 1.23] and 1.33 [1.28,
-1.38]. If languages differ, it helps there, too. But every compressed method is worse with outer momentum than without.
 """
 
 from __future__ import annotations

@@ -13,12 +13,6 @@ methods.
 All learning rates are tuned at H = 50, by doubling and halving until both sides are worse, on separate seeds and other
 held-out images: first the inner rate with the published outer rate, then the outer rate, if there is one. Every method,
 including synchronous training, has its own inner rate. The other periods and the variants use the rates of H = 50.
-
-Answer (small: 8 workers, 1,500 steps in 30 rounds, images of 8 x 8 pixels, 5 seeds; 95 % bands). If shards are alike,
-SlowMo closes 0.58 [0.17, 0.99] of a gap of 0.042 [0.025, 0.058], DiLoCo's Nesterov momentum closes 0.08 [-0.28, 0.45],
-and Adam is worse than averaging. At H = 10 Nesterov momentum closes the whole gap; at H = 150 it is worse than
-averaging. With Dirichlet 0.1 the gap is 0.40 [0.32, 0.49]. Averaging the AdamW states closes 0.60 [0.53, 0.67] of it
-and outer Adam 0.41 [0.27, 0.56], but Nesterov momentum widens it.
 """
 
 from __future__ import annotations

@@ -14,14 +14,6 @@ other parameters. SGD has momentum. A run that diverges counts as a model that h
 The published points are training losses of a mixture of experts with width 512 after 3,000 steps, with one delay in all
 layers or after 6,000 steps with six stages (github.com/marin-community/marin, issue 6431). Those in the panel of AdamW
 are of AdamH, another variant of Adam.
-
-Answer (small: 250 steps, 53,088 parameters, 4 seeds; 95 % bands). Muon tolerates a few steps of delay, AdamW hardly
-any, and SGD with momentum none. With the learning rate from τ = 0, a delay of 2 steps costs Muon 0.15 nats per token
-and AdamW 0.50, and SGD diverges. At 8 steps AdamW and SGD learn at most little more than the frequencies of tokens, and
-Muon needs a third of its learning rate. Prediction recovers 0.70 [0.57, 0.82] of what Muon loses at 2 steps, 0.49
-[0.28, 0.71] in stages, 0.25 [0.18, 0.32] at 8 steps and 0.24 [0.07, 0.40] at 16; of what AdamW loses, 0.62 [0.44,
-0.81], 0.23 [0.08, 0.39], 0.02 and 0.17. SGD still diverges. With one delay in all layers Muon loses as much as
-published, but prediction recovers less at 8 steps.
 """
 
 from __future__ import annotations

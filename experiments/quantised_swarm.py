@@ -11,13 +11,6 @@ The measures are the held-out accuracy and loss of x, the mean of all workers, a
 last step, when step sizes have fallen to 0, and half-way. Messages that were decoded wrongly, which workers do not
 notice, are counted. Seconds are simulated: a step takes `compute`, and a meeting takes `latency` plus the bits that a
 worker sends over `bandwidth`, in both directions at once. All workers are equally fast and do not wait.
-
-Answer (small: 8 workers, 3 epochs, 5 seeds; 95 % bands). 8 bits cost nothing: x is 0.08 [-0.21, 0.37] points behind
-exact messages, and reaches their half-way loss in 0.75 [0.72, 0.79] of the time. 4 bits cost 0.67 points, and their
-band, [0.00, 1.34], does not exclude one point. In both cases 2 of 31,240 messages were decoded wrongly, without visible
-harm, because the running distance had been too short. Rotation makes 4 bits worse, 2.2 [1.2, 3.2] points behind: the
-distance must then cover the norm of all differences, and cells become wider than the largest difference requires. QSGD,
-which rounds in units of the parameters' norm, loses 10.4 points with 8 bits and learns nothing with 4.
 """
 
 from __future__ import annotations

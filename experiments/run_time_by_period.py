@@ -4,11 +4,6 @@ Cooperative SGD, arXiv 1808.07576 (read), trains VGG-16 on 8 machines for 200 ep
 and 5f end at the minutes of six runs: τ = 1, 4 and 24, each with two step sizes. Two of them, τ = 1 and 24 at the step
 size 0.04, determine the compute time of a step and the bandwidth. `local_sgd` then runs with this clock and link, and
 `metrics.total_seconds` predicts the other four. Only τ = 4 tests how the time depends on τ; the others repeat a period.
-
-Answer (every size). The simulated minutes are 1.85 + 14.72/τ, so an all-reduce takes as long as 8.0 steps. They are
-within 0.02 minutes of the published ones for τ = 4, and within 0.08 for all runs. The bandwidth has to be measured: it
-is 9.1 Gbit/s, on links of nominally 40. Two other figures do not fit these constants: in figure 6 the run with τ = 1
-takes twice as long, and in figure 4c overlapping saves 8.5 minutes, more than all the computing here.
 """
 
 from __future__ import annotations

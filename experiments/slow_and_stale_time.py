@@ -18,19 +18,6 @@ Times are those of recorded schedules, over seeds. The theorem behind figure 7 i
 figure 7 are our choice, because the paper does not give them. Pareto times have infinite variance: means still have the
 bands of Student's t, but converge slowly, and a worker that continues computing is slightly ahead of K E X/P in any
 finite time.
-
-Answer (small: 32 seeds; 95 % bands). More than a factor of P: with 100 workers an update of synchronous SGD takes 519
-[518, 519] times as long as one of asynchronous SGD for exp(1), 309 [309, 310] for 1 + exp(1) and 883 [874, 892] for
-Pareto times. The ratio for Pareto times is below that for exp(1) up to P = 10 and above it from P = 20 on. All ratios
-match their closed forms within 2 %. K-batch-async is the fastest for each K > 1. K-async is faster than K-sync for 1 +
-exp(1), by at least 2 % (at K = 18), and as fast for exp(1). For Pareto times it is faster up to K = 12. At K = 18 of 20
-K-sync takes 0.85 [0.84, 0.86] times as long, because it stops workers that would still take long, and K-async waits for
-them.
-
-Published points agree with ours, with two exceptions for which the paper gives no reason: for 1 + exp(1) K-async and
-K-batch-async take some 60 seconds longer there, and at K = 20 K-batch-async takes 1.2 and 1.8 times K E X/P. Three
-claims FAIL for this reason. By the bounds of figure 7 asynchronous SGD leads for 672 seconds, and its floor is 14 times
-as high.
 """
 
 from __future__ import annotations

@@ -11,12 +11,6 @@ when step sizes have fallen to 0, and half-way. Each method has its own step siz
 training loss on a few other seeds, the one with the highest accuracy of x. Seeds are paired: a seed is one starting
 point for all methods. A swarm does not wait for slow workers or for a shared network; the seconds that this saves are
 not counted here.
-
-Answer (small: 2,048 images of Fashion-MNIST, 20 epochs, H = 3, 5 seeds; 95 % bands, simultaneous over n). With 8
-workers the swarm needs no more epochs: its x is 0.3 [0.0, 0.7] points ahead of large batches, and as good as all
-others. With 32 it is 1.7 [0.9, 2.6] behind after as many epochs, and 0.6 [-0.2, 1.4] after 1.4 times as many. D-PSGD,
-which sends six times as much, is as far behind, and a swarm on a ring 3.4. At the end a node is as good as x, except on
-a ring of 32, where it is 0.6 behind. Half-way, with large steps, it is 1.8 and 3.7 behind.
 """
 
 from __future__ import annotations

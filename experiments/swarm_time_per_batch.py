@@ -16,22 +16,6 @@ methods are
 
 The experiment does not ask how much progress a batch makes. A claim is judged by its 95 % band over seeds, which is
 simultaneous if many are judged.
-
-Answer (small: 16 seeds; 95 % bands). The time does not grow in a swarm: from 8 to 256 workers by 4 % or less if pairs
-block, by 3 % if they do not, and by 3 % for AD-PSGD. From 2 to 8 workers it grows by up to 29 % without blocking on 1
-Gbit/s, because a third worker may then have to wait. All-reduce waits for the slowest worker, c H_n with exponential
-times, H_n = Σ_k 1/k. On 10 Gbit/s it takes 2.10 times as long with 256 as with 8 workers, local SGD 1.74 times, one
-peer 1.2, a ring 1.06.
-
-With 256 workers, exponential times and 10 Gbit/s a batch takes 0.107 [0.106, 0.107] s in a non-blocking swarm, of which
-0.1 are computation, 0.149 in a blocking one, 0.160 with AD-PSGD, 0.262 and 0.277 with one peer (SGP, D-PSGD), 0.309 on
-a ring, 0.377 with local SGD, 0.712 with all-reduce. Without quantisation the non-blocking swarm is the fastest method
-in all six settings, by a factor of at least 1.04 [1.039, 1.042], and the blocking one is second.
-
-Swarms also send least. AD-PSGD exchanges six times as often. On 1 Gbit/s, where its two messages per batch alone take
-0.75 s, it needs 1.02 s or more, which is the slowest of all with constant times. Waiting for a third worker makes a
-batch of the swarm 1.32 times as long there. 8 bits then make it 1.80 [1.795, 1.804] times as fast and 4 bits 1.95
-times, but on 10 Gbit/s only 1.05 and 1.06 times.
 """
 
 from __future__ import annotations

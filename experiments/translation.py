@@ -12,11 +12,6 @@ The measure is BLEU on the held-out pages, with greedy decoding, for x and for o
 and also for the untranslated source. Seeds are paired: a seed is one starting point for all methods, and one order of
 examples for those in which all workers are active. The size smoke does not need the corpus. Its task is to write a
 sequence of numbers backwards, which tests the code and says nothing about languages.
-
-Answer (small: 8 workers, 3 seeds, each way at its own step size; 95 % bands). After as many gradients the swarm
-translates less well: BLEU is 16.3 [15.9, 16.6] with large-batch Adam, 14.6 [13.3, 15.9] in the swarm, 15.0 [14.2, 15.8]
-with messages of 8 bits, and 4.4 for the source itself. After 1.5 times as many gradients the swarm reaches 17.0 [15.6,
-18.4]. Each of its workers translates as well as x.
 """
 
 from __future__ import annotations

@@ -15,13 +15,6 @@ of 20. Otherwise only the time scale would change; an update takes 1/800 second 
 
 Other values of α, from half to sixteen times the paper's, show where a run diverges: where the mean of f over the
 second half, on all training data, is above f(x_0).
-
-Answer (small: 5 seeds; 95 % bands). Yes. With the paper's α, f rises by 0.083 [0.049, 0.117] in 50 updates with fixed
-steps and by 0.0080 [0.0046, 0.0114] with variable ones, and is 1.08 [1.04, 1.13] times as high in the second half. Both
-published curves could be runs of ours; the variable one agrees within 0.001 [-0.001, 0.003] in ln f. From twice that α
-on, fixed steps diverge: f reaches 2.8 [2.4, 3.3], 8.7 and 20 times f(x_0) at 2, 4 and 8 times α. Variable steps reach
-0.92, 0.94 and 1.02 there, nearly as low as fresh gradients. The price is shorter steps: 0.61 α on average at twice the
-paper's α.
 """
 
 from __future__ import annotations

@@ -57,6 +57,7 @@ def faults(text: str) -> list[str]:
 def test_every_citation_has_the_mark_of_its_source():
     folders = {"elastic_jax": "*.py", "proofs_check": "*.py", "experiments": "*.py", "docs": "*.md"}
     paths = [ROOT / "README.md", *(path for name, files in folders.items() for path in (ROOT / name).rglob(files))]
+    paths.append(ROOT / "proofs_check/page/tables/bounds.md")
     paths = [path for path in paths if path != PAGE and ROOT / "docs/reference" not in path.parents]
     texts = {path.relative_to(ROOT): path.read_text(encoding="utf-8") for path in paths}
     cited = {path: text for path, text in texts.items() if "arXiv" in text or "Source" in text}

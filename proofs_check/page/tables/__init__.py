@@ -1,14 +1,38 @@
-"""Tables of bounds for each system: those of the papers, those proved here, and the statements that measure them."""
+"""Tables of bounds for each system, read from `bounds.md`: those of the papers, and those proved here."""
 
-from proofs_check.page.tables.cooperative import TABLE as COOPERATIVE
-from proofs_check.page.tables.corrected import TABLE as CORRECTED
-from proofs_check.page.tables.elastic_consistency import TABLE as ELASTIC_CONSISTENCY
-from proofs_check.page.tables.finite_sums import TABLE as FINITE_SUMS
-from proofs_check.page.tables.schedules import TABLE as SCHEDULES
-from proofs_check.page.tables.stale_gradients import TABLE as STALE_GRADIENTS
-from proofs_check.page.tables.stragglers import TABLE as STRAGGLERS
-from proofs_check.page.tables.swarms import TABLE as SWARMS
+import re
+import sys
+from pathlib import Path
+from types import ModuleType
+
 from proofs_check.page.tables.table import Row as Row
 from proofs_check.page.tables.table import Table as Table
 
-TABLES = (ELASTIC_CONSISTENCY, COOPERATIVE, SWARMS, SCHEDULES, STALE_GRADIENTS, STRAGGLERS, FINITE_SUMS, CORRECTED)
+
+def _cells(line: str) -> list[str]:
+    return [cell.strip() for cell in line.split("|")[1:-1]]
+
+
+def _row(line: str) -> Row:
+    system, why, papers, proved, ids = _cells(line)
+    return Row(system, why, papers, proved, tuple(ids.split(", ")))
+
+
+def _table(name: str, title: str, text: str) -> Table:
+    """Read one section, and offer it under the name of the module that it once had."""
+    lead, *sections = text.strip().split("\n\n### ")
+    about, symbols = lead.split("\n\n")
+    parts = []
+    for section in sections:
+        heading, _, first, _, *lines = section.splitlines()
+        parts.append((heading, tuple(map(_row, lines))))
+    system, _, papers, proved, _ = _cells(first)
+    table = Table(title, about, symbols, tuple(parts), (system, papers, proved))
+    module = sys.modules[f"{__name__}.{name}"] = ModuleType(f"{__name__}.{name}")
+    vars(module)["TABLE"] = globals()[name.upper()] = table
+    return table
+
+
+_TEXT = Path(__file__).with_name("bounds.md").read_text(encoding="utf-8")
+_SECTIONS = re.findall(r"^## (.*?) <!-- (\w+) -->$(.*?)(?=^## |\Z)", _TEXT, re.MULTILINE | re.DOTALL)
+TABLES = tuple(_table(name, title, text) for title, name, text in _SECTIONS)
