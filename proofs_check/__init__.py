@@ -4,6 +4,8 @@ A statement is a module with an `ID`, a docstring with the headings Setting, Sta
 that are functions of one run, see `claims`. Every registered statement has `check() -> list[Check]`, with one record
 for each setting, and `control() -> list[Check]`, with planted bugs that it must detect; statements that are not about
 runs define them. To register a statement, import it in its family's `__init__`. `report.prove` runs them.
+
+`check_run(algorithm, params, data, num_steps=..., key=...)` says whether a run of your own is elastically consistent.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import pkgutil
 import re
 import sys
 from types import ModuleType
+from typing import Any
 
 from elastic_jax._core import arguments
 from elastic_jax._methods import view_gaps as view_gaps
@@ -87,8 +90,10 @@ def statement(id: str) -> ModuleType:
     return known[arguments.one_of("id", id, known, listed_by="elastic-jax prove --list")]
 
 
-def __getattr__(name: str) -> ModuleType:
-    """Find `worst_cases.bounds` under its former name."""
+def __getattr__(name: str) -> Any:
+    """Find `live.check_run`, which imports this package, and `worst_cases.bounds` under its former name."""
+    if name == "check_run":
+        return importlib.import_module(f"{__name__}.live").check_run
     if name != "tightness":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return importlib.import_module(f"{__name__}.worst_cases.bounds")

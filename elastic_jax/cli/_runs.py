@@ -151,7 +151,10 @@ def _split(key: Array) -> tuple[Array, ...]:
 def train(flags: Train) -> tuple[dict[str, Any], int]:
     """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
     problem, algorithm, params, run_dir, start = prepare(flags)
-    proofs = Proofs(algorithm, params, problem, flags.measure_every, run_dir, flags.measure) if flags.prove else None
+    if flags.details and not flags.prove:
+        warnings.warn("--details has no effect without --prove", stacklevel=1)
+    shown = flags.measure_every, run_dir, flags.measure, flags.details
+    proofs = Proofs(algorithm, params, problem, *shown) if flags.prove else None
     # parameters that were created on the mesh are large, and nothing else refers to them
     train_now: Callable[[], run.Result] = partial(start, donate_params=hasattr(problem.init, "mesh"))
     if proofs is not None:
@@ -164,12 +167,12 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
         if mesh is None:  # while the run compiles, which mostly takes one core
             thread.submit(supervised.compile_evaluation, problem, params)
         result = train_now()
-    more: dict[str, Any] = {"layout": layout_of(mesh)}
+    record = _record(flags, problem, result, run_dir, remarks) | {"layout": layout_of(mesh)}
     status = 0
     if proofs is not None:
-        more["proofs"], status = proofs.tell(result)
-        more["bounds"] = proofs.bounds
-    return _record(flags, problem, result, run_dir, remarks) | more, status
+        record["proofs"], status = proofs.tell(result)
+        record["bounds"] = proofs.bounds
+    return record, status
 
 
 def layout_of(mesh: Mesh | None) -> dict[str, int]:
@@ -206,7 +209,7 @@ def _describe_strategy(problem: base.Problem, algorithm: base.Algorithm, params:
     if chosen is None or k == 1:
         return ""
     groups = f" in {chosen.num_groups} groups" if chosen.num_groups > 1 else ""
-    return f"{k} gradients a step: strategy={chosen.strategy}{groups}; --problem-set strategy=... chooses another one"
+    return f"{k} gradients a step: strategy={chosen.strategy}{groups}; --problem-set strategy=... changes it"
 
 
 def name_of(flags: Train | Sweep) -> str:
@@ -476,6 +479,7 @@ class Proofs:
         every: int,
         run_dir: Path,
         more: Sequence[str] = (),
+        has_details: bool = False,
     ) -> None:
         """Choose the checks that apply; they are made at every step, and read every `every` steps.
 
@@ -484,9 +488,9 @@ class Proofs:
         """
         from proofs_check import live  # slow to import, and only needed with --prove
 
-        self._live, self._file = live, run_dir / FILE
+        self._live, self._run_dir, self._has_details = live, run_dir, has_details
         self._checks = live.checks(algorithm, params, problem)
-        self._constant = partial(live.constant, algorithm, params)
+        self._summary = partial(live.summary.of_run, algorithm, params)
         self.metrics: dict[str, Metric] = {PROOFS: live.metric(self._checks, every)}
         self.bounds: list[dict[str, Any]] = []
         self._rate = partial(live.rate, algorithm) if {"curvature", "grad_variance"} <= set(more) else None
@@ -505,14 +509,13 @@ class Proofs:
     def tell(self, result: run.Result) -> tuple[list[dict[str, Any]], int]:
         """Print the verdicts and write them to the run folder; return them as plain data, and the exit status."""
         verdicts = self._live.verdicts(self._checks, result.history[PROOFS][1])
-        page().print(self._live.table(verdicts))
-        distances_sq = result.history["consistency_distance_sq"][1]
-        if text := self._constant(distances_sq, result.history[PROOFS][1]):
-            page().print(text, markup=False, highlight=False)
+        if self._has_details:
+            page().print(self._live.table(verdicts))
         if self._rate is not None:
             bound = self._rate(result.history)
             page().print(bound.as_text(), markup=False, highlight=False)
             self.bounds = [bound._asdict()]
-        record = self._live.as_json(verdicts)
-        self._file.write_text(texts.as_json({"proofs": record}), encoding="utf-8")
-        return record, self._live.exit_status(verdicts)
+        summary = self._summary(result, verdicts)
+        print(f"\n{summary}")
+        summary.save(self._run_dir)
+        return self._live.as_json(verdicts), self._live.exit_status(verdicts)

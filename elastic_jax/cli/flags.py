@@ -257,7 +257,7 @@ PROOFS = "proofs"
 """Name of the metric that --prove adds."""
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
-    "no_engine",
+    *("no_engine", "details"),
     *NAMES,
 )
 

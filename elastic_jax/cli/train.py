@@ -29,7 +29,10 @@ class Train(Engine, DryRun, Distributed, Flags):
     run_dir: Path | None = None
     """Folder for configuration, metrics and checkpoints; default runs/ALGORITHM-PROBLEM-DATA-SEED."""
     prove: bool = False
-    """Check the theory at every step; exits with 1 if a statement is violated."""
+    """Check the theory at every step, and say whether the run is elastically consistent; exits with 1 if a statement is
+    violated. The run folder gets proofs.json and the figure consistency.png."""
+    details: bool = field(default=False, kw_only=True)
+    """With --prove, also show the formula and the worst step of each check, and why the others do not apply."""
     measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)
     """Measure more: grad_variance and heterogeneity, which are σ² and ζ² of the run's gradients, critical_batch_size,
     consistency_constant, consensus_distance_sq, grad_second_moment; of the workers' updates, update_cosine,

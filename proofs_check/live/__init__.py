@@ -1,5 +1,9 @@
 """Check the theory's identities and pathwise inequalities in every step of a run, with any model.
 
+    print(live.check_run(algorithm, params, data, num_steps=200, key=key))
+
+The same in parts:
+
     checks = live.checks(algorithm, params)
     measured = {live.NAME: live.metric(checks, 10)}
     result = run.run(algorithm, params, data, ..., metrics=measured, watch=live.Watch(checks))
@@ -24,7 +28,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from elastic_jax import metrics
+from elastic_jax import metrics, run
 from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
@@ -37,13 +41,15 @@ from proofs_check.live.constant import constant as constant
 from proofs_check.live.rate import TERMS as TERMS
 from proofs_check.live.rate import rate as rate
 from proofs_check.live.rate import rate_terms as rate_terms
+from proofs_check.live.summary import Summary as Summary
+from proofs_check.live.summary import of_run as _summary_of
 from proofs_check.live.verdict import Verdict as Verdict
 from proofs_check.live.verdict import as_json as as_json
 from proofs_check.live.verdict import exit_status as exit_status
 from proofs_check.live.verdict import table as table
 from proofs_check.recorded.bounds import Bound as Bound
 
-NAME = "proofs"
+NAME = carry.NAME
 """The name under which the metric must be passed to `run.run`, so that `Watch` finds it."""
 
 
@@ -63,7 +69,7 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
 
     A resumed run continues with the checks that it began with, also if this version of the library has others.
     """
-    made = _metric(checks, every, [check.label for check in checks if check.measure is not None])
+    made = _metric(checks, every, [carry.DISTANCES, *(check.label for check in checks if check.measure is not None)])
     made.resumed = lambda leaves: _metric(checks, every, [leaf.partition(".")[0] for leaf in leaves])
     return cast(Metric, made)
 
@@ -74,7 +80,8 @@ def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
     given: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
-    running = Running(partial(carry.start, **given), partial(carry.update, **given), plan and carry.read)
+    start: Any = carry.start_with_summary if carry.DISTANCES in labels else carry.start
+    running = Running(partial(start, **given), partial(carry.update, **given, every=every), plan and carry.read)
     asked = {"checks": sorted(measures), "every": every}
     made: Any = descriptions.remember(metrics.metric(running, every), "live.metric", asked)
     made.begun = plan and partial(carry.begun, plan=plan)
@@ -113,6 +120,39 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
     def verdict(check: Check, label: str | None) -> Verdict:
         if check.measure is None or label is None:
             return judged.verdict(check._replace(reason=check.reason or "the run began without this check"), None)
-        return judged.verdict(check, Record(*(np.asarray(part)[..., -1] for part in values[label])))  # type: ignore[arg-type]
+        record = Record(*(np.asarray(part)[..., -1] for part in values[label]))  # type: ignore[arg-type]
+        resolutions = values.get(carry.RESOLUTIONS, {}).get(label, [np.inf])
+        return judged.verdict(check, record, float(np.max(np.asarray(resolutions)[..., -1])))
 
     return list(map(verdict, checks, carry.labels_among(checks, values)))
+
+
+def check_run(
+    algorithm: Algorithm,
+    params: Params,
+    data: PyTree = (),
+    *,
+    problem: Problem | None = None,
+    every: int = 10,
+    **options: Any,
+) -> Summary:
+    """Run an algorithm, check every step, and say whether the run is elastically consistent.
+
+    Args:
+        algorithm: returned by a variant's `build`.
+        params: [...], the starting point.
+        data: as in `run.run`.
+        problem: as in `checks`.
+        every: >= 1, steps between two points of the figure. B and the verdicts are of all steps.
+        **options: of `run.run`, which needs `num_steps` and `key`. A `run_dir` also gets the files of `Summary.save`.
+
+    Raises:
+        Diverged: a loss is not finite; and the other errors of `run.run`.
+    """
+    chosen = checks(algorithm, params, problem)
+    measured = {**(options.pop("metrics", None) or {}), NAME: metric(chosen, every)}
+    result = run.run(algorithm, params, data, metrics=measured, **{"watch": Watch(chosen)} | options)
+    summary = _summary_of(algorithm, params, result, verdicts(chosen, result.history[NAME][1]))
+    if options.get("run_dir") is not None:
+        summary.save(options["run_dir"])
+    return summary

@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax.base import PyTree
+from elastic_jax import stacked
+from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Moment
 from proofs_check.live import rounding, tables
 from proofs_check.live.ledger import Plan
@@ -71,8 +72,24 @@ Measures = Mapping[str, Callable[[Step], Comparison] | None]
 """{label: measure}; None for a check that an earlier version began, whose record stays as it is."""
 
 
+NAME = "proofs"
 LEDGER = "ledger"
 """The key of what is carried about large tables; it is saved in checkpoints, but not recorded in measurements."""
+
+
+DISTANCES, RESOLUTIONS = "distances_sq", "resolutions"
+"""Keys of what a summary needs: the largest ‖x - v‖² of each worker since the measurement before, -1 if it was not
+active; and the finest `Comparison.resolution` of each check. A run that an earlier version began has neither."""
+MOST_WORKERS = 32
+"""Largest number of entries of `DISTANCES`; the last one also stands for all further workers."""
+
+
+def start_with_summary(algorithm: Algorithm, *, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
+    """Return `start` with `DISTANCES` and `RESOLUTIONS`."""
+    return start(measures=measures, plan=plan) | {
+        DISTANCES: jnp.full(min(algorithm.num_workers, MOST_WORKERS), -1, jnp.float32),
+        RESOLUTIONS: {label: jnp.full((), jnp.inf, jnp.float32) for label in measures},
+    }
 
 
 def start(*, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
@@ -100,7 +117,7 @@ def begun(carried: dict[str, PyTree], state: PyTree, *, plan: Plan) -> dict[str,
 
 
 def update(
-    carried: dict[str, PyTree], moment: Moment, *, measures: Measures, plan: Plan | None = None
+    carried: dict[str, PyTree], moment: Moment, *, measures: Measures, plan: Plan | None = None, every: int = 1
 ) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
     so_far = carried["largest_grad"], carried["drift"]
@@ -111,11 +128,22 @@ def update(
     found = {label: measure(step) for label, measure in measures.items() if measure is not None}
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
     new |= {label: _updated(carried[label], comparison, moment.num_steps) for label, comparison in found.items()}
+    if DISTANCES in carried:
+        new[DISTANCES] = _farthest(jnp.where((moment.num_steps - 1) % every == 0, -1, carried[DISTANCES]), step)
+        finest = {label: jnp.where(each.is_measured, each.resolution, jnp.inf) for label, each in found.items()}
+        new[RESOLUTIONS] = jax.tree.map(jnp.fmin, carried[RESOLUTIONS], carried[RESOLUTIONS] | finest)
     if ledger is not None:
         notes = {name: note for comparison in found.values() for name, note in comparison.notes.items()}
         fingerprints = {name: notes.get(name, old) for name, old in ledger.fingerprints.items()}
         new[LEDGER] = ledger._replace(fingerprints=fingerprints, mean_error=notes.get("mean_error", ledger.mean_error))
     return new
+
+
+def _farthest(so_far: Array, step: Step) -> Array:
+    """Return the largest ‖x - v‖² of each worker, including this step: float32[w] -> float32[w]."""
+    distances = stacked.distances_sq(step.info.views, step.params).astype(jnp.float32)
+    is_own = jnp.minimum(step.info.workers, len(so_far) - 1)[None] == jnp.arange(len(so_far), dtype=jnp.int32)[:, None]
+    return jnp.maximum(so_far, jnp.max(jnp.where(is_own, distances[None], -1), axis=1))
 
 
 def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import Array
 
 from elastic_jax import base, stacked
@@ -69,6 +70,8 @@ class Step(NamedTuple):
     """The arguments that are bound in the variant's functions, and γ of its compressor as `lost`."""
     audit: Audit | None = None
     """None without large tables; see `tables`."""
+    largest_update: Any = np.float32(0)
+    """float32[], parameter units. The largest magnitude in the updates of this step."""
 
     def __getattr__(self, name: str) -> Any:
         if name in Moment._fields:
@@ -99,6 +102,9 @@ class Comparison(NamedTuple):
     """bool[]. Whether the comparison could have failed: False if values are not finite, or both sides are zero."""
     notes: Mapping[str, PyTree] = {}
     """For the ledger: new fingerprints by their name, or `mean_error`."""
+    resolution: Any = np.float32(0)
+    """float32[]. The smallest violation that would be noticed: for an equality relative to the largest update, for an
+    inequality to its bound; 0 for a condition, and infinite in a step without updates."""
 
 
 def measure_step(
@@ -132,6 +138,7 @@ def measure_step(
         largest_grad=jnp.maximum(largest_grad, jnp.max(stacked.norms_sq(grads)).astype(jnp.float32)),
         drift=drift + added,
         audit=audit,
+        largest_update=_greatest(largest_in_each([updates])),
     )
 
 
@@ -172,7 +179,8 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
     # the limit of a float64 leaf that is 0, as in a layer that no worker reached, is 0 in float32
     ratios = [jnp.where(residual == 0, 0, residual / limit) for residual, limit in zip(residuals, allowed, strict=True)]
     is_measured = jnp.isfinite(_greatest(sizes)) & ~((_greatest(sizes) == 0) & (_greatest(residuals) == 0))
-    return Comparison(_greatest(ratios), is_measured)
+    resolution = jnp.where(step.largest_update > 0, _greatest(allowed) / step.largest_update, jnp.inf)
+    return Comparison(_greatest(ratios), is_measured, resolution=resolution.astype(jnp.float32))
 
 
 def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float = 0.0) -> Comparison:
@@ -190,7 +198,7 @@ def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float
         allowed = claimed + relative * (jnp.abs(claimed) + scale) + 1e3 * tiny
         ratios = jnp.where(measured <= 0, 0.0, measured / allowed).astype(jnp.float32)
     is_finite = jnp.all(jnp.isfinite(allowed))
-    return Comparison(jnp.max(ratios), is_finite & jnp.any((measured != 0) | (claimed != 0)))
+    return Comparison(jnp.max(ratios), is_finite & jnp.any((measured != 0) | (claimed != 0)), {}, np.float32(relative))
 
 
 def holds(is_so: Array) -> Comparison:
@@ -202,7 +210,8 @@ def worst(*comparisons: Comparison) -> Comparison:
     """Combine comparisons: the largest ratio of those that could have failed, or NaN if one of these is NaN."""
     ratios = [jnp.where(each.is_measured, each.ratio, 0.0) for each in comparisons]
     notes = {name: note for each in comparisons for name, note in each.notes.items()}
-    return Comparison(_greatest(ratios), reduce(jnp.logical_or, [each.is_measured for each in comparisons]), notes)
+    is_measured = reduce(jnp.logical_or, [each.is_measured for each in comparisons])
+    return Comparison(_greatest(ratios), is_measured, notes, _greatest([each.resolution for each in comparisons]))
 
 
 def only_used(workers: Array, rows: PyTree) -> PyTree:

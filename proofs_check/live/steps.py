@@ -251,7 +251,11 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
     if step.audit is not None and step.audit.plan.has_mean:  # roundings since the last audit are missing in x_t
         sizes = [leaf.size * size**2 for leaf, size in zip(*map(jax.tree.leaves, (params, step.sizes)), strict=True)]
         slack += step.audit.plan.period * rounding.eps(params) * jnp.sqrt(sum(sizes))
-    return rounding.at_most(step, distances, jnp.broadcast_to((claimed + slack) ** 2, distances.shape))
+    comparison = rounding.at_most(step, distances, jnp.broadcast_to((claimed + slack) ** 2, distances.shape))
+    # a bound of 0 cannot be the unit of a violation
+    updates = stacked.norms_sq(rounding.only_used(step.info.workers, step.info.updates)).astype(jnp.float32)
+    unit = claimed if bound else jnp.sqrt(jnp.max(updates))
+    return comparison._replace(resolution=comparison.resolution + (slack / unit).astype(jnp.float32))
 
 
 def descends(step: Step, *, objective: Measure, smoothness: float) -> Comparison:

@@ -17,8 +17,7 @@ CAPTION = f"""\
 "worst" is the largest ratio of any step; above 1 the check is violated. For an inequality the ratio is measured /
 claimed. For an equality it is the difference of both sides / the largest error that rounding explains. This error is
 ({rounding.ALLOWANCE} + 2 · terms of its sums) · eps · the largest magnitude in a leaf of x, the state and the updates;
-eps is 1.2e-07 in float32. In sums that are updated in every step, the errors of all steps add up. Skipped checks are
-not made.""".replace("\n", " ")
+eps is 1.2e-07 in float32. In sums that are updated in every step, the errors of all steps add up.""".replace("\n", " ")
 
 
 STATEMENTS = {"EC:P4": "EC:X1", "EC:X, EC:T": "other EC:X, EC:T"}
@@ -40,8 +39,11 @@ class Verdict(NamedTuple):
     first_violated: int | None
     """The first step that violated it."""
     verdict: str
-    """holds, violated, vacuous (it could not have failed in any step) or skipped."""
+    """holds, violated, vacuous (it could not have failed in any step), undecided (`resolution` >= 1) or skipped."""
     reason: str = ""
+    resolution: float | None = None
+    """The smallest violation that the most precise step would have noticed: for an equality relative to the largest
+    update, for an inequality to its bound; 0 for a condition. None if it is unknown."""
 
     @property
     def statement(self) -> str:
@@ -49,13 +51,14 @@ class Verdict(NamedTuple):
         return STATEMENTS.get(self.id, self.id)
 
 
-def verdict(check: Check, record: Record | None) -> Verdict:
+def verdict(check: Check, record: Record | None, resolution: float = math.inf) -> Verdict:
     """Return the verdict on a check, from its record after the last step.
 
     Args:
         check: the check.
         record: arrays of [] for a single run or [S] for S seeds, of which the worst ratio, the first violation and the
             fewest steps are reported; None if the check is skipped.
+        resolution: see `Verdict`.
     """
     if record is None:
         return Verdict(check.id, check.what, 0, None, None, None, "skipped", check.reason)
@@ -64,6 +67,7 @@ def verdict(check: Check, record: Record | None) -> Verdict:
         return Verdict(check.id, check.what, 0, None, None, None, "vacuous", "both sides are zero, or not finite")
     at = int(np.argmax(np.where(np.isnan(worst), np.inf, worst)))
     violated = first[first >= 0]
+    is_hidden = 1 <= resolution < math.inf and not violated.size
     return Verdict(
         id=check.id,
         what=check.what,
@@ -71,7 +75,9 @@ def verdict(check: Check, record: Record | None) -> Verdict:
         worst=float(worst[at]),
         worst_step=int(where[at]),
         first_violated=int(violated.min()) if violated.size else None,
-        verdict="violated" if violated.size else "holds",
+        verdict="violated" if violated.size else "undecided" if is_hidden else "holds",
+        reason="rounding could hide an error as large as the updates or the bound" * is_hidden,
+        resolution=resolution if resolution < math.inf else None,
     )
 
 
