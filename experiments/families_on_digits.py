@@ -38,7 +38,7 @@ from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
 from experiments.parts import tables
 from experiments.parts.answer import Answer
-from experiments.parts.judging import Claim
+from experiments.parts.judging import Claim, at_least
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with memory a fifteenth."
@@ -225,7 +225,11 @@ def claims(rows: list[Row], config: Config) -> tuple[Claim, ...]:
     for row in rows:
         accuracy, goal = row.accuracies.mean(), config.accuracy_goal
         ends = (accuracy, row.accuracies.min(), row.accuracies.max())
-        judged.append(Claim.of_band(f"{row.label}: test accuracy", f">= {goal}", ends, holds=accuracy >= goal))
+        judged.append(
+            Claim.of_band(
+                f"{row.label}: test accuracy", f">= {goal}", ends, holds=accuracy >= goal, limits=at_least(goal).limits
+            )
+        )
         if row.bounds is not None:
             ratio = np.divide(row.distances, row.bounds, out=np.zeros_like(row.distances), where=row.bounds > 0)
             is_below = np.all(row.distances <= row.bounds + 1e-6 * row.distances.max(initial=0.0))

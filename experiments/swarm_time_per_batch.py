@@ -40,7 +40,7 @@ from elastic_jax.problems import quadratic
 from experiments.parts import meeting_times, panels, ratios, record, tables
 from experiments.parts.averaging_time import Link
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.judging import PAPER, Claim, End, at_least, at_most, claim, near
+from experiments.parts.judging import PAPER, Claim, End, around, at_least, at_most, claim, near
 from experiments.parts.meeting_times import Compute, Span, Timed
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -368,7 +368,15 @@ def library_claims(known: Result) -> list[Claim]:
     for form in ("blocking", "non_blocking"):
         band = bands.of_mean(known[f"meetings_{form}"] / known["meetings_library"])
         text = f"swarm_sgd, {form.replace('_', '-')}: meetings per batch, simulation / library"
-        judged.append(Claim.of_band(text, f"1, within {TOLERANCE:g}", band, holds=abs(band.middle - 1) <= TOLERANCE))
+        judged.append(
+            Claim.of_band(
+                text,
+                f"1, within {TOLERANCE:g}",
+                band,
+                holds=abs(band.middle - 1) <= TOLERANCE,
+                limits=around(1, TOLERANCE),
+            )
+        )
     text = "asynchronous_gossip_sgd: seconds per batch without messages, simulation / library"
     return [*judged, claim(text, known["seconds"] / known["seconds_library"], near(1, TOLERANCE))]
 

@@ -28,7 +28,7 @@ from scipy import stats
 
 from elastic_jax import bands
 from experiments.parts import curves
-from experiments.parts.judging import NOT_REACHED, PAPER, Claim
+from experiments.parts.judging import NOT_REACHED, PAPER, Claim, around
 
 FILE = Path(__file__).parents[1] / "published" / "slow_and_stale_gradients.csv"
 
@@ -85,7 +85,9 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
     middle = float(distances.mean())
     holds = abs(middle) <= reach + error
     expected = f"0, within one run's band and a reading error of {error:.2g}"
-    return Claim.of_band(text, expected, (middle, middle - reach, middle + reach), holds=holds, source=PAPER)
+    return Claim.of_band(
+        text, expected, (middle, middle - reach, middle + reach), holds=holds, source=PAPER, limits=around(0)
+    )
 
 
 def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: Curve) -> Claim:

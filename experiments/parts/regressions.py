@@ -31,7 +31,7 @@ from elastic_jax import base, clocks, data, dry_run, figures
 from elastic_jax._reports.console import Console
 from elastic_jax.base import PyTree
 from experiments.parts import published
-from experiments.parts.judging import PAPER, Claim, Rule
+from experiments.parts.judging import PAPER, Claim, Rule, around
 from experiments.parts.published import Curve
 
 NO_POINTS = Curve(*np.zeros((4, 0)))
@@ -104,7 +104,12 @@ def positive(values: np.ndarray) -> np.ndarray:
 
 def within(share: float) -> Rule:
     """Require the estimate of a ratio to be within `share` of 1, however wide its band is."""
-    return Rule(f"1, within {100 * share:g} %", lambda band: np.abs(band.middle - 1) <= share, lambda x: np.abs(x - 1))
+    return Rule(
+        f"1, within {100 * share:g} %",
+        lambda band: np.abs(band.middle - 1) <= share,
+        lambda x: np.abs(x - 1),
+        around(1, share),
+    )
 
 
 def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
@@ -114,7 +119,7 @@ def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
         return Claim.exact(text, expected, np.nan, holds=False, source=PAPER)
     logs = published.claim(text, np.log(values / theirs)[:, None], Curve(*np.zeros((4, 1))))
     band = np.exp([logs.measured, logs.low, logs.high]).tolist()
-    return Claim.of_band(text, expected, band, holds=logs.holds, source=PAPER)
+    return Claim.of_band(text, expected, band, holds=logs.holds, source=PAPER, limits=around(1))
 
 
 def cells(theirs: float, values: np.ndarray, form: str) -> dict[str, str]:

@@ -53,7 +53,12 @@ class Variant:
         """Read the algorithm's declared arguments and the shapes of its state."""
         self.algorithm, self.params = algorithm, params
         # variants without these two arguments behave as if they had these values
-        self.declared = {"substitute": False, "quantize_first": True, **algorithm.arguments, **cases.declared(algorithm)}
+        self.declared = {
+            "substitute": False,
+            "quantize_first": True,
+            **algorithm.arguments,
+            **cases.declared(algorithm),
+        }
         self.state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
         names = getattr(self.state, "_fields", ())
         self.fields = frozenset(name for name in names if jax.tree.leaves(getattr(self.state, name)))

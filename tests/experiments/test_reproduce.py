@@ -280,3 +280,10 @@ def test_a_curve_that_lies_under_another_is_named():
         hidden.tell(figure)
         pyplot.close(figure)
     assert axis.get_title() == "loss\n“first” lies under “second”"
+
+
+def test_a_verdict_does_not_depend_on_the_words_of_its_rule():
+    values, rule = np.array([0.5, 1.0, 2.0]), judging.at_least(1, "high")
+    worded = [judging.claim("", values, rule._replace(text=text)) for text in (">= 1", "no smaller than one", "<= 9")]
+    without_rule = [Claim("", text, 1.1, 0.5, 2.0, True) for text in (">= 1", "at least 1")]
+    assert {each.verdict for each in (*worded, *without_rule)} == {judging.UNDECIDED}
