@@ -39,6 +39,8 @@ def marks(module: ModuleType) -> list[str]:
 def form(id: str, name: str) -> str:
     """Return the name of a form as it is shown: if it names a paper that was not read, it says so."""
     module = proofs_check.statements().get(id) if "paper" in name else None
+    if getattr(module, "HAS_OWN_CONSTANTS", False):  # records keep the name, which says "paper"
+        return name.replace("paper", "our constants")
     return name if module is None else name.replace("paper", _OF_THE_PAPER.get(marks(module)[0], "paper"))
 
 

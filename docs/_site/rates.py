@@ -30,6 +30,7 @@ the step size for T steps. Functions have d = 4 parameters.
 | sharp, proved | the constants of this project's proof |
 | published | the constants of the source, which was [read or is known at second hand](sources.md) |
 | paper as recalled | the shape of a paper's theorem as quoted from memory; the paper's own constants may differ |
+| our constants | the same shape, with the constants of this project's proof |
 | a-priori B, measured B | B is the variant's declared bound, or is measured in the run |
 | any α, prescribed α | for every small enough step size, or for the one that the theorem chooses for T steps |
 | all heard | every step uses the gradients of all n workers; none is lost |

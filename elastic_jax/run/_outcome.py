@@ -90,8 +90,8 @@ def standstills(algorithm: Algorithm, start: Params, result: Result) -> Iterator
     whose = "the model" if model is result.params else "the server's model"
     if narrow and (share := 1 - _share(_has_moved, [pairs[place] for place in narrow])) > MOSTLY:
         yield (
-            f"the run never changed {share:.0%} of the {pairs[narrow[0]][1].dtype} entries of {whose}: small steps "
-            "round away in this format; keep the parameters in float32"
+            f"the run never moved most of {whose}: {share:.0%} of its {pairs[narrow[0]][1].dtype} entries are "
+            "unchanged, as when small steps round away; keep the parameters in float32"
         )
     elif model is not result.params and not _share(_has_moved, pairs):
         yield f"the run never changed {whose}, so the final values are those of the start"

@@ -107,6 +107,7 @@ def test_no_form_is_called_the_papers_unless_it_was_read():
     [
         ("EC:E3", "paper √d τ M", "paper as recalled √d τ M"),
         ("SW:E1", "of the paper", "of the paper as recalled"),
+        ("EC:T2.2", "paper, any α", "our constants, any α"),
         ("SW:E1", "closed form", "closed form"),
         ("SG:P1", "paper", "paper"),
         ("my_theorem", "paper", "paper"),

@@ -139,7 +139,7 @@ def test_a_run_says_if_it_never_does_what_its_method_is_for(build, name, idle, w
 @pytest.mark.usefixtures("as_users_run")
 def test_server_steps_that_round_away_are_reported():
     build, start = partial(presets.fedadam, ORACLE, num_workers=4), jnp.ones(2, jnp.bfloat16)
-    with pytest.warns(UserWarning, match="100% of the bfloat16 entries of the server's model"):
+    with pytest.warns(UserWarning, match="the server's model: 100% of its bfloat16"):
         train(build(server_step_size=1e-3), 12, start, seeds=2)
     train(build(server_step_size=0.1), 12, start)
 

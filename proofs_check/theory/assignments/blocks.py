@@ -32,8 +32,8 @@ Why
     12.8/(1 - 0.131) < 15. "In turn" follows from AS:P1 and the triangle inequality.
 
 Source
-    The form of the theorem is that of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled),
-    after Koloskova, Doikov, Stich, Jaggi, 2023 (recalled), on data in any order; constants and proof are those above.
+    After Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), and Koloskova, Doikov, Stich,
+    Jaggi, 2023 (recalled), on data in any order; form, constants and proof are those above.
 """
 
 from __future__ import annotations

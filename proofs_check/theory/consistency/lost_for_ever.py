@@ -20,9 +20,9 @@ Why
     E‖Q_t‖² <= κ² M². Growth: y_t - x_t = -α t (g - Q), and x_t - v_t consists only of parts of Q.
 
 Source
-    Nadiradze et al., Elastic Consistency, arXiv 2001.05918 (recalled), whose first versions ask whether error feedback
-    helps asynchronous sparsified SGD; proved above. Compare EC:E9: error feedback removes the floor and raises the
-    constant.
+    Alistarh, Chatterjee, Kungurtsev, Elastic Consistency, version 1 of arXiv 2001.05918 (recalled), which asks whether
+    error feedback helps asynchronous sparsified SGD; proved above. Compare EC:E9: error feedback removes the floor and
+    raises the constant.
 """
 
 from __future__ import annotations

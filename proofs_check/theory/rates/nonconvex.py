@@ -1,50 +1,16 @@
-"""Both sides of the non-convex theorems, for single and for parallel steps, see `steps`."""
+"""Terms of the non-convex rates with measured distances, see `steps`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import jax.numpy as jnp
 
-from proofs_check.cases import Case
-from proofs_check.claims import Array, Claim, Run, norms_sq
-from proofs_check.record import Hypothesis
+from proofs_check.claims import Array, Run, norms_sq
 from proofs_check.theory.rates import steps
-
-
-def forms(chosen: Callable[[Case], Hypothesis]) -> list[Claim]:
-    """Return the forms of EC:T2.1 and EC:T2.2.
-
-    Args:
-        chosen: assumption that α is the prescribed one.
-    """
-    rough, named = ("half heard", steps.rough), steps.named
-    return [
-        steps.claim(named("sharp, a-priori B"), mean_slope_sq, sharp, "half heard", steps.sharp, "promised"),
-        steps.claim(named("paper, any α, a-priori B"), mean_slope_sq, paper, *rough, "promised"),
-        steps.claim(named("paper, prescribed α, a-priori B"), mean_slope_sq, paper, *rough, chosen, "promised"),
-        steps.claim(named("paper, prescribed α, measured B"), mean_slope_sq, paper_measured, *rough, chosen),
-    ]
 
 
 def mean_slope_sq(run: Run) -> Array:
     """Return (1/T) Σ_{t<T} ‖∇f(x_t)‖²."""
     return jnp.mean(norms_sq(run.slopes[:-1]))
-
-
-def sharp(run: Run) -> Array:
-    """Return the sharp bound with the promised B."""
-    return sharp_bound(run, run.constant**2)
-
-
-def paper(run: Run) -> Array:
-    """Return the bound with the constants of the paper's proof, f*, and the promised B."""
-    return paper_bound(run, run.constant**2, run.lowest)
-
-
-def paper_measured(run: Run) -> Array:
-    """Return the same bound with B² the mean of the B_t²."""
-    return paper_bound(run, measured_constant_sq(run), run.lowest)
 
 
 def measured_constant_sq(run: Run) -> Array:

@@ -9,16 +9,17 @@ Setting
 Statement (EC:T2.2, upper)
     sharp, α <= 1/L:
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= q [2 (f(x_0) - E f(x_T)) / (α T) + α² L² B² + α L σ²/n],
-    paper as recalled, any α <= 1/(8L):
+    our constants, any α <= 1/(8L):
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 8 (f(x_0) - f*) / (α T) + 4 α² L² B² + 4 α L σ²/n + 8 α³ L³ B²,
-    paper as recalled, α = √(n/T) and T >= 64 L² n, that is α <= 1/(8L):
+    our constants, α = √(n/T) and T >= 64 L² n, that is α <= 1/(8L):
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 8 (f(x_0) - f*) / √(T n) + 4 L² B² n/T + 4 L σ²/√(T n) + 8 L³ B² (n/T)^{3/2}.
     With B_t measured and any α they are EC:X7; for single steps they are EC:X2. Each is tested with all gradients
     heard, and with up to half of them missing.
 
 Why
-    EC:X2 summed over t < T: sharp without the gain at the views and with a_t >= α/2, which costs the factor q; paper
-    with f(x_T) >= f*; E‖x_t - v_t^i‖² <= α² B². The mean over t is at least the minimum over t, which the paper states.
+    EC:X2 summed over t < T: sharp without the gain at the views and with a_t >= α/2, which costs the factor q; the
+    others with f(x_T) >= f*; E‖x_t - v_t^i‖² <= α² B². The mean over t is at least the minimum over t, which the paper
+    states.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the non-convex theorem for parallel
@@ -30,15 +31,49 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Bug, Bugs
-from proofs_check.theory.rates import nonconvex
+from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.theory.rates import steps
 
 ID = "EC:T2.2"
 NAME = "non-convex rate, parallel steps"
-CLAIMS = nonconvex.forms(claims.prescribed("√(n/T)", lambda run: (run.num_workers / run.num_steps) ** 0.5))
+HAS_OWN_CONSTANTS = True
+
+SHARP = ("half heard", claims.below("1/L", lambda run: 1 / run.L))
+ANY = ("half heard", claims.below("1/(8L)", lambda run: 1 / (8 * run.L)))
+PRESCRIBED = (*ANY, claims.prescribed("√(n/T)", lambda run: (run.num_workers / run.num_steps) ** 0.5))
+"""Assumptions of the forms, in addition to `steps.MODEL`."""
+
+
+def left(run: Run) -> Array:
+    """Return (1/T) Σ_{t<T} ‖∇f(x_t)‖²."""
+    return norms_sq(run.slopes[:-1]).mean()
+
+
+def sharp(run: Run) -> Array:
+    """Return q [2 (f(x_0) - f(x_T)) / (α T) + α² L² B² + α L σ²/n]."""
+    a, L, T, n = run.step_size, run.L, run.num_steps, run.num_workers
+    gain = 2 * (run.values[0] - run.values[-1]) / (a * T)
+    return steps.penalty(run) * (gain + a**2 * L**2 * run.constant**2 + a * L * run.variance / n)
+
+
+def right(run: Run, *, is_measured: bool = False) -> Array:
+    """Return 8 (f(x_0) - f*) / (α T) + 4 α² L² B² + 4 α L σ²/n + 8 α³ L³ B²."""
+    a, L, T, n = run.step_size, run.L, run.num_steps, run.num_workers
+    B_sq = steps.distances_sq(run).mean() / a**2 if is_measured else run.constant**2
+    gap = run.values[0] - run.lowest
+    return 8 * gap / (a * T) + 4 * a**2 * L**2 * B_sq + 4 * a * L * run.variance / n + 8 * a**3 * L**3 * B_sq
+
+
+CLAIMS = [
+    steps.claim(steps.named("sharp, a-priori B"), left, sharp, *SHARP, "promised"),
+    steps.claim(steps.named("paper, any α, a-priori B"), left, right, *ANY, "promised"),
+    steps.claim(steps.named("paper, prescribed α, a-priori B"), left, right, *PRESCRIBED, "promised"),
+    steps.claim(steps.named("paper, prescribed α, measured B"), left, partial(right, is_measured=True), *PRESCRIBED),
+]
 
 
 def prescribed() -> Iterator[Case]:

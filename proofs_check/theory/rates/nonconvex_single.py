@@ -26,15 +26,48 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from proofs_check import cases, claims, hypotheses
 from proofs_check.cases import Case
-from proofs_check.claims import Bug, Bugs
-from proofs_check.theory.rates import nonconvex
+from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.theory.rates import steps
 
 ID = "EC:T2.1"
 NAME = "non-convex rate, single steps"
-CLAIMS = nonconvex.forms(claims.prescribed("1/√T", lambda run: run.num_steps**-0.5))
+
+SHARP = ("half heard", claims.below("1/L", lambda run: 1 / run.L))
+ANY = ("half heard", claims.below("1/(6L)", lambda run: 1 / (6 * run.L)))
+PRESCRIBED = (*ANY, claims.prescribed("1/√T", lambda run: run.num_steps**-0.5))
+"""Assumptions of the forms, in addition to `steps.MODEL`."""
+
+
+def left(run: Run) -> Array:
+    """Return (1/T) Σ_{t<T} ‖∇f(x_t)‖²."""
+    return norms_sq(run.slopes[:-1]).mean()
+
+
+def sharp(run: Run) -> Array:
+    """Return 2 (f(x_0) - f(x_T)) / (α T) + α² L² B² + α L σ²."""
+    a, L, T = run.step_size, run.L, run.num_steps
+    gain = 2 * (run.values[0] - run.values[-1]) / (a * T)
+    return gain + a**2 * L**2 * run.constant**2 + a * L * run.variance
+
+
+def right(run: Run, *, is_measured: bool = False) -> Array:
+    """Return 4 (f(x_0) - f*) / (α T) + 2 α² L² B² + 6 α L σ² + 6 α³ L³ B²."""
+    a, L, T = run.step_size, run.L, run.num_steps
+    B_sq = steps.distances_sq(run).mean() / a**2 if is_measured else run.constant**2
+    gap = run.values[0] - run.lowest
+    return 4 * gap / (a * T) + 2 * a**2 * L**2 * B_sq + 6 * a * L * run.variance + 6 * a**3 * L**3 * B_sq
+
+
+CLAIMS = [
+    steps.claim(steps.named("sharp, a-priori B"), left, sharp, *SHARP, "promised"),
+    steps.claim(steps.named("paper, any α, a-priori B"), left, right, *ANY, "promised"),
+    steps.claim(steps.named("paper, prescribed α, a-priori B"), left, right, *PRESCRIBED, "promised"),
+    steps.claim(steps.named("paper, prescribed α, measured B"), left, partial(right, is_measured=True), *PRESCRIBED),
+]
 
 
 def prescribed() -> Iterator[Case]:

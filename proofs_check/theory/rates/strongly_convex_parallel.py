@@ -10,7 +10,7 @@ Setting
 Statement (EC:T2.4, upper)
     sharp, |I_t| = n, α <= 1/(4L):
         D_T <= (1 - α c/2)^T D_0 + 2 α σ²/(n c) + 6 α² L B²/c,
-    paper as recalled, any α <= c/(8L²), |I_t| >= n/2:
+    our constants, any α <= c/(8L²), |I_t| >= n/2:
         D_T <= (1 - α c/2)^T D_0 + 4 α² L² B²/c² + 2 α σ²/(n c) + 4 α³ L² B²/c,
     final, |I_t| >= n/2, with l = log(T n): α = 2 l / (c T) and T / l >= 16 L²/c², that is α <= c/(8L²):
         D_T <= D_0/(T n) + 16 l² L² B²/(c⁴ T²) + 4 l σ²/(c² T n) + 32 l³ L² B²/(c⁴ T³),
@@ -33,15 +33,67 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+
+import jax.numpy as jnp
+import numpy as np
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Bug, Bugs
-from proofs_check.theory.rates import convex
+from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.theory.rates import convex, steps
 
 ID = "EC:T2.4"
 NAME = "strongly convex rate, parallel steps"
-CLAIMS = convex.forms("2 log(T n) / (c T)", "final")
+HAS_OWN_CONSTANTS = True
+
+SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
+ANY = ("half heard", "strongly convex", claims.below("c/(8L²)", lambda run: run.c / (8 * run.L**2)))
+CHOSEN = claims.prescribed(
+    "2 log(T n) / (c T)", lambda run: 2 * np.log(run.num_steps * run.num_workers) / (run.c * run.num_steps)
+)
+"""Assumptions of the forms, in addition to `steps.MODEL`."""
+
+
+def distance_sq(run: Run, t: int = -1) -> Array:
+    """Return D_t; by default the left side, D_T."""
+    return norms_sq(run.params[t] - run.optimum)
+
+
+def sharp(run: Run) -> Array:
+    """Return (1 - α c/2)^T D_0 + 2 α σ²/(n c) + 6 α² L B²/c."""
+    a, L, c, T, B, n = run.step_size, run.L, run.c, run.num_steps, run.constant, run.num_workers
+    return (1 - a * c / 2) ** T * distance_sq(run, 0) + 2 * a * run.variance / (n * c) + 6 * a**2 * L * B**2 / c
+
+
+def any_step_size(run: Run) -> Array:
+    """Return (1 - α c/2)^T D_0 + 4 α² L² B²/c² + 2 α σ²/(n c) + 4 α³ L² B²/c."""
+    a, L, c, T, B, n = run.step_size, run.L, run.c, run.num_steps, run.constant, run.num_workers
+    drift = 4 * a**2 * L**2 * B**2 / c**2 + 4 * a**3 * L**2 * B**2 / c
+    return (1 - a * c / 2) ** T * distance_sq(run, 0) + drift + 2 * a * run.variance / (n * c)
+
+
+def final(run: Run, *, is_measured: bool = False) -> Array:
+    """Return D_0/(T n) + 16 l² L² B²/(c⁴ T²) + 4 l σ²/(c² T n) + 32 l³ L² B²/(c⁴ T³)."""
+    L, c, T, n = run.L, run.c, run.num_steps, run.num_workers
+    log, B_sq = jnp.log(T * n * 1.0), convex.measured_constant_sq(run) if is_measured else run.constant**2
+    drift = (16 * log**2 / T**2 + 32 * log**3 / T**3) * L**2 * B_sq / c**4
+    return distance_sq(run, 0) / (T * n) + drift + 4 * log * run.variance / (c**2 * T * n)
+
+
+def of_gaps(run: Run) -> Array:
+    """Return q [2 D_0 / (α T) + 2 α σ²/n + 4 α² L B²]."""
+    a, L, T, B, n = run.step_size, run.L, run.num_steps, run.constant, run.num_workers
+    return steps.penalty(run) * (2 * distance_sq(run, 0) / (a * T) + 2 * a * run.variance / n + 4 * a**2 * L * B**2)
+
+
+CLAIMS = [
+    steps.claim("sharp, a-priori B", distance_sq, sharp, "all heard", "strongly convex", SMALL, "promised"),
+    steps.claim(steps.named("convex, a-priori B"), convex.mean_gap, of_gaps, "half heard", "convex", SMALL, "promised"),
+    steps.claim(steps.named("paper, any α, a-priori B"), distance_sq, any_step_size, *ANY, "promised"),
+    steps.claim(steps.named("final, a-priori B"), distance_sq, final, *ANY, CHOSEN, "promised"),
+    steps.claim(steps.named("final, measured B"), distance_sq, partial(final, is_measured=True), *ANY, CHOSEN),
+]
 
 
 def prescribed(*, overstated: float = 1.0) -> Iterator[Case]:

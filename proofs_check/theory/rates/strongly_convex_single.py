@@ -31,15 +31,63 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+
+import numpy as np
 
 from proofs_check import cases, claims, hypotheses
 from proofs_check.cases import Case
-from proofs_check.claims import Bug, Bugs
-from proofs_check.theory.rates import convex
+from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.theory.rates import convex, steps
 
 ID = "EC:T2.3"
 NAME = "strongly convex rate, single steps"
-CLAIMS = convex.forms("2 log T / (c T)", "paper, final")
+
+SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
+ANY = ("half heard", "strongly convex", claims.below("c/(3L²)", lambda run: run.c / (3 * run.L**2)))
+CHOSEN = claims.prescribed("2 log T / (c T)", lambda run: 2 * np.log(run.num_steps) / (run.c * run.num_steps))
+"""Assumptions of the forms, in addition to `steps.MODEL`."""
+
+
+def distance_sq(run: Run, t: int = -1) -> Array:
+    """Return D_t; by default the left side, D_T."""
+    return norms_sq(run.params[t] - run.optimum)
+
+
+def sharp(run: Run) -> Array:
+    """Return (1 - α c/2)^T D_0 + 2 α σ²/c + 6 α² L B²/c."""
+    a, L, c, T, B = run.step_size, run.L, run.c, run.num_steps, run.constant
+    return (1 - a * c / 2) ** T * distance_sq(run, 0) + 2 * a * run.variance / c + 6 * a**2 * L * B**2 / c
+
+
+def any_step_size(run: Run) -> Array:
+    """Return (1 - α c/2)^T D_0 + 4 α² L² B²/c² + 6 α σ²/c + 6 α³ L² B²/c."""
+    a, L, c, T, B = run.step_size, run.L, run.c, run.num_steps, run.constant
+    drift = 4 * a**2 * L**2 * B**2 / c**2 + 6 * a**3 * L**2 * B**2 / c
+    return (1 - a * c / 2) ** T * distance_sq(run, 0) + drift + 6 * a * run.variance / c
+
+
+def final(run: Run, *, is_measured: bool = False) -> Array:
+    """Return D_0/T + 16 l² L² B²/(c⁴ T²) + 12 l σ²/(c² T) + 48 l³ L² B²/(c⁴ T³)."""
+    L, c, T = run.L, run.c, run.num_steps
+    log, B_sq = np.log(T), convex.measured_constant_sq(run) if is_measured else run.constant**2
+    drift = (16 * log**2 / T**2 + 48 * log**3 / T**3) * L**2 * B_sq / c**4
+    return distance_sq(run, 0) / T + drift + 12 * log * run.variance / (c**2 * T)
+
+
+def of_gaps(run: Run) -> Array:
+    """Return 2 D_0 / (α T) + 2 α σ² + 4 α² L B²."""
+    a, L, T, B = run.step_size, run.L, run.num_steps, run.constant
+    return 2 * distance_sq(run, 0) / (a * T) + 2 * a * run.variance + 4 * a**2 * L * B**2
+
+
+CLAIMS = [
+    steps.claim("sharp, a-priori B", distance_sq, sharp, "all heard", "strongly convex", SMALL, "promised"),
+    steps.claim(steps.named("convex, a-priori B"), convex.mean_gap, of_gaps, "half heard", "convex", SMALL, "promised"),
+    steps.claim(steps.named("paper, any α, a-priori B"), distance_sq, any_step_size, *ANY, "promised"),
+    steps.claim(steps.named("paper, final, a-priori B"), distance_sq, final, *ANY, CHOSEN, "promised"),
+    steps.claim(steps.named("paper, final, measured B"), distance_sq, partial(final, is_measured=True), *ANY, CHOSEN),
+]
 
 
 def prescribed(*, overstated: float = 1.0) -> Iterator[Case]:
