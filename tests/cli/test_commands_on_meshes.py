@@ -185,11 +185,13 @@ def test_a_dry_run_of_ten_billion_parameters_allocates_none_of_them():
         "--problem-set width=4096 num_heads=32 num_layers=50 hidden_width=16384 num_subwords=32000 length=1024 "
         "batch_size=8 is_scanned=True is_rematerialized=True --dry-run --json result.json"
     )
-    process = subprocess.Popen([sys.executable, "-m", "elastic_jax.cli", *command.split()])
-    _, status, usage = os.wait4(process.pid, 0)
-    process.returncode = status
-    assert status == 0
-    assert usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024) < 2e9
+    # a process inherits the peak memory of its parent, so a small one starts the command
+    parent = (
+        "import resource, subprocess, sys; subprocess.run(sys.argv[1:], check=True); "
+        "print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)"
+    )
+    words = [sys.executable, "-c", parent, sys.executable, "-m", "elastic_jax.cli", *command.split()]
+    assert int(subprocess.check_output(words).split()[-1]) * (1 if sys.platform == "darwin" else 1024) < 2e9
     (program,) = json.loads(Path("result.json").read_text(encoding="utf-8"))["programs"]
     assert program["on_mesh"]["state_bytes"] == pytest.approx(5 * 4 * 10.2e9 / 8, rel=0.01)
     assert program["on_mesh"]["state_bytes"] < program["memory_bytes"] < 80e9

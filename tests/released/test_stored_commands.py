@@ -18,7 +18,7 @@ from trees import assert_close
 from elastic_jax.run._storage.checkpointing import Checkpoints
 
 END = 60
-WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engine"}
+WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engine", "details"}
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""

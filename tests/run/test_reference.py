@@ -238,7 +238,8 @@ def test_both_find_the_same_divergence(monkeypatch):
     start = partial(run.run, sgd, 1.0, np.zeros(2), num_steps=50, key=jax.random.key(0), on_divergence="stop")
     assert start().divergence == start(engine=False).divergence == (6, 0, None)
     monkeypatch.setattr(_loop.Loop, "_next_non_finite", lambda *_: None)  # a bug in the check of chunks
-    assert start().divergence != start(engine=False).divergence == (6, 0, None)
+    with pytest.warns(UserWarning, match="parameters are not finite"):
+        assert start().divergence != start(engine=False).divergence == (6, 0, None)
 
 
 def moved(total, moment):
