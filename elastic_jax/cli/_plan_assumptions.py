@@ -167,7 +167,7 @@ def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
         for row in methods.rows:
             if takes_period(row.algorithm) and row.period not in inputs.periods:
                 yield f"--period has no effect on {row.algorithm}, which does not have a curve with such a period"
-    names = [text.partition("=")[0] for text in flags.set]
+    names = [text.partition("=")[0].replace("-", "_") for text in flags.set]
     for name in dict.fromkeys(names):
         if name not in inputs.bound:
             yield f"--set {name}=... has no effect; {NOT_SET.get(name, '--period or --curves give the periods')}"

@@ -137,7 +137,8 @@ def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration
 def _bound(flags: Plan) -> dict[str, Any]:
     """Return the arguments of --set, without those that other flags decide."""
     decided = {*NOT_SET, *["period"] * bool(flags.curves or (flags.period and not flags.runs))}
-    return {name: value for name, value in by_name.assignments(flags.set, flag="--set").items() if name not in decided}
+    given = [by_name.assignments([text], flag="--set") for text in flags.set]  # a plan lists its own warnings
+    return {name: value for each in given for name, value in each.items() if name not in decided}
 
 
 def _count(flag: str, value: int | str | None, *, high: int) -> int | None:

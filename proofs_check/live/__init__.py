@@ -80,7 +80,8 @@ def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
     given: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
-    start: Any = carry.start_with_summary if carry.DISTANCES in labels else carry.start
+    n = max((check.num_workers for check in checks), default=1)
+    start: Any = partial(carry.start_with_summary, num_workers=n) if carry.DISTANCES in labels else carry.start
     running = Running(partial(start, **given), partial(carry.update, **given, every=every), plan and carry.read)
     asked = {"checks": sorted(measures), "every": every}
     made: Any = descriptions.remember(metrics.metric(running, every), "live.metric", asked)

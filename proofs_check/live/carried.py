@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
 from proofs_check.live import rounding, tables
 from proofs_check.live.ledger import Plan
@@ -30,6 +30,8 @@ class Check(NamedTuple):
     """Why it is skipped."""
     plan: Plan | None = None
     """The large tables of the variant, if it has any."""
+    num_workers: int = 1
+    """n."""
 
     @property
     def label(self) -> str:
@@ -84,10 +86,10 @@ MOST_WORKERS = 32
 """Largest number of entries of `DISTANCES`; the last one also stands for all further workers."""
 
 
-def start_with_summary(algorithm: Algorithm, *, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
+def start_with_summary(*, num_workers: int, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
     """Return `start` with `DISTANCES` and `RESOLUTIONS`."""
     return start(measures=measures, plan=plan) | {
-        DISTANCES: jnp.full(min(algorithm.num_workers, MOST_WORKERS), -1, jnp.float32),
+        DISTANCES: jnp.full(min(num_workers, MOST_WORKERS), -1, jnp.float32),
         RESOLUTIONS: {label: jnp.full((), jnp.inf, jnp.float32) for label in measures},
     }
 

@@ -95,8 +95,9 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
         _descent(problem),
         *(Check(id, "not checked during a run", reason=reason) for id, reason in NEVER.items()),
     ]
+    n = algorithm.num_workers
     return tuple(
-        check._replace(measure=partial(_measured, check.measure, variant.declared), plan=plan)
+        check._replace(measure=partial(_measured, check.measure, variant.declared), plan=plan, num_workers=n)
         if check.measure
         else check
         for check in checks

@@ -41,8 +41,6 @@ from elastic_jax.algorithms import (
     synchronous_sgd,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:the run never changed the server")  # only times matter: gradients are 0
-
 BITS = 32.0 * 30_846_720
 """Bits of one set of parameters in the examples."""
 ORACLE = oracles.from_loss(lambda params, batch: sum(jnp.sum((leaf - batch) ** 2) for leaf in jax.tree.leaves(params)))

@@ -157,7 +157,7 @@ def test_runs_are_compared(problem, tmp_path):
     runs = comparisons.read(folders)
     assert list(runs) == ["a/_run$", "b/_run$"]
     first, second = comparisons.compare(runs)
-    last = result.history["f"][1][:, -1].astype(float)
+    last = result.final["f"].astype(float)
     np.testing.assert_allclose(first.value.middle, last.mean())
     assert first.value.low < last.mean() < first.value.high
     assert first.settings["variant"] == "local_sgd"
