@@ -205,7 +205,7 @@ with warnings.catch_warnings(record=True) as caught:
     found = []
     for options in ({}, {"mesh": devices.make_mesh(2)}, {"engine": False}):
         batches = data.batches(inputs, num_workers=16, batch_size=2)
-        found.append(run.run(method, inputs[-1:], batches, num_steps=3, key=jax.random.key(0), **options).params)
+        found.append(run.run(method, inputs[-1:], batches, num_steps=4, key=jax.random.key(0), **options).params)
 print(json.dumps([np.ravel(found).tolist(), [str(each.message) for each in caught]]))
 """
 
