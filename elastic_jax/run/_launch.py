@@ -157,10 +157,8 @@ def launch(
             record_divergence(written, loop.divergence)
         if written is not None and result.final:
             record_final(written, result)
-    if result.divergence is None and options.on_divergence != "continue" and not _outcome.is_finite(result):
-        _warn([f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"])
-    elif result.divergence is None and not donated and not is_short:
-        _warn(_outcome.standstills(described or ruled, params, result))
+    may_diverge = options.on_divergence == "continue"
+    _warn(_outcome.doubts(described or ruled, None if donated or is_short else params, result, may_diverge=may_diverge))
     return result
 
 

@@ -74,7 +74,15 @@ def _integer(given: Mapping[str, Any], name: str, choose: Any = min) -> int:
     return int(choose(values)) if {type(each) for each in values} == {int} else 0
 
 
-def standstills(algorithm: Algorithm, start: Params, result: Result) -> Iterator[str]:
+def doubts(algorithm: Algorithm, start: Params | None, result: Result, *, may_diverge: bool) -> Iterator[str]:
+    """Yield what is wrong with the last parameters; without `start`, only that they are not finite."""
+    if result.divergence is None and not may_diverge and not _is_finite(result):
+        yield f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"
+    elif result.divergence is None and start is not None:
+        yield from _standstills(algorithm, start, result)
+
+
+def _standstills(algorithm: Algorithm, start: Params, result: Result) -> Iterator[str]:
     """Yield a warning if a server's model has not moved, or most of a model in half precision; frozen leaves aside."""
     model, optimizer = stored.model(result.state, result.params), base.hyper_parameters(algorithm).get("optimizer")
     axis = int(result.seed_strategy is not None)
@@ -97,7 +105,7 @@ def standstills(algorithm: Algorithm, start: Params, result: Result) -> Iterator
         yield f"the run never changed {whose}, so the final values are those of the start"
 
 
-def is_finite(result: Result) -> bool:
+def _is_finite(result: Result) -> bool:
     """Return whether x and the server's model are finite."""
     leaves = jax.tree.leaves((result.params, stored.model(result.state, result.params)))
     return not _share(_is_lost, [(leaf,) for leaf in leaves])

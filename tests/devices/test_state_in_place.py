@@ -23,7 +23,7 @@ import pytest
 from elastic_jax import algorithms, clocks, devices, metrics, oracles, run, stacked
 from elastic_jax._core import arrays, limits
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
-from elastic_jax.run import _first_lanes, _launch, _loop, _program
+from elastic_jax.run import _first_lanes, _launch, _loop, _outcome, _program
 from elastic_jax.run._storage import checkpointing
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -164,6 +164,7 @@ def test_a_large_state_starts_with_the_bits_of_a_small_one(name, monkeypatch):
     variant = algorithms.variant(name)
     parts = {"clock": clocks.gamma(2.0)} if "clock" in inspect.signature(variant.build).parameters else {}
     algorithm = variant.build(oracles.from_loss(loss), num_workers=NUM_WORKERS, **parts)
+    monkeypatch.setattr(_outcome, "doubts", lambda *_, **__: ())
     monkeypatch.setattr(_launch, "execute", lambda loop, *_: devices.gather(loop.cores()))
     params, found = [np.linspace(-1, 1, 9, dtype=np.float32).reshape(3, 3)], []
     for size in (arrays.SMALL_BYTES, 0):
@@ -176,6 +177,7 @@ def test_a_large_state_starts_with_the_bits_of_a_small_one(name, monkeypatch):
 def test_a_run_is_refused_by_the_share_of_a_device(name, share, monkeypatch):
     """Shares are of the state and the gradients, in sets of parameters."""
     monkeypatch.setattr(limits, "ALWAYS_FITS", 0)
+    monkeypatch.setattr(_outcome, "doubts", lambda *_, **__: ())
     monkeypatch.setattr(_launch, "execute", lambda *_: None)
     size = stacked.num_bytes(PARAMS)
     monkeypatch.setattr(limits, "of_device", lambda: limits.Memory((share + 0.1) * size, "of this test"))

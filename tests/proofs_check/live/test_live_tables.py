@@ -196,7 +196,7 @@ def test_no_false_alarm(name: str, how: str) -> None:
     result = run.run(
         algorithm, params, DATA, key=quick_key(4), num_steps=300, metrics=measured, mesh=mesh, progress=False
     )
-    made = {(each.verdict, each.num_steps) for each in verdicts_of(checks, result) if each.verdict != "skipped"}
+    made = {(each.verdict, each.num_steps) for each in verdicts_of(checks, result).values()}
     assert made == {("holds", 300), *[("undecided", 300)] * (how == "bfloat16")}  # which hides the updates
 
 
