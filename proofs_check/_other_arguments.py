@@ -16,10 +16,9 @@ import optax
 
 from elastic_jax import compensations, compressors, deadlines, links, members, mixings, schedules, topologies
 from elastic_jax.base import Algorithm
-from proofs_check import cases, settings
+from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
 from proofs_check.settings import Setting
-from proofs_check.worst_cases.bounds import kinds
 
 KIND = kinds.KINDS["gradients"]
 

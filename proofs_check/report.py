@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import pairwise
 from multiprocessing import get_context
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 from rich.table import Table
@@ -27,10 +27,8 @@ from elastic_jax._core import arguments
 from elastic_jax._io import texts
 from elastic_jax._reports import provenance
 from proofs_check import cases, listing, record, settings
+from proofs_check.function_families import Family, Member
 from proofs_check.record import Check
-
-if TYPE_CHECKING:
-    from proofs_check.own.functions import Family, Member
 
 _RATIOS = (
     '"4e-06 of rounding": both sides of an equality differ by this fraction of what rounding explains. '

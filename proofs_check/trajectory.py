@@ -39,6 +39,10 @@ UNUSED: dict[str, Any] = dict.fromkeys(("losses", "bits_sent", "elapsed", "num_f
 """Fields of `Info` that no statement reads. They are dropped, so that they are not computed."""
 
 
+class UnknownError(LookupError):
+    """A run does not have a value that a side reads."""
+
+
 class Trajectory(NamedTuple):
     """S runs of T steps with k active workers; parameters are laid out flat, [d]."""
 
@@ -431,3 +435,9 @@ def with_exact_moment(constants: Constants, trajectory: Trajectory) -> Constants
     if constants.grad_second_moment is not None or not trajectory.is_exact:
         return constants
     return constants._replace(grad_second_moment=exact_second_moment(trajectory))
+
+
+def flat(tree: PyTree, lead: int) -> Array:
+    """Join the leaves of a tree: [lead axes, ...] -> [lead axes, d]."""
+    leaves = jax.tree.leaves(tree)
+    return jnp.concatenate([leaf.reshape(*leaf.shape[:lead], -1) for leaf in leaves], axis=-1)

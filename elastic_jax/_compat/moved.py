@@ -108,6 +108,11 @@ PRIVATE = {
 _FORMER = {former: home.replace("*", former) for home, all_former in HOMES.items() for former in all_former.split()}
 MOVED = {former: PRIVATE.get(home, home) for former, home in _FORMER.items()} | PRIVATE
 BESIDE = {
+    "proofs_check.consistency.declared_bound": "proofs_check.theory.consistency.definition",
+    "proofs_check.theory.consistency.declared_bound": "proofs_check.theory.consistency.definition",
+    "proofs_check.page.refutations": "proofs_check.worst_cases.refutations",
+    "proofs_check.worst_cases.bounds.kinds": "proofs_check.kinds",
+    "proofs_check.tightness.kinds": "proofs_check.kinds",
     "proofs_check.own.saved": "proofs_check.worst_cases.saved",
     "proofs_check.tables": "proofs_check.page.tables",
     "proofs_check.tightness.ledger": "proofs_check.worst_cases.ledger",

@@ -92,9 +92,8 @@ def sources(own: Iterable[Own], found: Iterable[Outcome] = (), page: Path | None
     A random problem that violates a statement is saved next to the `page`, in a folder PAGE_counterexamples. The
     library's objectives have their names instead.
     """
-    from proofs_check.page import refutations
     from proofs_check.page.articles import Source
-    from proofs_check.worst_cases import saved
+    from proofs_check.worst_cases import refutations, saved
 
     by_id, shown = {outcome.id: outcome for outcome in found}, {}
     for each in own:

@@ -1,14 +1,7 @@
-"""Families of functions with known constants, on which statements are checked and attacked.
-
-A `Member` is one problem: f = (1/n) Σ_i f_i with a minimum of 0, gradients ∇f_i(x) ± b whose sign is tossed for each
-worker and step, and a starting point. A `Family` says how its functions are evaluated. Members are trees of arrays, so
-that a program is compiled once for a family, and a search can differentiate with respect to them.
-"""
+"""Ridge functions, the family on which users' statements are checked and attacked; see `function_families`."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,105 +10,18 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax.base import Oracle, PyTree
-from proofs_check.claims import UnknownError
+from proofs_check.function_families import GRADIENTS as GRADIENTS
+from proofs_check.function_families import Family as Family
+from proofs_check.function_families import Member as Member
+from proofs_check.function_families import inputs as inputs
+from proofs_check.function_families import mean as mean
+from proofs_check.function_families import noises as noises
+from proofs_check.function_families import of_workers as of_workers
+from proofs_check.function_families import oracle as oracle
+from proofs_check.function_families import stacked_rows as stacked_rows
 
 DIM = 4
 """d, the number of parameters, of a statement without DIMENSION."""
-
-
-class Member(NamedTuple):
-    """A problem of a family."""
-
-    function: PyTree
-    """The first argument of `Family.evaluate`."""
-    noise: Array
-    """float[d], gradient units: b, with ‖b‖² = σ². Or float[1 + d, d]: b and W^T of a noise that
-    depends on x, see `noises`."""
-    start: Array
-    """float[d], parameter units. x_0."""
-    optimum: Array
-    """float[d], parameter units. x*; NaN if it is unknown."""
-
-
-class Family(NamedTuple):
-    """A family of functions."""
-
-    name: str
-    """In the plural, such as "ridge functions"."""
-    evaluate: Callable[[PyTree, Array, Array], tuple[Array, Array]] | None
-    """`evaluate(function, worker, x) -> (f_i(x) - f*, ∇f_i(x))` for int[] and float[d]; worker -1 is the mean f. None
-    for `GRADIENTS`, which are not functions."""
-
-    @property
-    def noun(self) -> str:
-        """The name of one of them."""
-        return "function" if self.evaluate is not None else "gradients"
-
-
-def mean(family: Family, member: Member, points: Array) -> tuple[Array, Array]:
-    """Return f - f* and ∇f: [N, d] -> ([N], [N, d])."""
-    return of_workers(family, member, points, jnp.full(len(points), -1))
-
-
-def of_workers(family: Family, member: Member, points: Array, workers: Array) -> tuple[Array, Array]:
-    """Return f_i - f* and ∇f_i for the worker of each point: [N, d], int[N] -> ([N], [N, d])."""
-    if family.evaluate is None:
-        raise UnknownError("values")
-    return jax.vmap(partial(family.evaluate, member.function))(workers, points)
-
-
-@functools.cache
-def oracle(family: Family) -> Oracle:
-    """Return the stacked oracle of a family's problems, for `data` = (member, what `inputs` has for the step)."""
-    return partial(_noisy, family=family)
-
-
-def inputs(family: Family, member: Member, signs: Array) -> Array:
-    """Return what the oracle reads in each step: signs float[T, n], or the gradients themselves float[T, n, d]."""
-    return signs if family.evaluate is not None else member.function
-
-
-def noises(member: Member, points: Array) -> Array:
-    """Return the noise at each point, up to its sign: b, or ‖b‖ (b + W x)/‖b + W x‖; [N, d] -> [N, d]."""
-    if member.noise.ndim == 1:
-        return jnp.broadcast_to(member.noise, points.shape)
-    drawn = member.noise[0] + points @ member.noise[1:]
-    # the small number avoids 0/0, and makes the noise at most as large
-    variance, smallest = jnp.sum(member.noise[0] ** 2), 1e-300
-    return drawn * jnp.sqrt(variance / (jnp.sum(drawn**2, axis=1, keepdims=True) + smallest))
-
-
-def _noisy(
-    keys: Array, views: PyTree, data: tuple[Member, Array], workers: Array, *, family: Family
-) -> tuple[Array, PyTree]:
-    """Return f_i(v) - f* and ∇f_i(v) ± b(v). Parameters may be in layers."""
-    del keys  # all randomness is in the signs, so that a run can go through all of them
-    member, given = data
-    points, unflatten = stacked_rows(views)
-    if family.evaluate is None:
-        return jnp.zeros(len(points), points.dtype), unflatten(given[workers])
-    values, slopes = of_workers(family, member, points, workers)
-    return values, unflatten(slopes + given[workers][:, None] * noises(member, points))
-
-
-def stacked_rows(tree: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
-    """Return [N, d] for a tree with leaves [N, ...], and the function that turns such rows into a tree again."""
-    leaves, treedef = jax.tree.flatten(tree)
-    ends = np.cumsum([leaf[0].size for leaf in leaves])[:-1]
-
-    def unflatten(rows: Array) -> PyTree:
-        parts = jnp.split(rows, ends, axis=1)
-        return jax.tree.unflatten(treedef, [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)])
-
-    return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1), unflatten
-
-
-GRADIENTS = Family("given gradients", None)
-"""Any gradients of limited size, for statements that assume nothing else. `Member.function` is float[T, n, d]."""
-
-
-# Ridge functions.
 
 
 class Ridges(NamedTuple):

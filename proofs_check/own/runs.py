@@ -10,11 +10,12 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax.base import Algorithm, Constants, PyTree
+from elastic_jax.base import Algorithm, Constants
 from proofs_check import claims
 from proofs_check.own import calls
 from proofs_check.own.statements import Method, Statement
 from proofs_check.trajectory import Seen
+from proofs_check.trajectory import flat as flat
 
 Evaluate = Callable[[Array], tuple[Array, Array]]
 """`evaluate(points) -> (f - f*, ∇f)` at points: [N, d] -> ([N], [N, d])."""
@@ -135,12 +136,6 @@ def numbers(statement: Statement, method: Method, algorithm: Algorithm, params: 
         "num_workers": statement.num_workers,
         "constant": None if bound is None or size is None else float(bound) ** 0.5 / size,
     }
-
-
-def flat(tree: PyTree, lead: int) -> Array:
-    """Join the leaves of a tree: [lead axes, ...] -> [lead axes, d]."""
-    leaves = jax.tree.leaves(tree)
-    return jnp.concatenate([leaf.reshape(*leaf.shape[:lead], -1) for leaf in leaves], axis=-1)
 
 
 def _known(name: str, value: Any) -> Any:

@@ -32,6 +32,7 @@ from elastic_jax._core import arguments
 from elastic_jax._engine import jax_internals, jaxprs, xla
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
+from proofs_check.kinds import step_keys as step_keys
 
 ROUNDING = 1e-9
 """The largest relative error of the points that the weights predict."""
@@ -172,12 +173,6 @@ class _Points(NamedTuple):
     """float[l, T, k, d]."""
     workers: Array
     staleness: Array
-
-
-def step_keys(seed: Array, num_steps: int) -> Array:
-    """Return the keys of the schedule and of the samples for each step: key[T + 1, 2]."""
-    keys = jax.random.split(jax.random.key(seed))
-    return trajectory.step_keys(keys[0], keys[1:], num_steps=num_steps)[0]
 
 
 _keys = jax.jit(step_keys, static_argnames="num_steps")

@@ -21,6 +21,7 @@ from elastic_jax._core import arguments
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import files
 from proofs_check import claims
+from proofs_check.kinds import QUADRATICS
 from proofs_check.own import evaluation, functions, paths
 from proofs_check.own.evaluation import Sides
 from proofs_check.own.functions import Family, Member
@@ -55,7 +56,6 @@ class Instance(NamedTuple):
 
 def families() -> dict[str, tuple[Family, Any]]:
     """Return {name: (family, type of its functions, a named tuple, or None for an array)}."""
-    from proofs_check.worst_cases.bounds.kinds import QUADRATICS
     from proofs_check.worst_cases.similar import SIMILAR, Similar
 
     every = {**functions.FAMILIES, **interpolants.FAMILIES, SIMILAR: Similar, QUADRATICS: None}

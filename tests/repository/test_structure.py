@@ -32,6 +32,16 @@ PARTS = (
     "_methods _metrics barriers clocks compensations compressors crashes data deadlines delays devices drops links "
     "members mixings oracles periods problems reads schedules shares topologies"
 )
+PROOFS = (
+    "evidence record statistics",
+    "_other_arguments _stash cases claims function_families hardest hypotheses kinds missing_messages mixed planted "
+    "settings trajectory two_samples watched",
+    "theory",
+    "listing page report",
+    "own rewritten rounding traced worst_cases",
+    "live recorded",
+)
+"""The layers of `proofs_check`: the judge, runs, the theory, output, searches, and checks of real runs."""
 LEVELS = {
     "_compat.moved": -1,
     **dict.fromkeys(("_core", "_engine", "_io", "_reports", "keys"), 0),
@@ -41,8 +51,9 @@ LEVELS = {
     "algorithms": 3,
     "_core.by_name": 4,
     "laws": 5,
-    "proofs_check": 6,
-    **dict.fromkeys(("cli", "experiments", "benchmarks"), 7),
+    **{f"proofs_check.{name}": 6 + number for number, layer in enumerate(PROOFS) for name in layer.split()},
+    "proofs_check": 8,  # the registry of `theory`
+    **dict.fromkeys(("cli", "experiments", "benchmarks"), 12),
 }
 """Levels of the packages. Each may import from its own level and below."""
 MEASUREMENT = 4
@@ -72,6 +83,8 @@ def imported(path):
 def level(module):
     """Return the level of a module. The package itself, which holds the version, is below all others."""
     parts = module.split(".")
+    if parts[0] == "proofs_check":
+        return LEVELS[".".join(parts[:2])]
     name = parts[1] if parts[0] == "elastic_jax" and len(parts) > 1 else parts[0]
     return -1 if name == "elastic_jax" else LEVELS.get(".".join(parts[1:]), LEVELS.get(name, MEASUREMENT))
 
@@ -92,18 +105,17 @@ def test_imports_only_point_down():
     assert upward(PROJECT) == []
 
 
-def circles(files, allowed=()):
+def circles(files):
     """Return the groups of modules that import each other, also inside functions or by way of `__init__` files."""
     graph = networkx.DiGraph((name, target) for name, path in files.items() for target in imported(path))
-    graph.remove_edges_from(allowed)
     return [circle for circle in networkx.strongly_connected_components(graph) if len(circle) > 1]
 
 
 @pytest.mark.ci
 def test_no_modules_import_each_other():
-    """Commands do, so that `--help` need not import JAX; and `claims.tried(with_hardest=True)` runs statements."""
+    """Commands do, so that `--help` need not import JAX."""
     files = {name: path for name, path in PROJECT.items() if not name.startswith("elastic_jax.cli")}
-    assert circles(files, [("proofs_check.claims", "proofs_check.worst_cases.bounds")]) == []
+    assert circles(files) == []
 
 
 def test_a_circle_through_a_package_is_noticed(tmp_path):
@@ -135,6 +147,11 @@ def test_an_import_from_a_higher_level_is_noticed(tmp_path):
     assert upward({"elastic_jax.compressors": wrong}) == [
         "elastic_jax.compressors imports elastic_jax.algorithms.local.local_sgd"
     ]
+
+
+def test_an_import_of_a_search_into_the_theory_is_noticed(tmp_path):
+    (wrong := tmp_path / "wrong.py").write_text("from proofs_check.worst_cases import bounds\n")
+    assert upward({"proofs_check.theory.rates": wrong})
 
 
 def test_algorithms_do_not_import_each_other():

@@ -30,8 +30,8 @@ import jax
 from jax.sharding import Mesh
 
 from elastic_jax import processes
+from elastic_jax._compat import old_records
 from elastic_jax._compat.format_1 import stripped
-from elastic_jax._compat.old_records import of_earlier_versions
 from elastic_jax._core import checksums, descriptions
 from elastic_jax._engine import packing
 from elastic_jax._io import files
@@ -192,7 +192,11 @@ def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Rec
     """Return the differences between a stored configuration and `run`, which is the record of `records`."""
     old, new, number = stored["run"], plain(run), stored.get("format", 1)
     if isinstance(records, Records):
-        old, new = map(identifying, (old, new)) if "asked" in old else of_earlier_versions(old, new, number, records)
+        old, new = (
+            map(identifying, (old, new))
+            if "asked" in old
+            else old_records.of_earlier_versions(old, new, number, records)
+        )
     old, new = (stripped(without(each, MAY_CHANGE), {"mesh"}) for each in (old, new))
     if not list(differences(old, new)):
         return []

@@ -17,10 +17,10 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Problem, PyTree
 from elastic_jax.compressors import Compressor
-from elastic_jax.compressors.compressor import scoped
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, settings, trajectory
 from proofs_check.cases import Case
+from proofs_check.hardest import shrinking as shrinking
 from proofs_check.record import Hypothesis
 from proofs_check.settings import Setting
 
@@ -53,19 +53,6 @@ def stacked_messages() -> np.ndarray:
     """Return all `messages`, each divided by its largest entry so that all have the same weight: float64[N, 8]."""
     rows = np.stack(list(messages().values()))
     return rows / np.abs(rows).max(axis=1, keepdims=True)
-
-
-def shrinking(lost: float) -> Compressor:
-    """Return C(w) = (1 - √γ) w, with γ = `lost` in (0, 1), which loses as much of every message as γ allows."""
-    return scoped(
-        "leaf",
-        compress=lambda _, vector: (1 - lost**0.5) * vector,
-        bits=lambda size, width: size * width,
-        contraction=lambda _: 1 - lost,
-        variance=lambda _: None,
-        is_pathwise=True,
-        is_shrinking=True,
-    )
 
 
 def has_pathwise(case: Case) -> Hypothesis:

@@ -1,7 +1,7 @@
 """Elastic consistency: bounds on the distance between views and global parameters, E‖x_t - v_t^i‖² <= α² B²."""
 
 from proofs_check.theory.consistency import crashes as crashes
-from proofs_check.theory.consistency import declared_bound as declared_bound
+from proofs_check.theory.consistency import definition as definition
 from proofs_check.theory.consistency import error_feedback as error_feedback
 from proofs_check.theory.consistency import gradient_differences as gradient_differences
 from proofs_check.theory.consistency import late_and_lost_messages as late_and_lost_messages
@@ -17,3 +17,5 @@ from proofs_check.theory.consistency import unseen_writes as unseen_writes
 from proofs_check.theory.consistency import unsent_and_undelivered as unsent_and_undelivered
 from proofs_check.theory.consistency import unsent_and_unseen as unsent_and_unseen
 from proofs_check.theory.consistency import variance_bounded_scheduler as variance_bounded_scheduler
+
+declared_bound = definition  # its released name

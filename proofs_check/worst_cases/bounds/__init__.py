@@ -8,10 +8,10 @@ shows. The library's own are saved in `FOUND`; `hardest` runs them as further ca
 Settings whose bound is an average over random schedules are excluded, because a single schedule can exceed it.
 """
 
+from proofs_check import kinds as kinds
 from proofs_check.worst_cases import ledger as ledger
 from proofs_check.worst_cases.bounds import exact as exact
 from proofs_check.worst_cases.bounds import instances as instances
-from proofs_check.worst_cases.bounds import kinds as kinds
 from proofs_check.worst_cases.bounds import search as search
 from proofs_check.worst_cases.bounds.instances import FOUND as FOUND
 from proofs_check.worst_cases.bounds.instances import hardest as hardest

@@ -14,10 +14,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax.base import Algorithm
-from proofs_check import traced
+from proofs_check import kinds, traced
 from proofs_check.own import evaluation
 from proofs_check.worst_cases import ledger
-from proofs_check.worst_cases.bounds import instances, kinds
+from proofs_check.worst_cases.bounds import instances
 from proofs_check.worst_cases.bounds.instances import Instance
 from proofs_check.worst_cases.ledger import Ledger
 

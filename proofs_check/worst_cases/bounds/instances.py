@@ -3,42 +3,31 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from elastic_jax import delays, reads
-from elastic_jax._core import arguments
-from elastic_jax.base import Algorithm, Oracle
-from proofs_check import cases, settings
+from elastic_jax.base import Algorithm
+from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
+from proofs_check.hardest import FOUND as FOUND
+from proofs_check.hardest import PARTS as PARTS
+from proofs_check.hardest import as_case, stored
+from proofs_check.hardest import build as build
+from proofs_check.hardest import setting_of as setting_of
+from proofs_check.hardest import tried as tried
+from proofs_check.kinds import KINDS, Kind
 from proofs_check.own.statements import Method, Statement
 from proofs_check.settings import Setting
-from proofs_check.theory.compression import specimens
 from proofs_check.worst_cases import ledger, saved
-from proofs_check.worst_cases.bounds import kinds
-from proofs_check.worst_cases.bounds.kinds import KINDS, Kind
 
-FOUND = Path(__file__).with_name("found")
-"""Folder with the instances of this package."""
+hardest = stored
 
 STEP_SIZE = cases.STEP_SIZE
 """α for bounds that hold for any step size."""
-
-_SHRUNK = {"compressor": specimens.shrinking(0.75), "error_feedback": True}
-
-PARTS: Mapping[str, Mapping[str, Any]] = {
-    **settings.PARTS,
-    "a delay of one, stand-ins": {"delays": delays.constant(1), "substitute": True},
-    "shrunk messages with memory": _SHRUNK,
-    "delays, shrunk messages with memory": {"delays": delays.constant(1), "fifo": True, **_SHRUNK},
-    "oldest reads, shrunk messages with memory": {"reads": reads.oldest(3), **_SHRUNK},
-}
-"""`settings.PARTS` and two kinds of worst cases: compressors that lose all they may of every message, and a delay of
-one step with stand-ins, so that only the noise of one step is missing."""
 
 
 class Instance(NamedTuple):
@@ -128,51 +117,12 @@ def _ratios(instance: Instance) -> np.ndarray:
     return np.asarray(np.mean(sides.left, axis=0) / np.mean(sides.right, axis=0))
 
 
-def tried() -> list[Setting]:
-    """Return all settings: each registered variant with its defaults, and with each of `PARTS` that it accepts."""
-    return settings.every(PARTS)
-
-
-def setting_of(name: str) -> Setting:
-    """Return the one of `tried()` with this name. Raises `ValueError` if there is none."""
-    by_name = {each.name: each for each in tried()}
-    return by_name[arguments.one_of("setting", name, list(by_name))]
-
-
-def build(kind: str, setting: str, step_size: float, oracle: Oracle | None = None) -> Algorithm:
-    """Build the algorithm of a setting for instances of this kind, or with another oracle."""
-    spec = KINDS[arguments.one_of("kind", kind, KINDS)]
-    return settings.build(setting_of(setting), oracle or spec.oracle, spec.num_workers, step_size)
-
-
 def bound(kind: Kind, algorithm: Algorithm) -> float:
     """Return α² B² for the constants of this kind, or infinity if the variant does not declare a bound."""
     declared = algorithm.consistency_bound(kind.constants, kinds.start(algorithm))
     return float("inf") if declared is None else float(declared)
 
 
-def hardest(applies_to: Callable[[Algorithm], bool]) -> Iterator[Case]:
-    """Run the saved instances of all settings to which a statement applies.
-
-    Args:
-        applies_to: returns whether the statement applies to an algorithm. It receives the algorithm of the setting,
-            built for `two_samples`.
-    """
-    by_name = {each.name: each for each in tried()}
-    of_variants = (path for path in sorted(FOUND.glob("*.npz")) if load(path).setting in by_name)
-    applicable = (path for path in of_variants if applies_to(cases.built(by_name[load(path).setting])))
-    for path in cases.subset(applicable, number=1):
-        yield _rerun_file(path)
-
-
 def rerun(instance: Instance) -> Case:
     """Run an instance again, as a case for statements."""
-    kind, algorithm = KINDS[instance.kind], build(instance.kind, instance.setting, instance.step_size)
-    run = kinds.lay_out(kind, algorithm, instance.variables, instance.seed)
-    text = f"{instance.setting} on the hardest {instance.kind} that was found"
-    return Case(text, algorithm, run, kind.stated, instance.step_size)
-
-
-@functools.cache
-def _rerun_file(path: Path) -> Case:
-    return rerun(load(path))
+    return as_case(instance.kind, instance.setting, instance.step_size, instance.variables, instance.seed)

@@ -20,13 +20,13 @@ from jax import Array, lax
 from elastic_jax._core import arguments
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
-from proofs_check import cases, evidence
+from proofs_check import cases, evidence, kinds
+from proofs_check.kinds import KINDS, Kind, Variables
 from proofs_check.own import evaluation
 from proofs_check.settings import made
 from proofs_check.worst_cases import ledger
-from proofs_check.worst_cases.bounds import exact, instances, kinds
+from proofs_check.worst_cases.bounds import exact, instances
 from proofs_check.worst_cases.bounds.instances import Instance
-from proofs_check.worst_cases.bounds.kinds import KINDS, Kind, Variables
 from proofs_check.worst_cases.climbing import FAST, climb
 
 TIGHT, ROUNDING = evidence.TIGHT, ledger.ROUNDING

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from proofs_check import cases, evidence
+from proofs_check import cases, evidence, kinds
 from proofs_check.own import evaluation
 from proofs_check.record import Hypothesis
 from proofs_check.worst_cases import judging, saved
-from proofs_check.worst_cases.bounds import exact, instances, kinds
+from proofs_check.worst_cases.bounds import exact, instances
 from proofs_check.worst_cases.bounds.instances import Instance
 
 

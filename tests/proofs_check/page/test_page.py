@@ -18,12 +18,12 @@ from elastic_jax import algorithms
 from elastic_jax.cli import _stalls
 from proofs_check import page, record, report
 from proofs_check.own import functions
-from proofs_check.page import articles, plots, refutations
+from proofs_check.page import articles, plots
 from proofs_check.page.tables import TABLES
 from proofs_check.page.words import anchor, file_of, typeset
 from proofs_check.record import Check
 from proofs_check.report import Outcome
-from proofs_check.worst_cases import Found, attack, pictures, saved, shown
+from proofs_check.worst_cases import Found, attack, pictures, refutations, saved, shown
 
 STATEMENTS = proofs_check.statements()
 VOID = {"meta", "br", "input"}

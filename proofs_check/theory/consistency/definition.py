@@ -1,6 +1,9 @@
-"""EC:X1. Every variant keeps the bound that it declares.
+"""EC:X1. The definition of elastic consistency: every variant keeps the bound that it declares.
 
 Setting
+    x_t is the global parameters, v_t^i the view at which worker i computes its gradient, and α the step size. A method
+    is elastically consistent with the constant B if the inequality below holds.
+
     Any variant with plain SGD, identical workers, and a schedule that does not depend on the samples. α² B² is what the
     variant declares as its `consistency_bound`. M² is the global bound of the objective. If there is none and
     expectations are exact, it is the exact second moment of the run.
@@ -23,11 +26,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from proofs_check import _other_arguments, cases, claims, record
+from proofs_check import _other_arguments, cases, claims, kinds, record
 from proofs_check.claims import Array, Claim, Run
 from proofs_check.record import Check
 from proofs_check.settings import Setting
-from proofs_check.worst_cases.bounds import kinds
 
 ID = "EC:X1"
 NAME = "declared bound"

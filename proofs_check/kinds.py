@@ -19,13 +19,10 @@ from jax import Array
 
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, Oracle, PyTree
-from proofs_check import cases, claims, trajectory, two_samples
+from proofs_check import cases, function_families, trajectory, two_samples
 from proofs_check.cases import num_layers as num_layers
-from proofs_check.own import functions
-from proofs_check.own.functions import GRADIENTS, Family, Member
-from proofs_check.own.runs import flat
-from proofs_check.trajectory import Seen, Trajectory
-from proofs_check.worst_cases.ledger import step_keys as step_keys
+from proofs_check.function_families import GRADIENTS, Family, Member
+from proofs_check.trajectory import Seen, Trajectory, flat
 
 NUM_COORDINATES = two_samples.NUM_COORDINATES
 NUM_WORKERS = 4
@@ -60,7 +57,7 @@ class Kind(NamedTuple):
     @property
     def oracle(self) -> Oracle:
         """The oracle with which algorithms are built."""
-        return functions.oracle(self.family)
+        return function_families.oracle(self.family)
 
     def member(self, variables: Variables) -> Member:
         """Return the problem with these variables, and x_0 = 0."""
@@ -84,6 +81,12 @@ class Kind(NamedTuple):
         return jax.vmap(run)(inputs)
 
 
+def step_keys(seed: Array, num_steps: int) -> Array:
+    """Return the keys of the schedule and of the samples for each step: key[T + 1, 2]."""
+    keys = jax.random.split(jax.random.key(seed))
+    return trajectory.step_keys(keys[0], keys[1:], num_steps=num_steps)[0]
+
+
 def distances_sq(kind: Kind, algorithm: Algorithm, variables: Variables, seed: Array) -> Array:
     """Return E‖x_t - v_t^i‖² for one schedule, the mean over all its runs: [T, k]."""
     return mean_distances_sq(kind.roll(algorithm, variables, seed))
@@ -91,7 +94,8 @@ def distances_sq(kind: Kind, algorithm: Algorithm, variables: Variables, seed: A
 
 def mean_distances_sq(seen: Seen) -> Array:
     """Return the mean of ‖x_t - v_t^i‖² over runs that `roll` returned: [T, k]."""
-    return jnp.mean(claims.norms_sq(flat(seen.info.views, 3) - flat(seen.params, 2)[:, :-1, None]), axis=0)
+    gaps = flat(seen.info.views, 3) - flat(seen.params, 2)[:, :-1, None]
+    return jnp.mean(jnp.sum(gaps * gaps, axis=-1), axis=0)
 
 
 def start(algorithm: Algorithm) -> PyTree:
