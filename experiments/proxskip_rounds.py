@@ -1,6 +1,6 @@
 """How many rounds does ProxSkip need if the examples are sorted by label?
 
-Figure 1c of Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (second hand), the curve Scaffnew.
+Figure 1c of Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (read), the curve Scaffnew.
 Logistic regression on w8a with the l2 term λ/2 ‖x‖², where λ = L/10⁴ and L = λ_max(AᵀA)/(4N) for N examples. The
 examples are sorted by label, and 20 workers have consecutive parts. They take full-gradient steps of size 1/L from 0,
 and average after each with probability 1/100.

@@ -37,9 +37,12 @@ def marks(module: ModuleType) -> list[str]:
 
 
 def form(id: str, name: str) -> str:
-    """Return the name of a form as it is shown: if it names a paper that was not read, it says so."""
+    """Return the name of a form as it is shown: if it names a paper that was not read, it says so.
+
+    Forms whose names have the word `OWN_CONSTANTS` of their statement say "paper" only in records, whose values stay.
+    """
     module = proofs_check.statements().get(id) if "paper" in name else None
-    if getattr(module, "HAS_OWN_CONSTANTS", False):  # records keep the name, which says "paper"
+    if (word := getattr(module, "OWN_CONSTANTS", "")) and word in name:
         return name.replace("paper", "our constants")
     return name if module is None else name.replace("paper", _OF_THE_PAPER.get(marks(module)[0], "paper"))
 

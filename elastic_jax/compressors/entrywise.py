@@ -42,7 +42,7 @@ def qsgd(num_levels: int, *, scope: str = "leaf") -> Compressor:
     Both are below the min(d/s², √d/s) of the source. It is a contraction, with δ = 1 - ω, only if ω < 1.
     Bits: a code of fixed width with one number, and for each entry a sign and one of s + 1 levels, which is 1 + ⌈log₂(s
     + 1)⌉ bits. The source's variable-width code is shorter on average but does not have a fixed length.
-    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132 (recalled), §3.1, Lemma 3.1.
+    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132 (read), §3.1, Lemma 3.1.
 
     Args:
         num_levels: s, in [1, 2^23].

@@ -93,7 +93,7 @@ def sgp(oracle: Oracle, **more: Any) -> Algorithm:
 def qsgd(oracle: Oracle, *, num_levels: int = 16, scope: str = "leaf", **more: Any) -> Algorithm:
     """QSGD: data-parallel SGD whose gradients are rounded randomly, without bias, to a few levels.
 
-    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132 (recalled).
+    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132 (read).
 
     Keyword Args:
         num_levels: s >= 1, see `compressors.qsgd`.

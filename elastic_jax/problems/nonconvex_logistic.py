@@ -7,7 +7,7 @@ non-convex term is in [-reg/2, 2 reg]. Certified constants, where worker i has m
     L = max_i λ_max(A_iᵀA_i) / (4 m_i) + 2 reg,    σ² <= max_i mean_j ‖a_ij‖² / b,    ζ² <= mean_i mean_j ‖a_ij‖²,
     M² <= max_i ((mean_j ‖a_ij‖²)^½ + reg (3√3/8) √d)²,    f >= 0.
 
-Source: the objective of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled) (as in its
+Source: the objective of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read) (as in its
 public code, with reg = 0.1).
 """
 

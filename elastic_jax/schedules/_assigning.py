@@ -15,8 +15,8 @@ c jobs are in progress at any time; the first ones are all at x_0. `shuffled` wi
 `shuffled once` with c = 1 is shuffle-once, in which one worker follows the other without staleness. b = c = n is
 mini-batch SGD.
 
-Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled); Koloskova, Stich, Jaggi,
-NeurIPS 2022, arXiv 2206.08307 (recalled), for random assignment.
+Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read); Koloskova, Stich, Jaggi,
+NeurIPS 2022, arXiv 2206.08307 (read), for random assignment.
 Departures: the jobs at the start are assigned by the same rule; for `pure`, to workers 0, ..., c - 1.
 """
 

@@ -14,7 +14,7 @@ from rich.console import Console
 import experiments
 from elastic_jax._io import texts
 from elastic_jax._reports import provenance
-from experiments.parts import catalogue, settings
+from experiments.parts import catalogue, papers, settings
 from experiments.parts.judging import FAILS, HOLDS, NOT_REACHED, OURS, UNDECIDED
 from experiments.parts.judging import Claim as Claim
 
@@ -88,6 +88,9 @@ class Answer:
         console.print(f"\nTable, {data}, figure and answer are in {texts.visible(run_dir)} ({self.seconds:.0f} s)")
         if self.changes:
             console.print(f"{as_changed(self.changes, self.size)} The result does not count for or against a paper.")
+        for paper in papers.of_experiment(script_of(self.question)[0]):
+            if paper.caveat:
+                console.print(paper.caveat, highlight=False)
         console.print(f"\n{self.question}", style="bold", highlight=False)
         console.print(self.words, highlight=False)
 

@@ -33,6 +33,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
             table.add_row(
                 shown, "\n".join(rows) or entry["question"], str(entry["minutes"]), *catalogue.cost_of_paper(entry)
             )
+        table.caption = next((each.caveat for each in papers.PAPERS if each.title == title), "")
         page().print(table)
     first = next(iter(groups[0][2]))
     page().print(
@@ -60,6 +61,8 @@ def show_fields(name: str) -> None:
     page().print(f"\n{name}: {script.QUESTION}", style="bold", highlight=False)
     for paper in papers.of_experiment(name):
         page().print(f"{paper.title} ({paper.link}): {'; '.join(paper.experiments[name])}", highlight=False)
+        if paper.caveat:
+            page().print(paper.caveat, highlight=False)
     table = Table(caption="Change any of them with --set NAME=VALUE ...; the part of a name after its dot is enough.")
     table.add_column("field", no_wrap=True)
     for heading in (*script.SIZES, "meaning"):

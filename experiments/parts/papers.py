@@ -43,6 +43,12 @@ class Paper(NamedTuple):
     """The experiment with its main result; default that of the first row."""
 
     @property
+    def caveat(self) -> str:
+        """Return a sentence that says that the paper was not read; "" if it was."""
+        known = {"recalled": "recalled from memory", "second hand": "known at second hand"}.get(self.mark)
+        return f"The text of {self.title} was not read: what is attributed to it is {known}." if known else ""
+
+    @property
     def experiments(self) -> dict[str, list[str]]:
         """Return {experiment: the figures and statements that it reproduces}, the main one first."""
         names = filter(None, (self.main, *(row.experiment for row in self.rows)))
@@ -141,7 +147,7 @@ PAPERS = (
                 TO_THE_END,
             ),
             Row(
-                "The elastic scheduler saves time at the same accuracy",
+                "Whether the elastic scheduler saves time at the same accuracy",
                 "elastic_scheduler",
                 "time of an iteration at|minus that of the control",
                 f"{TO_THE_END}; simulated seconds",
@@ -263,9 +269,23 @@ PAPERS = (
         ),
     ),
     Paper(
+        "AsGrad",
+        "https://arxiv.org/abs/2310.20452",
+        "read",
+        (
+            Row(
+                "Figure 1: shuffled assignment ends below random, and random below pure",
+                "who_computes_next",
+                "^b = 1, in steps: .*(random|shuffled),",
+                "other data sets, compute times and start",
+                "the data sets differ",
+            ),
+        ),
+    ),
+    Paper(
         "ProxSkip",
         "https://arxiv.org/abs/2202.09357",
-        "second hand",
+        "read",
         (
             Row(
                 "Figure 1c: Scaffnew on w8a, by rounds",
@@ -366,7 +386,7 @@ def page(answers: Answers) -> str:
         "A figure agrees in sign if each of its claims holds here by its 95 % band. It agrees in size if its published "
         "values are in our band or within the spread of single runs, up to the error of reading them off the figure.",
         "A claim is *undecided* if it holds only because its band is wide "
-        "([the rule](../experiments/README.md#verdicts)). `elastic-jax reproduce TITLE` lists a paper's experiments.",
+        "([the rule](verdicts.md#experiments)). `elastic-jax reproduce TITLE` lists a paper's experiments.",
         "The theorems and lemmas of these papers are among the [statements of the theory](statements.md). The mark "
         "after each title says [how the paper is known](sources.md).",
     ]

@@ -6,7 +6,7 @@ Files in `experiments/published`; the column `figure` is the data set:
                             arXiv 1909.04715 (read), figures 1 and 2.  x: rounds;  y: f - f*
     fedbuff                 Ortega, Jafarkhani, github.com/TomasOrtega/FLSim (read), commit 802380d, the figure
                             logistic_regression.  x: updates;  y: f - f*, geometric mean over x ± `half_window`
-    proxskip                Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (second hand),
+    proxskip                Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, arXiv 2202.09357 (read),
                             figure 1c.  x: rounds;  y: f - f*
     ef21                    Richtárik, Sokolov, Fatkhullin, EF21, arXiv 2106.05203 (second hand), the authors' poster.
                             x: bits of a worker;  y: ‖∇f‖², geometric mean over x ± `half_window`

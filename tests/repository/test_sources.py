@@ -5,9 +5,13 @@ from pathlib import Path
 
 import pytest
 
+import experiments
 import proofs_check
 from elastic_jax._core import usual_names
+from elastic_jax._reports.console import page
 from experiments.parts import papers
+from experiments.parts.answer import Answer
+from experiments.parts.listing import show, show_fields
 from proofs_check import listing
 from proofs_check.page import articles, tables
 
@@ -87,6 +91,15 @@ def test_the_papers_of_experiments_have_their_marks():
         assert paper.mark == KNOWN.get(end, "recalled"), paper.title
 
 
+@pytest.mark.parametrize(("name", "is_read"), [("how_b_scales", False), ("who_computes_next", True)])
+def test_the_terminal_says_if_a_paper_was_not_read(name, is_read, capsys, tmp_path):
+    answer = Answer(experiments.experiment(name).QUESTION, "smoke", (), 0.0)
+    answer.tell(page(), tmp_path)
+    show(papers.of_experiment(name))
+    show_fields(name)
+    assert " ".join(capsys.readouterr().out.split()).count("was not read") == (0 if is_read else 3)
+
+
 def test_every_statement_says_whose_it_is():
     assert [id for id, module in proofs_check.statements().items() if not listing.marks(module)] == []
 
@@ -108,6 +121,8 @@ def test_no_form_is_called_the_papers_unless_it_was_read():
         ("EC:E3", "paper √d τ M", "paper as recalled √d τ M"),
         ("SW:E1", "of the paper", "of the paper as recalled"),
         ("EC:T2.2", "paper, any α", "our constants, any α"),
+        ("EC:X2", "paper, parallel", "our constants, parallel"),
+        ("EC:X2", "paper, single", "paper as recalled, single"),
         ("SW:E1", "closed form", "closed form"),
         ("SG:P1", "paper", "paper"),
         ("my_theorem", "paper", "paper"),

@@ -15,8 +15,9 @@ Limit: with one worker this is SGD.
 
 Source: Mishchenko, Bach, Even, Woodworth, Asynchronous SGD Beats Minibatch SGD Under Arbitrary Delays, NeurIPS 2022,
 arXiv 2206.07638 (second hand), whose code has the proportional rule with M = n; Koloskova, Stich, Jaggi, NeurIPS 2022,
-arXiv 2206.08307 (recalled), where M is the number of concurrent jobs, which is also the mean delay. Beyond M, their
-rule allows any step size up to 1/(4 L τ_k); "drop" is the smallest, 0.
+arXiv 2206.08307 (read), where M is the number of concurrent jobs, which is also the mean delay. Beyond M, their
+rule allows any step size up to 1/(4 L τ_k); "drop" is the smallest, 0. The proportional rule meets their Theorem 8 only
+if α <= 1/(4 L M). They warn that with non-i.i.d. data, such rules favour fast workers (section 5.3).
 Departures: K > 1; each gradient then has its own ρ.
 """
 

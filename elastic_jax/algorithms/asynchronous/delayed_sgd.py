@@ -11,7 +11,7 @@ Optimiser: one per worker, acting on its own gradients.
 Limit: with a constant delay of 0 this is synchronous SGD.
 
 Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the parallel-step model;
-Koloskova, Stich, Jaggi, arXiv 2206.08307 (recalled), for the notions of delay.
+Koloskova, Stich, Jaggi, arXiv 2206.08307 (read), for the notions of delay.
 Departures: delays are integers, drawn independently in each step. A worker receives its own gradients as late as those
 of others.
 """

@@ -14,7 +14,7 @@ server that waits, it is the variant of the same name. `pure` with K = 1 is para
 draws. `shuffled` and `shuffled_once` with one job at a time are random reshuffling and shuffle-once of the workers'
 data.
 
-Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), where α is the step size per
+Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), where α is the step size per
 job; here it is that of an update, the mean of K gradients.
 Departures: the gradient of a job is computed together with its update, on the data of its worker. `Info` lists the
 gradients by worker.

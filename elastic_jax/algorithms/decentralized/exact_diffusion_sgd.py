@@ -22,7 +22,8 @@ Limit: with W = J and H = 1, adapting first, this is synchronous SGD.
 
 Source: Yuan, Ying, Zhao, Sayed, Exact Diffusion for Distributed Optimization and Learning, 2017, arXiv 1702.05122
 (second hand); Tang, Lian, Yan, Zhang, Liu, D², ICML 2018, arXiv 1803.07068 (recalled); Li, Shi, Yan, NIDS, 2017,
-arXiv 1704.07807 (recalled); Shi, Ling, Wu, Yin, EXTRA, SIAM Journal on Optimization 2015, arXiv 1404.6264 (recalled).
+arXiv 1704.07807 (second hand); Shi, Ling, Wu, Yin, EXTRA, SIAM Journal on Optimization 2015,
+arXiv 1404.6264 (recalled).
 Departures: this form uses duals, see `duals`; the sources' equations with two past iterates give the same x. NIDS
 differs only in its first step, which is not mixed: x_1 = x_0 + u_0. H > 1 is an extension of this library.
 

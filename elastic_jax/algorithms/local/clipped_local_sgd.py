@@ -13,8 +13,9 @@ Optimiser: one per worker.
 Limit: with H = 1 and γ larger than all updates this is synchronous SGD.
 
 Source: Liu, Zhuang, Lei, Liao, A Communication-Efficient Distributed Gradient Clipping Algorithm for Training Deep
-Neural Networks, NeurIPS 2022, arXiv 2205.05040 (recalled).
-Departures: any optimiser can be used, and its update is clipped; with plain SGD this gives u_t^i as above.
+Neural Networks, NeurIPS 2022, arXiv 2205.05040 (second hand).
+Departures: any optimiser can be used, and its update is clipped; with plain SGD this gives u_t^i as above. With
+momentum, the authors' code shortens the step by the norm of the raw gradient instead.
 
 Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
 

@@ -14,7 +14,7 @@ Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Neither averaging 
 Optimiser: one per worker; its state stays with the worker.
 Limit: with H = 1 this is synchronous SGD.
 
-Source: Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022, arXiv 2202.09357 (second hand), where π^i is
+Source: Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022, arXiv 2202.09357 (read), where π^i is
 written -h_i.
 Departures: none. With averaging after exactly H steps, it is `scaffold_sgd` with all workers.
 

@@ -17,7 +17,7 @@ Optimiser: one, at the server, acting on the mean of the ĝ^i.
 Limit: with β = 0 and a lossless compressor this is synchronous SGD.
 
 Source: Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021, arXiv 2106.05203 (second hand); Fatkhullin, Tyurin,
-Richtárik, Momentum Provably Improves Error Feedback!, NeurIPS 2023, arXiv 2305.15155 (recalled).
+Richtárik, Momentum Provably Improves Error Feedback!, NeurIPS 2023, arXiv 2305.15155 (second hand).
 Departures: starts with ĝ_0 = m_0 = 0. For β = 0 this is EF21 from a compressed first estimate, ĝ_1 = C(g_0). The
 authors' experiments start from the uncompressed gradient. EF21-SGDM initialises m with a gradient; here the
 first m is (1 - β) times a gradient.

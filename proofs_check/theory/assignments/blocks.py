@@ -32,8 +32,9 @@ Why
     12.8/(1 - 0.131) < 15. "In turn" follows from AS:P1 and the triangle inequality.
 
 Source
-    After Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), and Koloskova, Doikov, Stich,
-    Jaggi, 2023 (recalled), on data in any order; form, constants and proof are those above.
+    After Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), and Koloskova, Doikov, Stich,
+    Jaggi, 2023 (recalled), on data in any order; form, constants and proof are those above. AsGrad's Theorem 2 is
+    about the real iterates, needs bounded gradients, and ties the length of a block to the step size.
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ Why
     first if it measures at y_m, and the second if it measures at x_t.
 
 Source
-    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), and Koloskova, Stich, Jaggi, Sharper
-    Convergence Guarantees for Asynchronous SGD, NeurIPS 2022, arXiv 2206.08307 (recalled), whose rates depend on the
+    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), and Koloskova, Stich, Jaggi, Sharper
+    Convergence Guarantees for Asynchronous SGD, NeurIPS 2022, arXiv 2206.08307 (read), whose rates depend on the
     number of jobs out instead of the largest delay; derived above.
 """
 

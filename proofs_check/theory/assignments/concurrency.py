@@ -22,7 +22,7 @@ Why
 
 Source
     Koloskova, Stich, Jaggi, Sharper Convergence Guarantees for Asynchronous SGD, NeurIPS 2022, arXiv 2206.08307
-    (recalled), for concurrency instead of delay; derived above.
+    (read), for concurrency instead of delay; derived above.
 """
 
 from __future__ import annotations

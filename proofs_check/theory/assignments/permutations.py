@@ -18,7 +18,7 @@ Why
     of their squared norms, and the other n - t vectors have the same sum with the opposite sign.
 
 Source
-    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), for shuffled assignment; sampling
+    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), for shuffled assignment; sampling
     without replacement is a textbook result, derived above.
 """
 

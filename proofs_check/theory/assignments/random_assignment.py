@@ -19,7 +19,7 @@ Why
 
 Source
     Koloskova, Stich, Jaggi, Sharper Convergence Guarantees for Asynchronous SGD, NeurIPS 2022, arXiv 2206.08307
-    (recalled), for random assignment; proved above.
+    (read), whose Theorem 10 has these orders for bounded gradients, at x_t instead of y_m; proved above.
 """
 
 from __future__ import annotations

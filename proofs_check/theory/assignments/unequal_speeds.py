@@ -19,7 +19,7 @@ Why
     does not depend on α. In permutations W w_i is within 2 of W/n.
 
 Source
-    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), for the order of the three rules;
+    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), for the order of the three rules;
     derived above.
 """
 

@@ -16,8 +16,7 @@ Why
     The third form checks whose gradients these are.
 
 Source
-    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled), for the virtual iterates; derived
-    above.
+    Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), Lemma 1; derived above.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ Why
     ω ‖G‖² + ‖G - ∇f‖², and E‖G‖² = ‖∇f‖² + E‖G - ∇f‖².
 
 Source
-    Alistarh et al., QSGD, NeurIPS 2017, arXiv 1610.02132 (recalled), Theorem 3.2 and §3, for the second moment; the
+    Alistarh et al., QSGD, NeurIPS 2017, arXiv 1610.02132 (read), Lemma 3.1, for the second moment; the
     noise is derived above. Nadiradze et al., AAAI 2021, arXiv 2001.05918 (recalled), for B.
 """
 

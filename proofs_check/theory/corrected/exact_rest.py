@@ -14,7 +14,7 @@ Why
 
 Source
     As in CM:I1, and: Liu et al., LEAD, ICLR 2021, arXiv 2007.00232 (recalled); Mishchenko et al., ProxSkip, ICML 2022,
-    arXiv 2202.09357 (second hand); Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021, arXiv 2106.05203 (second hand).
+    arXiv 2202.09357 (read); Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021, arXiv 2106.05203 (second hand).
     The fixed points are derived above.
 """
 

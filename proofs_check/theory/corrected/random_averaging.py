@@ -15,8 +15,8 @@ Why
     b = x - x* - α (∇F(x) - ∇F(x*)), whose square shrinks at least by the factor (1 - α μ)².
 
 Source
-    Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022, arXiv 2202.09357 (second hand), for the method;
-    proved above.
+    Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022, arXiv 2202.09357 (read), Algorithm 2 and Lemma 3.4.
+    Its Theorem 3.6 has 1 - αμ for all smooth, strongly convex f; the square, for quadratics, is proved above.
 """
 
 from __future__ import annotations

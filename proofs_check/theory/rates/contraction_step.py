@@ -13,7 +13,7 @@ Statement (EC:X3)
         D_{t+1} <= D_t + (α²/m²) Σ_{i in I_t} E‖G_t^i - ∇f(v_t^i)‖² + 2 η L E d_t² - (η/2) E g_t,
     paper as recalled, single (upper), α <= c/(3L²):
         D_{t+1} <= (1 - α c/2) D_t + (2 α L²/c + 3 α² L²) E d_t² + 3 α² σ²,
-    paper as recalled, parallel (upper), |I_t| >= n/2, α <= c/(8L²):
+    our constants, parallel (upper), |I_t| >= n/2, α <= c/(8L²):
         D_{t+1} <= (1 - α c/2) D_t + (2 α L²/c + 2 α² L²) E d_t² + α² σ²/n.
     Sharp and convex are equalities in the first step from x_0 = x*.
 
@@ -30,6 +30,7 @@ Why
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the strongly convex theorems
     (EC:T2.3, EC:T2.4): "paper" are recursions from which they follow; the other two are sharper and proved above.
+    For parallel steps the constants are those of our proofs, and the paper's are not claimed.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from proofs_check.theory.rates import steps
 
 ID = "EC:X3"
 NAME = "contraction in one step"
+OWN_CONSTANTS = "parallel"
 _NAMES = ("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
 tried = claims.tried(*_NAMES, losing=_NAMES, seeds=("quadratic",))
 

@@ -12,7 +12,7 @@ Statement (EC:X2)
                         + (α² L / (2 m²)) Σ_{i in I_t} E‖G_t^i - ∇f(v_t^i)‖²,
     paper as recalled, single (upper), α <= 1/(6L):
         (α/4) E‖∇f(x_t)‖² <= E f(x_t) - E f(x_{t+1}) + (α L²/2 + 3 α² L³/2) E d_t² + (3 α² L/2) σ²,
-    paper as recalled, parallel (upper), α <= 1/(8L):
+    our constants, parallel (upper), α <= 1/(8L):
         (α/8) E‖∇f(x_t)‖² <= E f(x_t) - E f(x_{t+1}) + (α L²/2 + α² L³) E d_t² + (α² L/2) σ²/n.
     Sharp is an equality if f is a quadratic with all curvatures L and the views of a step agree.
 
@@ -26,6 +26,7 @@ Why
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the proofs of the two non-convex
     theorems (EC:T2.1, EC:T2.2) for "paper"; "sharp" keeps the gain at the views, which these drop.
+    For parallel steps the constants are those of our proofs, and the paper's are not claimed.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from proofs_check.theory.rates import steps
 
 ID = "EC:X2"
 NAME = "descent in one step"
+OWN_CONSTANTS = "parallel"
 _NAMES = ("isotropic", "rational", "quadratic")
 tried = claims.tried(*_NAMES, losing=_NAMES, seeds=("nonconvex_logistic",))
 

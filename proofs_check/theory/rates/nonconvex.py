@@ -28,7 +28,7 @@ def sharp_bound(run: Run, constant_sq: Array) -> Array:
 def paper_bound(run: Run, constant_sq: Array, last: Array) -> Array:
     """Return 4 (f(x_0) - f) / (α T) + (2 α² L² + 6 α³ L³) B² + 6 α L σ², f = `last`; if parallel 8, 4, 8, 4 / n."""
     a, L = run.step_size, run.L
-    first, square, cube, noise = (4, 2, 6, 6) if run.is_single else (8, 4, 8, 4)
-    gain = first * (run.values[0] - last) / (a * run.num_steps)
-    drift = (square * a**2 * L**2 + cube * a**3 * L**3) * constant_sq
-    return gain + drift + noise * a * L * run.variance / steps.num_averaged(run)
+    gain, noise = (run.values[0] - last) / (a * run.num_steps), a * L * run.variance / steps.num_averaged(run)
+    if run.is_single:
+        return 4 * gain + (2 * a**2 * L**2 + 6 * a**3 * L**3) * constant_sq + 6 * noise
+    return 8 * gain + (4 * a**2 * L**2 + 8 * a**3 * L**3) * constant_sq + 4 * noise

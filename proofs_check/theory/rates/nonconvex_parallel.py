@@ -40,7 +40,7 @@ from proofs_check.theory.rates import steps
 
 ID = "EC:T2.2"
 NAME = "non-convex rate, parallel steps"
-HAS_OWN_CONSTANTS = True
+OWN_CONSTANTS = "paper"
 
 SHARP = ("half heard", claims.below("1/L", lambda run: 1 / run.L))
 ANY = ("half heard", claims.below("1/(8L)", lambda run: 1 / (8 * run.L)))

@@ -45,7 +45,7 @@ from proofs_check.theory.rates import convex, steps
 
 ID = "EC:T2.4"
 NAME = "strongly convex rate, parallel steps"
-HAS_OWN_CONSTANTS = True
+OWN_CONSTANTS = "paper"
 
 SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
 ANY = ("half heard", "strongly convex", claims.below("c/(8L²)", lambda run: run.c / (8 * run.L**2)))

@@ -12,13 +12,13 @@ Statement (EC:X7, upper)
         (1/T) Σ E‖∇f(x_t)‖² <= q [2 (f(x_0) - E f(x_T)) / (α T) + α² L² mean_t B_t² + α L σ²/m],
     gradients, paper as recalled, single, α <= 1/(6L):
         (1/T) Σ E‖∇f(x_t)‖² <= 4 (f(x_0) - E f(x_T)) / (α T) + (2 α² L² + 6 α³ L³) mean_t B_t² + 6 α L σ²,
-    gradients, paper as recalled, parallel, α <= 1/(8L):
+    gradients, our constants, parallel, α <= 1/(8L):
         (1/T) Σ E‖∇f(x_t)‖² <= 8 (f(x_0) - E f(x_T)) / (α T) + (4 α² L² + 8 α³ L³) mean_t B_t² + 4 α L σ²/n,
     distance, sharp, f c-strongly convex, |I_t| = m, α <= 1/(4L):
         D_T <= (1 - α c/2)^T D_0 + Σ_t (1 - α c/2)^{T-1-t} (α² σ²/m + 3 α³ L B_t²),
     distance, paper as recalled, single, α <= c/(3L²):
         D_T <= (1 - α c/2)^T D_0 + Σ_t (1 - α c/2)^{T-1-t} ((2 α L²/c + 3 α² L²) α² B_t² + 3 α² σ²),
-    distance, paper as recalled, parallel, α <= c/(8L²):
+    distance, our constants, parallel, α <= c/(8L²):
         D_T <= (1 - α c/2)^T D_0 + Σ_t (1 - α c/2)^{T-1-t} ((2 α L²/c + 2 α² L²) α² B_t² + α² σ²/n),
     gaps, f convex, c = 0 allowed, α <= 1/(4L), g_t the mean of f(v_t^i) - f* over the gradients heard:
         (1/T) Σ E g_t <= q [2 (D_0 - D_T) / (α T) + 2 α σ²/m + 4 α² L mean_t B_t²].
@@ -31,6 +31,7 @@ Why
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the four convergence theorems for
     "paper", which have B for B_t and f* for f(x_T); the others are sharper and proved above.
+    For parallel steps the constants are those of our proofs, and the paper's are not claimed.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from proofs_check.theory.rates import contraction_step, convex, nonconvex, steps
 
 ID = "EC:X7"
 NAME = "rates with measured distances"
+OWN_CONSTANTS = "parallel"
 
 
 def sharp_slopes(run: Run) -> Array:

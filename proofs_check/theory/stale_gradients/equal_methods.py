@@ -28,7 +28,7 @@ Source
     K = 1; Tyurin, Richtárik, Optimal Time Complexities, 2023, arXiv 2305.12387 (second hand); Maranjyan, Tyurin,
     Richtárik, Ringmaster ASGD, 2025, arXiv 2501.16168 (second hand); Mishchenko et al., Asynchronous SGD Beats
     Minibatch SGD, 2022, arXiv 2206.07638 (second hand); Islamov, Safaryan, Alistarh, AsGrad, 2024, arXiv 2310.20452
-    (recalled). The other cases are derived above.
+    (read). The other cases are derived above.
 """
 
 from __future__ import annotations

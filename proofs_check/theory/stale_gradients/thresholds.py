@@ -21,7 +21,7 @@ Source
     Maranjyan, Tyurin, Richtárik, Ringmaster ASGD, ICML 2025, arXiv 2501.16168 (second hand), although some descriptions
     also apply δ = R; Mishchenko, Bach, Even, Woodworth, Asynchronous SGD Beats Minibatch SGD, NeurIPS 2022,
     arXiv 2206.07638 (second hand); Koloskova, Stich, Jaggi, Sharper Convergence Guarantees for Asynchronous SGD,
-    NeurIPS 2022, arXiv 2206.08307 (recalled).
+    NeurIPS 2022, arXiv 2206.08307 (read).
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ Why
 Source
     Derived above. The rules are those of Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
     arXiv 1803.01113 (read), of Tyurin, Richtárik, Optimal Time Complexities, 2023, arXiv 2305.12387 (second hand), and
-    of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (recalled).
+    of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read).
 """
 
 from __future__ import annotations
