@@ -33,13 +33,10 @@ BETS = 0.5 ** np.arange(1, 11)
 """The values of λ."""
 TIGHT = 0.99
 """The smallest ratio at which a bound can be called attained."""
-PRECISION = 1e-3
+PRECISION = statistics.PRECISION
 """The largest relative difference between a ratio that is exact and its upper limit."""
 LIMIT = 1 + 1e-5
 """The largest upper limit that counts as 1; no solver is exact."""
-
-_NO_TEST = "the sample exceeds the claim, but runs that are too rare to be sampled could make up for that"
-_TOO_FEW = "the sample exceeds the claim, but is too small to refute it"
 
 
 def compared(
@@ -52,51 +49,14 @@ def compared(
     counts: Any = True,
     axes: Sequence[str] = ("t", "i", "j"),
 ) -> Comparison:
-    """Compare E left with E right at every place at which both are finite.
+    """Judge a user's claim, whose tails are unknown, by `statistics.compare`; it describes the other arguments.
 
-    Args:
-        left: float[S, ...], a row for each run.
-        right: the same shape, or one that broadcasts to it.
-        rounding: float[...] >= 0, by how much rounding can change E left - E right at each place.
-        is_exact: the mean of the rows is the expectation. Otherwise they are independent runs, which did not choose
-            the problem.
-        is_one_sided: it is known that left >= 0 in every possible run, and that right is not random.
-        counts: bool[...], False where both sides are identical. Unless it is violated, such a place is not reported.
-        axes: names of the places' axes.
+    `is_one_sided` says that left >= 0 in every possible run and that right is not random, so that the test applies.
+    Sampled runs must not have chosen the problem.
     """
-    left, right = np.broadcast_arrays(np.asarray(left, float), np.asarray(right, float))
-    shape = left.shape[1:]
-    left, right = (side.reshape(len(side), -1) for side in (left, right))
-    rounding, counts = (np.broadcast_to(each, shape).ravel() for each in (rounding, counts))
-    with np.errstate(all="ignore"):
-        measured, claimed = left.mean(axis=0), right.mean(axis=0)
-        is_seen = np.isfinite(measured - claimed) & (np.maximum(abs(measured), abs(claimed)) > rounding)
-        if not is_seen.any():
-            return Comparison(None, None, None, "", None, True, True)
-        excess = excesses(measured, claimed, rounding)
-        is_over = is_refuted = is_open = is_seen & (excess > 0)
-        errors = np.zeros_like(excess) if is_exact else statistics.standard_error(left - right)
-        if not is_exact:
-            is_refuted = is_over & is_one_sided & _is_too_rich(left, measured - excess)
-        if is_one_sided:  # a test applies, and an excess within the statistical error is nothing to speak of
-            is_open = is_over & ~(excess <= statistics.band(excess.size) * errors)
-        ratios = statistics.ratios_of(measured, claimed)
-        # where rounding explains an excess, the ratio says nothing
-        ratios = np.where(is_seen & (is_over | (ratios <= 1 + PRECISION)), ratios, np.nan)
-        slacks = np.where(is_seen & (errors > 0), (claimed - measured) / errors, np.inf)
-    has_ratio = ~np.isnan(ratios)
-    shown = next(each for each in (is_refuted, is_open, has_ratio & counts, has_ratio, is_seen) if each.any())
-    worst = int(np.flatnonzero(shown)[np.argmax(np.nan_to_num(ratios[shown], nan=-np.inf))])
-    return Comparison(
-        measured=float(measured[worst]),
-        claimed=float(claimed[worst]),
-        ratio=float(ratios[worst]) if has_ratio[worst] else None,
-        where=statistics.place_of(worst, shape, axes),
-        slack=float(slacks.min()) if np.isfinite(slacks.min()) else None,
-        holds=not is_refuted.any(),
-        is_vacuous=not has_ratio.any(),
-        ratios=statistics.by_step(np.where(has_ratio, ratios, -np.inf), shape, axes),
-        undecided="" if is_refuted.any() or not is_open.any() else _TOO_FEW if is_one_sided else _NO_TEST,
+    tails: dict[str, Any] = {"has_light_tails": False, "test": _is_too_rich if is_one_sided else None}
+    return statistics.compare(
+        left, right, is_exact=is_exact, rounding=rounding, relative_rounding=MARGIN, counts=counts, axes=axes, **tails
     )
 
 
@@ -133,6 +93,8 @@ def verdict(check: Check | None, limit: float | None) -> str:
         check: the record of a new run on the worst problem that was found; None if there is none.
         limit: a checked upper limit of left / right for all problems; None if there is none.
     """
+    if check is not None and check.reason == statistics.TOO_WIDE:
+        return "not refuted"  # unlike "holds", this does not say that a violation would have shown
     if check is None or check.verdict in ("skipped", "undecided"):
         return "skipped" if check is None else check.verdict
     if check.verdict == "violated":

@@ -33,7 +33,8 @@ from proofs_check.record import Check
 _RATIOS = (
     '"4e-06 of rounding": both sides of an equality differ by this fraction of what rounding explains. '
     '"0.48 of bound": measured / claimed at that step; at 1 both are equal. "attained": they are, for a '
-    "proved bound that is stated as tight. "
+    'proved bound that is stated as tight. "would notice": the smallest violation that would have shown there, as a '
+    "fraction of the larger side. "
 )
 CAPTION = (
     f"closest call: how near the worst step of all settings came to a violation. {_RATIOS}"
@@ -263,7 +264,7 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
         for heading in ("statement", "form", "kind", "verdict", "closest call", "where"):
             output.add_column(heading)
         for check in sorted(checks, key=lambda check: check.verdict != "violated"):
-            closest_call = "" if check.ratio is None else closeness(check)
+            closest_call = "" if check.ratio is None else closest_call_of(check)
             where = "; ".join(filter(None, (check.where, check.reason)))
             cells = listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call
             output.add_row(listing.named(check.id), *cells, Text(texts.visible(where)))
@@ -285,7 +286,7 @@ def _row(members: Sequence[Check]) -> tuple[str, ...]:
     return (
         members[0].setting if len(members) == 1 else str(len(members)),
         counts(members),
-        "" if tightest is None else closeness(tightest),
+        "" if tightest is None else closest_call_of(tightest),
         "" if tightest is None else "; ".join(filter(None, (tightest.setting, tightest.where))),
         "not tried" if noticed == {None} else "noticed" if noticed == {True} else "MISSED",
     )
@@ -349,6 +350,12 @@ def doubt(check: Check) -> str:
 def covered(checks: Iterable[Check]) -> str:
     """Return what records of a statement of one's own cover, such as "T = 8, n = 1, d = 4"; "" for others."""
     return "; ".join(dict.fromkeys(filter(None, (check.covers for check in checks))))
+
+
+def closest_call_of(check: Check) -> str:
+    """Return the `closeness` of a record, and how large a violation it would have noticed."""
+    is_shown = check.resolution is not None and math.isfinite(check.resolution) and check.verdict != "violated"
+    return closeness(check) + (f"; would notice {check.resolution:.1g}" if is_shown else "")
 
 
 def closeness(check: Check) -> str:

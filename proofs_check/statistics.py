@@ -1,9 +1,14 @@
-"""Test whether the mean of one quantity is at most that of another, paired over runs, at all steps and workers at once.
+"""The judge of all statements: is the mean of one quantity at most that of another, at every step and worker?
 
-Runs share one schedule and differ in their samples. Z = claimed - measured is computed within each run, so that noise
-common to both sides cancels; the claim E Z >= 0 is rejected where mean(Z) < -z SE. With z = √(2 log(N / 0.01)) all N
-comparisons of one statement together reject a true one with probability below 1 % (Bonferroni; the Gaussian tail is
-below exp(-z²/2)). If the runs cover all paths, the mean is the expectation and only rounding errors are allowed.
+`compare` decides, for the library's statements, users' statements and recorded runs. Each place has its own allowance
+for rounding. If the runs cover all paths, the mean is the expectation and nothing else is allowed.
+
+**The interval rule**, for a sample. measured - claimed is computed within each run, so that noise common to both sides
+cancels. Its mean gets a confidence interval at every place, see `half_widths`.
+
+    violated    an interval lies above 0. Where tails may be heavy, a test of `evidence` has to show the excess instead
+    holds       none does, and none reaches beyond `TOLERANCE` of the sides
+    undecided   anything else
 
 Constants in the claim (M, σ) must not be estimated from the tested runs. They must be exact, certified, or from other
 seeds.
@@ -11,16 +16,34 @@ seeds.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
 ROUNDING = 1e-10
 """Allowed rounding error of a float64 result, relative to the largest number that it was computed from."""
 
+LAST_DIGITS = 2.0**-46
+"""The error that a small place can inherit from the largest one, relative to that: 64 units in the last place."""
+
 CONFIDENCE = 0.01
 """Probability of rejecting a true statement, over all its comparisons."""
+
+TOLERANCE = 0.1
+"""A sample supports a claim only if it rules out a violation by this fraction of the sides."""
+
+MIN_RUNS = 8
+"""Fewer sampled runs give no interval: they may well agree by chance."""
+
+PRECISION = 1e-3
+"""The relative precision of a ratio that is reported."""
+
+TOO_WIDE = "too few runs: the confidence interval is too wide to show a violation"
+NO_TEST = "the sample exceeds the claim, but runs that are too rare to be sampled could make up for that"
+TOO_FEW = "the sample exceeds the claim, but is too small to refute it"
+INHERITED = "the excess is below the rounding errors of larger places; give the claim the `scale` of what cancels in it"
 
 
 class Comparison(NamedTuple):
@@ -37,12 +60,19 @@ class Comparison(NamedTuple):
     """measured / claimed at the worst place of every step; None where it is undefined, () without steps. For a negative
     bound it is claimed / measured."""
     undecided: str = ""
-    """Why a sample that exceeds the claim does not refute it; otherwise ""."""
+    """Why a sample neither supports the claim nor refutes it; otherwise ""."""
+    resolution: float | None = None
+    """See `record.Check`."""
+    num_hidden: int = 0
+    """See `record.Check`."""
 
     @property
     def is_undecided(self) -> bool:
-        """True if a sample exceeds the claim without refuting it."""
+        """True if a sample neither supports the claim nor refutes it."""
         return bool(self.undecided)
+
+
+_NOTHING = Comparison(None, None, None, "", None, holds=True, is_vacuous=True)
 
 
 def band(num_tests: int) -> float:
@@ -57,6 +87,99 @@ def standard_error(values: np.ndarray) -> np.ndarray:
     return values.std(axis=0, ddof=1) / np.sqrt(len(values))
 
 
+def half_widths(errors: np.ndarray, num_runs: int) -> np.ndarray:
+    """Return the half-widths of confidence intervals that cover all means at once, from their standard errors.
+
+    They are `band` standard errors (Bonferroni; the Gaussian tail is below exp(-z²/2)), or Student's quantile if that
+    is larger, as it is for few runs. Below `MIN_RUNS` they are infinite.
+    """
+    from scipy.special import stdtrit  # slow to import, and most comparisons are exact
+
+    if num_runs < MIN_RUNS:
+        return np.full(errors.shape, np.inf)
+    return errors * max(band(errors.size), -float(stdtrit(num_runs - 1, CONFIDENCE / (2 * errors.size))))
+
+
+Test = Callable[[np.ndarray, np.ndarray], np.ndarray]
+"""Says where a sample refutes E left <= limit: left float[S, places], limits float[places] -> bool[places]."""
+
+
+@np.errstate(all="ignore")
+def compare(
+    left: Any,
+    right: Any,
+    *,
+    is_exact: bool,
+    rounding: Any,
+    relative_rounding: float,
+    has_light_tails: bool,
+    test: Test | None = None,
+    counts: Any = True,
+    axes: Sequence[str],
+) -> Comparison:
+    """Judge E left <= E right at every place at which both are finite, and at which rounding does not hide both.
+
+    Args:
+        left: float[S, ...], a row for each run.
+        right: the same shape, or one that broadcasts to it.
+        is_exact: the mean of the rows is the expectation. Otherwise they are independent runs.
+        rounding: float[...] >= 0, by how much rounding can change E left - E right at each place.
+        relative_rounding: >= 0, a further allowance as a fraction of the larger side at each place.
+        has_light_tails: means of a sample are close to Gaussian, so that an interval can refute the claim.
+        test: what can refute it otherwise. With None nothing can, and any excess of a sample is undecided.
+        counts: bool[...], False where both sides are identical. Unless it is violated, such a place is not reported.
+        axes: names of the places' axes.
+    """
+    left, right = np.broadcast_arrays(np.asarray(left, float), np.asarray(right, float))
+    if not left.size:
+        return _NOTHING
+    shape = left.shape[1:]
+    left, right = (side.reshape(len(side), -1) for side in (left, right))
+    rounding, counts = (np.broadcast_to(each, shape).ravel() for each in (rounding, counts))
+    measured, claimed, sizes = left.mean(axis=0), right.mean(axis=0), _sizes(left, right)
+    is_seen = np.isfinite(measured - claimed) & (sizes > rounding)
+    num_hidden = int(np.sum((sizes > 0) & (sizes <= rounding)))
+    if not is_seen.any():
+        return _NOTHING._replace(num_hidden=num_hidden)
+
+    allowed = rounding + relative_rounding * sizes
+    excess = np.where(is_seen, measured - claimed - allowed, np.nan)
+    errors = np.zeros_like(excess) if is_exact else standard_error(left - right)
+    widths = errors if is_exact else half_widths(errors, len(left))
+    is_refuted = is_open = excess > widths
+    if not is_exact and not has_light_tails:
+        is_refuted = (excess > 0) & (False if test is None else test(left, claimed + allowed))
+        is_open = excess > 0 if test is None else is_open
+    is_wide = excess + widths > TOLERANCE * sizes
+    doubt = (NO_TEST if test is None else TOO_FEW) if is_open.any() else TOO_WIDE if is_wide.any() else ""
+
+    ratios = ratios_of(measured, claimed)
+    has_ratio = (excess > 0) | (is_seen & (ratios <= 1 + PRECISION))  # not where rounding explains an excess
+    ratios = np.where(has_ratio, ratios, -np.inf)
+    shown = next(each for each in (is_refuted, is_open, is_wide, has_ratio & counts, has_ratio, is_seen) if each.any())
+    worst = int(np.flatnonzero(shown)[np.argmax(ratios[shown])])
+    slack = np.min((claimed - measured) / errors, where=is_seen & (errors > 0), initial=np.inf)
+    return Comparison(
+        measured=float(measured[worst]),
+        claimed=float(claimed[worst]),
+        ratio=float(ratios[worst]) if has_ratio[worst] else None,
+        where=place_of(worst, shape, axes),
+        slack=float(slack) if np.isfinite(slack) else None,
+        holds=not is_refuted.any(),
+        is_vacuous=not has_ratio.any(),
+        ratios=by_step(ratios, shape, axes),
+        undecided="" if is_refuted.any() else doubt,
+        resolution=float((allowed + widths)[worst] / sizes[worst]),
+        num_hidden=num_hidden,
+    )
+
+
+def _sizes(left: np.ndarray, right: np.ndarray) -> np.ndarray:
+    """Return the mean magnitude of the larger side at each place: [S, ...] -> [...]."""
+    return np.asarray(np.maximum(np.abs(left).mean(axis=0), np.abs(right).mean(axis=0)))
+
+
+@np.errstate(all="ignore")
 def at_most(
     measured: np.ndarray,
     claimed: np.ndarray | float,
@@ -65,51 +188,36 @@ def at_most(
     scale: float = 0.0,
     axes: Sequence[str] = ("t", "i"),
 ) -> Comparison:
-    """Test E measured <= E claimed at every place.
+    """Test E measured <= E claimed by `compare`, for sides in float64 with light tails. A NaN is a violation.
 
     Args:
         measured: float[s, ...], one row for each run, one column for each place (step, worker).
         claimed: the same shape, or one number.
         is_exact: the rows are all possible runs, equally likely; otherwise they are a sample.
-        scale: the largest number that either side was computed from by cancellation; rounding is relative to it.
+        scale: the largest number that either side was computed from by cancellation. Rounding is relative to it, and to
+            the sides at each place. With 0, an excess within `LAST_DIGITS` of the largest place is undecided.
         axes: names of the places' axes.
     """
     measured = np.asarray(measured, np.float64)
     claimed = np.broadcast_to(np.asarray(claimed, np.float64), measured.shape)
-    places = measured.shape[1:]
     if not measured.size:
-        return Comparison(None, None, None, "", None, True, True)
+        return _NOTHING
     if np.isposinf(claimed).all():
-        return Comparison(float(np.max(measured)), float("inf"), 0.0, "", None, True, True)
-
-    mean_measured, mean_claimed = measured.mean(axis=0).ravel(), claimed.mean(axis=0).ravel()
-    # computed within each run, so that noise common to both sides cancels
-    gap = claimed - measured
-    mean_gap = gap.mean(axis=0).ravel()
-    error = np.zeros_like(mean_gap) if is_exact else standard_error(gap).ravel()
-    scale = max(scale, float(np.max(np.abs(mean_measured))), float(np.max(np.abs(mean_claimed))))
-    rounding = ROUNDING * scale
-    holds = bool(np.all(mean_gap >= -band(mean_gap.size) * error - rounding))
-
-    with np.errstate(divide="ignore", invalid="ignore"):
-        fractions = ratios_of(mean_measured, mean_claimed)
-        ratios = np.where(np.abs(mean_claimed) > rounding, fractions, -np.inf)
-        slacks = np.where(error > 0, mean_gap / error, np.inf)
-    is_nonzero = (np.abs(mean_claimed) > rounding) | (np.abs(mean_measured) > rounding)
-    # report the place closest to the claim, or the one with the largest violation
-    worst = int(np.argmax(ratios)) if holds else int(np.argmin(mean_gap + band(mean_gap.size) * error))
-    slack = float(np.min(slacks))
-    ratio = float(fractions[worst]) if is_nonzero[worst] else None
-    return Comparison(
-        measured=float(mean_measured[worst]),
-        claimed=float(mean_claimed[worst]),
-        ratio=ratio,
-        where=place_of(worst, places, axes),
-        slack=slack if np.isfinite(slack) else None,
-        holds=holds,
-        is_vacuous=not bool(is_nonzero.any()),
-        ratios=by_step(ratios, places, axes),
-    )
+        return _NOTHING._replace(measured=float(np.max(measured)), claimed=float("inf"), ratio=0.0)
+    left, right = measured.mean(axis=0), claimed.mean(axis=0)
+    smaller = np.minimum(abs(left), abs(right))
+    inherited = LAST_DIGITS * np.max(smaller, where=np.isfinite(smaller), initial=0.0)
+    judged = partial(compare, measured, claimed, is_exact=is_exact, relative_rounding=ROUNDING, has_light_tails=True)
+    found = judged(rounding=ROUNDING * scale + inherited * (smaller == 0), axes=axes)  # 0 has no size of its own
+    if not found.holds and not scale and judged(rounding=inherited, axes=axes).holds:
+        found = found._replace(holds=True, undecided=INHERITED)
+    is_broken = ~np.isfinite(left - right) & ~(left <= right)
+    if found.measured is not None and not is_broken.any():
+        return found
+    first = int(np.argmax(is_broken))
+    sides = float(left.flat[first]), float(right.flat[first])
+    where, holds = place_of(first, left.shape, axes), not is_broken.any()
+    return Comparison(*sides, None, where, None, holds, is_vacuous=holds, num_hidden=found.num_hidden)
 
 
 def ratios_of(measured: np.ndarray, claimed: np.ndarray) -> np.ndarray:
@@ -126,7 +234,7 @@ def equal(
     Args:
         left: float[...].
         right: float[...], the same shape.
-        scale: as in `at_most`; 0 means the largest entry of both sides.
+        scale: as in `at_most`. Rounding is also relative to the largest entry of each step, the axis "t".
         axes: names of the axes.
 
     Returns:
@@ -135,9 +243,8 @@ def equal(
     """
     left, right = np.asarray(left, np.float64), np.asarray(right, np.float64)
     if not left.size:
-        return Comparison(None, None, None, "", None, True, True)
-    largest = max(float(np.max(np.abs(left))), float(np.max(np.abs(right))))
-    return _of_difference(np.abs(left - right), np.zeros(left.shape), largest, scale, axes)._replace(slack=None)
+        return _NOTHING
+    return _of_difference(left[None], right[None], scale, axes, is_exact=True)._replace(slack=None)
 
 
 def same_mean(
@@ -148,7 +255,7 @@ def same_mean(
     Args:
         left: float[s, ...], one row for each run, one column for each place.
         right: the same shape, or one that broadcasts to it.
-        scale: as in `at_most`; 0 means the largest mean of both sides.
+        scale: as in `equal`.
         axes: names of the places' axes.
 
     Returns:
@@ -157,38 +264,38 @@ def same_mean(
     left = np.asarray(left, np.float64)
     right = np.broadcast_to(np.asarray(right, np.float64), left.shape)
     if not left.size:
-        return Comparison(None, None, None, "", None, True, True)
-    largest = float(max(np.abs(left.mean(axis=0)).max(), np.abs(right.mean(axis=0)).max()))
-    difference = np.abs((left - right).mean(axis=0))
-    return _of_difference(difference, standard_error(left - right), largest, scale, axes)
+        return _NOTHING
+    return _of_difference(left, right, scale, axes, is_exact=False)
 
 
+@np.errstate(all="ignore")
 def _of_difference(
-    difference: np.ndarray, error: np.ndarray, largest: float, scale: float, axes: Sequence[str]
+    left: np.ndarray, right: np.ndarray, scale: float, axes: Sequence[str], *, is_exact: bool
 ) -> Comparison:
-    """Compare the differences of both sides with their standard errors and with rounding errors.
-
-    Args:
-        difference: float[...], >= 0.
-        error: float[...]. The standard errors.
-        largest: the largest number on either side.
-        scale: as in `at_most`.
-        axes: names of the axes.
-    """
-    rounding = ROUNDING * max(scale, largest)
-    allowed = band(difference.size) * error + rounding
-    ratios = np.divide(difference, allowed, out=np.zeros(difference.shape), where=allowed > 0)
-    worst = int(np.argmax(ratios if allowed.any() else difference))  # argmax returns the position of a NaN, if any
-    errors = np.divide(difference, error, out=np.zeros(difference.shape), where=error > rounding)
+    """Judge E left = E right for [S, ...]. The entries of a step form one array, whose size is that of the largest."""
+    difference, sizes = np.abs((left - right).mean(axis=0)), _sizes(left, right)
+    step = axes.index("t") if "t" in axes else None
+    sizes = sizes.max(axis=tuple(axis for axis in range(sizes.ndim) if axis != step), keepdims=True)
+    rounding = np.maximum(ROUNDING * np.maximum(scale, sizes), LAST_DIGITS * sizes.max())
+    errors = np.zeros(difference.shape) if is_exact else standard_error(left - right)
+    widths = errors if is_exact else half_widths(errors, len(left))
+    allowed, is_seen = widths + rounding, np.broadcast_to(sizes > rounding, difference.shape)
+    ratios = np.where(allowed == 0, 0.0, difference / allowed)
+    worst = int(np.argmax(np.where(is_seen | ~(ratios <= 1), ratios, -1)))  # the position of a NaN, if there is any
+    holds = bool(np.all(ratios <= 1))
+    is_wide = holds and np.any(is_seen & (difference + widths - rounding > TOLERANCE * sizes))
     return Comparison(
         measured=float(difference.flat[worst]),
         claimed=float(allowed.flat[worst]),
         ratio=float(ratios.flat[worst]) if allowed.any() else None,
         where=place_of(worst, difference.shape, axes),
-        slack=-float(np.max(errors)),
-        holds=bool(np.all(difference <= allowed)),
-        is_vacuous=largest <= ROUNDING * scale or bool(np.isinf(allowed).all()),
+        slack=-float(np.max(difference / errors, where=errors > rounding, initial=0.0)),
+        holds=holds,
+        is_vacuous=holds and not is_seen.any(),
         ratios=by_step(ratios, difference.shape, axes) if allowed.any() else (),
+        undecided=TOO_WIDE if is_wide else "",
+        resolution=float((allowed / sizes).flat[worst]) if is_seen.flat[worst] else None,
+        num_hidden=int(np.sum(~is_seen & (sizes > 0))),
     )
 
 

@@ -197,6 +197,8 @@ def _notes(own: Own, by_method: dict[str, list[Check]]) -> Iterator[str]:
             times = "" if len(of_method) == 1 else f" in {len(skipped)} of {len(of_method)} settings"
             yield f"{own.statement.name} is skipped for {method}{times}: {skipped[0].reason}."
     checks = [check for of_method in by_method.values() for check in of_method]
+    if noticed := [check.resolution for check in checks if check.verdict == "holds" and check.resolution]:
+        yield f"Where it holds, a violation by {max(noticed):.1g} of the sides would have shown at the largest ratio."
     if covered := report.covered(checks):
         yield f"Tried for {covered}."
     command = f"`elastic-jax tighten {shlex.quote(own.file)}`"

@@ -160,7 +160,7 @@ def _figure(members: Sequence[Check]) -> str:
     """Return the figure for one form of the statement: verdict counts, the tightest setting, and the plot."""
     tightest, state = report.closest(members), form_status(members)
     told = [f"{len(members)} settings: {report.counts(members)}"] * (len(members) > 1)
-    told += [] if tightest is None else [f"{escape(report.closeness(tightest))}: {place(tightest)}"]
+    told += [] if tightest is None else [f"{escape(report.closest_call_of(tightest))}: {place(tightest)}"]
     mark = "" if state == "holds" else f" {badge(state)}"
     name = listing.form(members[0].id, members[0].name)
     return (

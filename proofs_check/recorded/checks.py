@@ -29,6 +29,8 @@ class Sides(NamedTuple):
     claimed: float
     rounding: float = 0.0
     """The largest excess over an inequality that rounding explains."""
+    effect: float = 0.0
+    """The size of what an equality is about, such as the update."""
 
 
 LEFT_OUT = Sides(0.0, 0.0)
@@ -126,12 +128,14 @@ def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
 def _judged(steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]) -> Check:
     """Return the record with this id, form, kind and setting, and with the number of steps that it covers."""
     sides = functools.cache(lambda: steps.over(lambda t: measure(steps, t)).T)
-    check = record.judge(*names, hypotheses, lambda: _compared(steps, *sides()), steps=steps.run.num_steps)
+    check = record.judge(*names, hypotheses, lambda: _compared(steps, *sides()[:3]), steps=steps.run.num_steps)
     if check.verdict == "skipped":
         return check
-    measured, claimed, rounding = sides()
+    measured, claimed, rounding, effects = sides()
     number = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
     check = check._replace(covers=f"{number} of the steps of this run: {steps.sizes}")
+    if effects.any():
+        check = check._replace(resolution=float(np.min(claimed[effects > 0] / effects[effects > 0], initial=np.inf)))
     if check.verdict == "violated" and measure is _memory_contracts and steps.run.contraction_factor is None:
         return check._replace(verdict="undecided", reason=_NO_FACTOR)
     return check._replace(reason=_HIDDEN, where="") if check.verdict == "vacuous" else check
@@ -147,7 +151,7 @@ def _compared(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding:
 
 def _equal(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
     """Return the sides of an equality. It tests nothing if rounding hides the `effects` that it is about."""
-    sides = Sides(*worst(errors, allowed))
+    sides = Sides(*worst(errors, allowed), effect=float(np.max(np.abs(effects))))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
@@ -221,7 +225,7 @@ def _view_has_writes(steps: Steps, t: int) -> Sides:
     """v_t = x_{t-s} + Σ_r D_{t,r} w_r, over the writes that the read overlapped; see `shared_memory`."""
     read = steps.shared_reads[t]
     sides, write = Sides(*read.error), np.linalg.norm(steps.weights(t) @ steps.updates(t))
-    return LEFT_OUT if sides.measured <= sides.claimed and write <= read.slack else sides
+    return LEFT_OUT if sides.measured <= sides.claimed and write <= read.slack else sides._replace(effect=float(write))
 
 
 def _is_within_window(steps: Steps, t: int) -> Sides:

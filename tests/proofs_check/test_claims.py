@@ -65,7 +65,7 @@ def test_what_a_run_does_not_have_skips_the_case(case, claim, reason):
 
 def test_the_runs_of_a_recording_are_read_at_once():
     """Sides have an axis of runs. Means are equal within statistical error, and bounds hold in every run."""
-    runs = np.random.default_rng(0).standard_normal((1000, 3))
+    runs = np.random.default_rng(0).standard_normal((4000, 3))
     case = Recording("normal numbers", runs, len(runs))
     mean = Claim("mean", "equality", lambda x: x, lambda _: 0.0, of_means=True)
     least = Claim("least", "lower", lambda x: x, np.min, in_every_run=True)

@@ -40,7 +40,12 @@ def test_a_sample_refutes_only_by_a_test_that_holds_for_any_tails():
     assert judged(np.full(256, 1.5), 1.0, is_exact=False).verdict == "undecided"
     assert judged(np.full(256, 1.5), 1.0, is_exact=False, is_one_sided=True).verdict == "violated"
     # a mean of 1 that a lucky run carries
-    assert judged(np.append(np.zeros(255), 1e4), 1.0, is_exact=False, is_one_sided=True).verdict == "holds"
+    assert judged(np.append(np.zeros(255), 1e4), 1.0, is_exact=False, is_one_sided=True).verdict == "undecided"
+
+
+def test_a_search_whose_sample_is_too_small_has_not_refuted_the_claim():
+    check = judged(np.tile([0.0, 1.9], 8), 1.0, is_exact=False)
+    assert (check.verdict, evidence.verdict(check, None)) == ("undecided", "not refuted")
 
 
 def test_attained_needs_an_upper_limit_and_a_place_that_counts():

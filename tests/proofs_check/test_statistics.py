@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from proofs_check import statistics
+from proofs_check import claims, evidence, record, report, statistics
 
 
 def test_the_band_is_the_bonferroni_bound():
@@ -56,7 +56,7 @@ def test_means_that_differ_are_told_from_those_that_do_not():
     assert statistics.same_mean(sure + 1, 1 + 1e-12).holds
     assert not statistics.same_mean(sure + 1, 1 + 1e-8).holds
     assert statistics.same_mean(sure, 0.0, scale=1.0).is_vacuous
-    assert statistics.same_mean(np.ones((1, 2)), 2.0).is_vacuous
+    assert statistics.same_mean(np.ones((1, 2)), 2.0).is_undecided
 
 
 def test_pairing_cancels_what_both_sides_share():
@@ -111,3 +111,80 @@ def test_equality_is_to_rounding():
     assert statistics.equal(left, left + 1e-9).holds
     assert not statistics.equal(left, left + 1e-5).holds
     assert statistics.equal(np.zeros(3), np.zeros(3)).is_vacuous
+
+
+def of_the_library(left, right, *, is_exact, kind="upper", **given):
+    claim = claims.Claim("it", kind, lambda runs: runs[0], lambda runs: runs[1], axes=("t",), **given)
+    [check] = claims.judged("mine", [claim], claims.Recording("here", (left, right), len(left), is_exact=is_exact))
+    return check
+
+
+def as_lower_bound(left, right, *, is_exact):
+    return of_the_library(-np.asarray(left), -np.asarray(right), is_exact=is_exact, kind="lower")
+
+
+def of_a_user(left, right, *, is_exact):
+    comparison = evidence.compared(left, right, is_exact=is_exact, is_one_sided=True)
+    return record.judge("mine", "it", "upper", "here", [], lambda: comparison)
+
+
+def sample(mean, spread, num_runs):
+    return mean + spread * np.tile([[-1.0], [1.0]], (num_runs // 2, 1))
+
+
+HALVED = 0.5 ** np.arange(60)
+LATE = np.where(np.arange(60) >= 40, 50, 1) * HALVED
+
+
+@pytest.mark.parametrize("judge", [of_the_library, as_lower_bound, of_a_user])
+@pytest.mark.parametrize(
+    ("left", "right", "is_exact", "verdict"),
+    [
+        ([[1000.0]], 1.0, False, "undecided"),
+        ([[1000.0], [2000.0]], 1.0, False, "undecided"),
+        ([[0.5], [0.5]], 1.0, False, "undecided"),
+        (sample(1.1, 0.195, 32), 1.0, False, "undecided"),
+        (sample(0.9, 0.9, 32), 1.0, False, "undecided"),
+        (sample(0.9, 0.9, 1024), 1.0, False, "holds"),
+        (sample(1.0, 0.1, 1024), 1.0, False, "holds"),
+        (sample(1.5, 0.1, 1024), 1.0, False, "violated"),
+        ([[1000.0, 1000.0]], [np.inf, 1.0], True, "violated"),
+        ([[1000.0, 0.5]], [np.inf, 1.0], True, "holds"),
+        ([[2.0, 2.0]], [1e30, 1.0], True, "violated"),
+        ([LATE], HALVED, True, "violated"),
+        ([HALVED], HALVED, True, "holds"),
+    ],
+)
+def test_all_statements_get_the_same_verdict(judge, left, right, is_exact, verdict):
+    check = judge(left, right, is_exact=is_exact)
+    assert (check.verdict, report.exit_status([check])) == (verdict, int(verdict == "violated"))
+    assert bool(check.reason) == (verdict == "undecided")
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+@pytest.mark.parametrize("given", [{}, {"kind": "equality", "of_means": True}])
+def test_the_resolution_is_the_smallest_violation_that_is_noticed(is_exact, given):
+    values = sample(3.0, 0.3, 256)
+    size = 3 * of_the_library(values, 3.0, is_exact=is_exact, **given).resolution
+    found = [of_the_library(values + factor * size, 3.0, is_exact=is_exact, **given) for factor in (0.9, 1.1)]
+    assert [check.verdict for check in found] == ["holds", "violated"]
+
+
+def test_few_runs_do_not_accuse_a_true_claim_more_often_than_promised():
+    samples = np.random.default_rng(5).standard_normal((300, statistics.MIN_RUNS, 200))
+    assert sum(not statistics.at_most(each, 0.0, is_exact=False).holds for each in samples) <= 3
+
+
+def test_a_run_that_has_converged_to_rounding_is_not_accused():
+    floor = [np.maximum(HALVED, 1e-16)]
+    assert of_the_library(floor, HALVED, is_exact=True).reason == statistics.INHERITED
+    told = of_the_library(floor, HALVED, is_exact=True, scale=lambda _: 1e-5)
+    assert (told.verdict, told.num_hidden) == ("holds", 10)
+    hidden = of_the_library(floor, HALVED, is_exact=True, scale=lambda _: 1e11)
+    assert (hidden.verdict, hidden.reason) == ("vacuous", "both sides are zero, up to rounding")
+    assert of_the_library([[1e-17, 1.0]], [0.0, 2.0], is_exact=True).verdict == "holds"
+
+
+@pytest.mark.parametrize(("left", "right"), [([LATE], HALVED), ([[np.inf, 5.0]], [1.0, 1.0])])
+def test_a_large_step_does_not_excuse_the_others_of_an_equality(left, right):
+    assert of_the_library(left, right, is_exact=True, kind="equality").verdict == "violated"

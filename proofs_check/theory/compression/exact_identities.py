@@ -51,7 +51,7 @@ from proofs_check.trajectory import norms_sq
 ID = "EC:I14"
 NAME = "compression error"
 
-NUM_DRAWS = 4096
+NUM_DRAWS = 16384
 
 NUM_KEPT = 3
 NUM_LEVELS = 2

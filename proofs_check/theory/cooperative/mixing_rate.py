@@ -44,8 +44,10 @@ NAME = "mixing rate"
 
 NUM_ROWS = 8
 NUM_DRAWS = 4096
-NUM_RUNS = 256
+NUM_RUNS = 4096
 NUM_STEPS = 13
+SAMPLED_DECAY = 0.1
+"""Random mixings are tested until the bound has fallen to this fraction. Later, rare runs dominate the mean."""
 
 
 def _two_squares() -> topologies.Topology:
@@ -187,5 +189,8 @@ def _decay(algorithm: Algorithm) -> Comparison:
     squares = np.square(mixed.apart(seen)).sum(axis=(2, 3))
     num_blocks = np.arange(NUM_STEPS + 1) // period // mixing.block
     claimed = (1 - mixing.contraction) ** num_blocks * squares[:, :1]
-    measured, claimed = squares[:, num_blocks > 0], claimed[:, num_blocks > 0]
+    is_tested = num_blocks > 0
+    if not np.allclose(squares, squares[:1]):
+        is_tested &= (num_blocks == 1) | (claimed[0] >= SAMPLED_DECAY * squares[0, 0])
+    measured, claimed = squares[:, is_tested], claimed[:, is_tested]
     return statistics.at_most(measured, claimed, is_exact=False, scale=float(squares[0, 0]), axes=("t",))

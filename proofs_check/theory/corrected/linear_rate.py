@@ -23,7 +23,7 @@ from functools import partial
 
 import numpy as np
 
-from proofs_check import watched
+from proofs_check import statistics, watched
 from proofs_check.claims import Bugs, Claim
 from proofs_check.theory.corrected import runs, two_past_steps
 from proofs_check.theory.duals.runs import NUM_WORKERS, STEP_SIZE, optimum
@@ -63,9 +63,14 @@ def decayed(run: Watched) -> np.ndarray:
     return rate**2 * differences[:, :1]
 
 
+def scale(run: Watched) -> float:
+    """Return the scale whose rounding error is ‖D‖² of workers that differ in their last digits."""
+    return float(statistics.LAST_DIGITS * np.abs(run.views).max()) ** 2 / statistics.ROUNDING
+
+
 CLAIMS = (
     Claim("of the mean", "equality", distance, contracted, axes=("t",)),
-    Claim("between workers", "upper", differences_sq, decayed, in_every_run=True, axes=("t",)),
+    Claim("between workers", "upper", differences_sq, decayed, in_every_run=True, scale=scale, axes=("t",)),
 )
 
 

@@ -13,8 +13,8 @@ Statement (FS:T1)
                             σ² the mean of ‖∇f_{i,j}(x*)‖² over the drawn functions.
 
 Why
-    The recursion of FS:P1 is linear in the matrix of second moments. The second form is FS:P1 itself, down to the level
-    of rounding errors, and the third follows from it with a probability of at least 0.99 per run (Markov). For the
+    The recursion of FS:P1 is linear in the matrix of second moments. The second form is FS:P1 itself, and is tested
+    in the first steps, and the third follows from it with a probability of at least 0.99 per run (Markov). For the
     last, let D be the largest distance of x_t, and of views: a step is x_{t+1} - x_t = -α g_t, so that α ‖g_t‖ <= 2 D,
     and ‖g_t‖ >= ‖∇f_{i,j}(x*)‖ - L D. In mean square over the steps α (σ - L D) <= 2 D. This does not depend on the
     delays: as long as single functions have non-zero gradients at x*, x cannot stay there.
@@ -53,12 +53,15 @@ START = np.full(SIZE[2], 2.0)
 NEAR = 1e-12
 BETWEEN = 20
 """Number of steps between tests of the mean square."""
+EARLY = {"num_steps": 2 * BETWEEN, "num_seeds": 4000}
+"""The runs for the mean square. Later, runs that are too rare to be sampled dominate it."""
 
 
 def tried() -> Iterator[Recording]:
     """Yield runs of both methods, and the rate of the recursion."""
     for name, build in runs.variants():
-        yield run(name, build, "mean square", "to 1e-12", num_functions=SIZE[1])
+        yield run(name, build, "to 1e-12", num_functions=SIZE[1])
+        yield run(name, build, "mean square", num_functions=SIZE[1], **EARLY)
         yield rate(name)
     for name, module in settings.variants().items():
         if _only_applies(module):
@@ -76,7 +79,7 @@ def _only_applies(module: ModuleType) -> bool:
 
 def run(name: str, build: Callable[..., Algorithm], *claims: str, **given: Any) -> Recording:
     """Run a variant until the recursion has converged; `given` are further arguments of `runs.run`."""
-    given |= {"num_steps": len(predicted()) - 1, "num_seeds": 20}
+    given = {"num_steps": len(predicted()) - 1, "num_seeds": 20} | given
     n, q, d = SIZE
     setting = f"{name} ({n} machines, {q} functions each, d = {d})"
     clock = runs.CLOCKS["exponential times"]
@@ -98,7 +101,7 @@ def predicted() -> np.ndarray:
 
 def relative_mean_square(run: Watched) -> np.ndarray:
     """Return ‖x_t - x*‖² relative to FS:P1, since the values differ by orders of magnitude."""
-    return (distances_sq(run) / predicted())[:, BETWEEN::BETWEEN]
+    return (distances_sq(run) / predicted()[: run.params.shape[1]])[:, BETWEEN::BETWEEN]
 
 
 def distance(run: Watched) -> np.ndarray:
@@ -148,8 +151,7 @@ def bugs() -> Bugs:
     for name, build in runs.variants():
         for bug, plant in plants.items():
             yield Bug(bug, run(name, build, "to 1e-12", plant=plant, num_functions=SIZE[1]))
-        case = run(name, build)
-        for claim in ("mean square", "to 1e-12"):
-            yield Bug(f"one entry for all functions of a machine: {claim}", case, [claim])
+        for claim, sizes in (("mean square", EARLY), ("to 1e-12", {})):
+            yield Bug(f"one entry for all functions of a machine: {claim}", run(name, build, claim, **sizes))
         yield Bug("tables where none should be", run(name, build, "the floor", num_functions=SIZE[1]))
         yield Bug("steps 2.5 times as long", rate(name, 2.5 * STEP_SIZE))

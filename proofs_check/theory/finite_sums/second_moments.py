@@ -41,8 +41,8 @@ ID = "FS:P1"
 NAME = "second moments on least squares"
 STEP_SIZE = 0.2
 NUM_STEPS = 40
-SIZES = ((3, 2, 2), (2, 3, 1))
-"""(n, q, d)."""
+SIZES = ((3, 2, 2), (2, 3, 3))
+"""(n, q, d). With d = 1, rare runs dominate the mean, and no sample of this size decides the claim."""
 
 
 def tried(

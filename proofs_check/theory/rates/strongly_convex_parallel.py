@@ -32,11 +32,11 @@ Source
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from functools import partial
 
 import jax.numpy as jnp
-import numpy as np
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
@@ -50,7 +50,7 @@ OWN_CONSTANTS = "paper"
 SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
 ANY = ("half heard", "strongly convex", claims.below("c/(8L²)", lambda run: run.c / (8 * run.L**2)))
 CHOSEN = claims.prescribed(
-    "2 log(T n) / (c T)", lambda run: 2 * np.log(run.num_steps * run.num_workers) / (run.c * run.num_steps)
+    "2 log(T n) / (c T)", lambda run: 2 * math.log(run.num_steps * run.num_workers) / (run.c * run.num_steps)
 )
 """Assumptions of the forms, in addition to `steps.MODEL`."""
 

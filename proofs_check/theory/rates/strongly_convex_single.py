@@ -30,10 +30,9 @@ Source
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from functools import partial
-
-import numpy as np
 
 from proofs_check import cases, claims, hypotheses
 from proofs_check.cases import Case
@@ -45,7 +44,7 @@ NAME = "strongly convex rate, single steps"
 
 SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
 ANY = ("half heard", "strongly convex", claims.below("c/(3L²)", lambda run: run.c / (3 * run.L**2)))
-CHOSEN = claims.prescribed("2 log T / (c T)", lambda run: 2 * np.log(run.num_steps) / (run.c * run.num_steps))
+CHOSEN = claims.prescribed("2 log T / (c T)", lambda run: 2 * math.log(run.num_steps) / (run.c * run.num_steps))
 """Assumptions of the forms, in addition to `steps.MODEL`."""
 
 
@@ -70,7 +69,7 @@ def any_step_size(run: Run) -> Array:
 def final(run: Run, *, is_measured: bool = False) -> Array:
     """Return D_0/T + 16 l² L² B²/(c⁴ T²) + 12 l σ²/(c² T) + 48 l³ L² B²/(c⁴ T³)."""
     L, c, T = run.L, run.c, run.num_steps
-    log, B_sq = np.log(T), convex.measured_constant_sq(run) if is_measured else run.constant**2
+    log, B_sq = math.log(T), convex.measured_constant_sq(run) if is_measured else run.constant**2
     drift = (16 * log**2 / T**2 + 48 * log**3 / T**3) * L**2 * B_sq / c**4
     return distance_sq(run, 0) / T + drift + 12 * log * run.variance / (c**2 * T)
 

@@ -25,7 +25,9 @@ from proofs_check.theory.stale_gradients import moments
 from proofs_check.theory.stale_gradients.settings import QUADRATICS, Setting
 from proofs_check.trajectory import Trajectory, norms_sq
 
-NUM_SEEDS = 1000
+NUM_SEEDS = 6000
+MORE_SEEDS = 24_000
+"""For quadratics on which less than a third of the gradients are fresh, whose share is harder to estimate."""
 NUM_STEPS = 40
 
 
@@ -94,17 +96,18 @@ def run(
     plant: Plant | None = None,
     *,
     seed: int = 0,
-    num_seeds: int = NUM_SEEDS,
+    num_seeds: int | None = None,
     num_steps: int = NUM_STEPS,
     **given: Any,
 ) -> Trajectory:
     """Run the variant of a setting over seeds; `given` are further arguments of its `build`."""
     algorithm = built(setting, num_awaited=setting.num_awaited, clock=setting.clock, **given)
+    is_rare = setting in QUADRATICS.values() and setting.fresh_share < 1 / 3
     return trajectory.sampled(
         algorithm if plant is None else plant(algorithm),
         problem(setting),
         num_steps=num_steps,
-        num_seeds=num_seeds,
+        num_seeds=num_seeds or (MORE_SEEDS if is_rare else NUM_SEEDS),
         seed=seed,
         has_own_schedules=True,
     )

@@ -30,7 +30,7 @@ NUM_WORKERS = 3
 SIZES = (2, 3, 1)
 """Number of entries in each layer, from first to last."""
 NUM_LAYERS = len(SIZES)
-NUM_SEEDS = 6000
+NUM_SEEDS = 9000
 STEP_SIZE = cases.STEP_SIZE
 SECONDS = 0.8
 

@@ -49,7 +49,7 @@ from proofs_check.record import Hypothesis
 ID = "SW:Q1"
 NAME = "lattice quantiser"
 
-NUM_DRAWS = 4096
+NUM_DRAWS = 24576
 DISTANCE = 0.25
 """y_∞."""
 SHORT = 0.8
@@ -207,7 +207,7 @@ CLAIMS = (
     ),
     _equality(
         "rate of failures",
-        left=lambda lattice: is_off(lattice)[:, :NUM_AT_BOUNDARY],
+        left=lambda lattice: is_off(lattice)[:, :NUM_AT_BOUNDARY].mean(axis=1),  # they are rare in a single entry
         right=chance_to_exceed,
         of_means=True,
     ),

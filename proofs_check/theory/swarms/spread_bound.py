@@ -42,7 +42,7 @@ from proofs_check.theory.swarms.turns import NUM_WORKERS, STEP_SIZE, Turns
 
 ID = "SW:E1"
 NAME = "bound on the swarm potential"
-NUM_SEEDS = 200
+NUM_SEEDS = 400
 NUM_STEPS = 160
 
 SETTINGS: Mapping[str, Mapping[str, Any]] = {

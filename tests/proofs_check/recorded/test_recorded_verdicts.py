@@ -256,3 +256,10 @@ def test_a_claim_about_another_dimension_is_skipped(dimension, verdict):
     check = judged(*sides, descent(), dimension=dimension)
     assert check.verdict == verdict
     assert "d = 6" in check.covers + check.reason
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float16])
+def test_an_equality_says_which_error_of_an_update_it_would_notice(dtype):
+    outcomes = recorded.outcomes(recorded.Steps(recorded.of_arrays(summed(STEPS, dtype=dtype))))
+    [check] = next(outcome.checks for outcome in outcomes if outcome.id == "EC:I1")
+    assert 0.1 < check.resolution / float(np.finfo(dtype).eps) < 100

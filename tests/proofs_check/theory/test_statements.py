@@ -92,10 +92,11 @@ def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(name):
 @pytest.mark.proofs
 @pytest.mark.parametrize("id", STATEMENTS)
 def test_a_statement_holds_wherever_its_hypotheses_do(id, checks):
-    """No setting violates it, and each form held, neither skipped nor vacuous, in at least one."""
+    """No setting violates it or is undecided, and each form held, neither skipped nor vacuous, in at least one."""
     found = checks(id)
     violated = [(c.setting, c.name, c.measured, c.claimed, c.where) for c in found if c.verdict == "violated"]
     assert not violated
+    assert [(c.setting, c.name, c.reason) for c in found if c.verdict == "undecided"] == []
     named = {claim.name for claim in getattr(proofs_check.statement(id), "CLAIMS", ()) if isinstance(claim.name, str)}
     for name in named | {c.name for c in found}:
         assert any(c.verdict == "holds" for c in found if c.name == name), name
@@ -328,7 +329,9 @@ def test_the_table_says_what_its_numbers_are():
     ]
     made = report.table(found)
     column = next(column for column in made.columns if column.header == "closest call")
-    assert list(column.cells) == ["5e-01 of rounding", "0.5 of bound", "attained"]
+    assert list(column.cells) == [
+        f"{each}; would notice 1e-10" for each in ("5e-01 of rounding", "0.5 of bound", "attained")
+    ]
     assert all(words in str(made.caption) for words in ("closest call", "of rounding", "of bound", "attained"))
 
 
