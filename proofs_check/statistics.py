@@ -208,7 +208,7 @@ def at_most(
     smaller = np.minimum(abs(left), abs(right))
     inherited = LAST_DIGITS * np.max(smaller, where=np.isfinite(smaller), initial=0.0)
     judged = partial(compare, measured, claimed, is_exact=is_exact, relative_rounding=ROUNDING, has_light_tails=True)
-    found = judged(rounding=ROUNDING * scale + inherited * (smaller == 0), axes=axes)  # 0 has no size of its own
+    found = judged(rounding=ROUNDING * scale + inherited * (smaller == 0), axes=axes)  # 0 does not give a scale
     if not found.holds and not scale and judged(rounding=inherited, axes=axes).holds:
         found = found._replace(holds=True, undecided=INHERITED)
     is_broken = ~np.isfinite(left - right) & ~(left <= right)
