@@ -36,7 +36,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import costs
-from elastic_jax._core import arguments, layouts, limits
+from elastic_jax._core import arguments, layouts, limits, platforms
 from elastic_jax._engine import jax_internals
 from elastic_jax._engine.jax_internals import ClosedJaxpr
 from elastic_jax._io import texts, units
@@ -171,7 +171,8 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
     with (
         jax_internals.intercept_calls(new_recorder.answer),
         stand_ins.allowed(),
-        mock.patch.object(jax, "default_backend", return_value=backend),
+        platforms.tracing_for(backend),
+        mock.patch.object(jax, "default_backend", return_value=backend),  # for the user's code
         mock.patch.object(limits, "of_device", return_value=limits.Memory(math.inf, "a dry run")),  # another machine's
     ):
         _recorder = new_recorder

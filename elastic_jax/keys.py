@@ -8,7 +8,7 @@ import jax
 from jax import Array
 
 from elastic_jax import _engine
-from elastic_jax._core import tracing
+from elastic_jax._core import platforms, tracing
 
 
 def unrolled(key: Array, *, for_init: bool = False) -> Array:
@@ -25,7 +25,7 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
             compiles in about half the time, but `jax.random.randint` takes two to three times as long.
     """
     is_counted = jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]  # configuration has it at run time
-    is_wanted = _engine.is_on() and jax.default_backend() == "cpu" and not tracing.usual_keys.value
+    is_wanted = _engine.is_on() and platforms.is_cpu() and not tracing.usual_keys.value
     if is_wanted and is_counted and jax.random.key_impl(key) == "threefry2x32" and _engine.is_available("fast keys"):
         generator = _engine.threefry.UNROLLED_FOR_INIT if for_init else _engine.threefry.UNROLLED
         return jax.random.wrap_key_data(jax.random.key_data(key), impl=generator)

@@ -23,7 +23,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, compressors
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax.base import Algorithm
 
 OF_SYNCHRONOUS = 2.0
@@ -63,7 +63,7 @@ def largest_step_size(
     own = np.ones(num_workers) if curvatures is None else np.array(arguments.positive("curvatures", curvatures))
     if len(own) != num_workers:
         raise ValueError(f"curvatures = {curvatures!r}; it must be {num_workers} numbers, one for each worker")
-    with jax.enable_x64(True):
+    with platforms.float64_on_cpu():
         algorithm = build(_oracle, num_workers=num_workers, step_size=1.0)
         if algorithm.update_rule is not None:
             raise ValueError(f"{UNDEFINED}: updates are {algorithm.update_rule}")

@@ -25,7 +25,7 @@ import optax
 from jax import Array, lax
 from jax.sharding import PartitionSpec
 
-from elastic_jax._core import arguments, arrays, layouts, limits, pooling, products
+from elastic_jax._core import arguments, arrays, layouts, limits, platforms, pooling, products
 from elastic_jax._core.opt_states import at_step as at_step
 from elastic_jax._core.opt_states import init_optimizer as init_optimizer
 from elastic_jax._core.opt_states import init_optimizers as init_optimizers
@@ -415,7 +415,7 @@ def _rounded_once(operation: Callable[[Array, Array], Array], first: Array, seco
 
 
 def _is_large(rows: PyTree) -> bool:
-    return num_bytes(rows) >= _LARGE_TABLE_BYTES * (1 if jax.default_backend() == "cpu" else _OF_ACCELERATORS)
+    return num_bytes(rows) >= _LARGE_TABLE_BYTES * (1 if platforms.is_cpu() else _OF_ACCELERATORS)
 
 
 def _read(rows: PyTree, indices: Array) -> PyTree:

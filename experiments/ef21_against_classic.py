@@ -21,7 +21,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, compressors, figures, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax.algorithms import ef21_sgd, synchronous_sgd
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, nonconvex_logistic
@@ -67,7 +67,7 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Measure ‖∇f‖² over the bits that a worker has sent."""
-    with jax.enable_x64(True):
+    with platforms.float64_on_cpu():
         kept = record.kept(run_dir, "runs", partial(train, config))
     bits = 32 * config.num_kept * np.arange(config.num_steps + 1)
     return Results([{"method": name, "bits": bits[None], "grad_norm_sq": kept[name]} for name in METHODS])

@@ -32,6 +32,7 @@ from matplotlib.figure import Figure
 from scipy import optimize
 
 from elastic_jax import bands, base, clocks, data, dry_run, figures
+from elastic_jax._core import platforms
 from elastic_jax._reports.console import page
 from elastic_jax.bands import Band
 from experiments.parts import curves, panels, published, ratios, record, tables, training_in_time
@@ -150,7 +151,7 @@ def found_minimum(config: Config, problem: base.Problem) -> dict[str, np.ndarray
     As f is convex, and strongly so in W: f - f* <= ‖∇_W f‖²/(2 reg) + ‖∇_b f‖ ‖b - b*‖.
     """
     start = problem.init(jax.random.key(config.seed))
-    with jax.enable_x64(True):  # the bound for the intercepts needs a gradient below single precision
+    with platforms.float64_on_cpu():  # the bound for the intercepts needs a gradient below single precision
         wide = jax.tree.map(_doubled, problem.data)
         both = jax.jit(jax.value_and_grad(problem.objective))
 

@@ -22,7 +22,7 @@ import optax
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures, metrics
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax._reports.console import page
 from elastic_jax.algorithms import fedbuff_sgd
 from elastic_jax.base import Problem
@@ -74,7 +74,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     features, labels = regressions.examples(config.dataset)
     examples = np.column_stack([features, np.ones(len(labels))]), labels  # not `intercept`: the l2 term includes it
     rows = []
-    with jax.enable_x64(True):
+    with platforms.float64_on_cpu():
         build = partial(logistic.build, dataset=examples, reg=1 / len(labels), split="in_order", batch_size=None)
         problem, whole = build(num_workers=config.num_workers), build(num_workers=1)
         for steps in config.local_steps:

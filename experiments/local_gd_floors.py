@@ -20,7 +20,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import figures
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax._reports.console import page
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.bands import Band
@@ -67,7 +67,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     rows = []
     for number, (name, examples) in enumerate(zip(config.datasets, loaded, strict=True)):
         page().print(f"{name}: {steps[-1]:,} steps")
-        with jax.enable_x64(True):
+        with platforms.float64_on_cpu():
             gaps = record.kept(run_dir, f"{number}", partial(descend, config, examples, steps))["gaps"]
         for period, gap in zip(periods, gaps, strict=True):
             rows.append({"dataset": name, "H": period, "rounds": steps[None] / period, "gap": gap[None]})

@@ -22,7 +22,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax.algorithms import scaffnew_sgd
 from elastic_jax.base import PyTree
 from elastic_jax.problems import finite_sum, logistic
@@ -65,7 +65,7 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Measure f - f* after each averaging."""
-    with jax.enable_x64(True):
+    with platforms.float64_on_cpu():
         gap = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))["gap"]
     return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:]}])
 

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from elastic_jax._engine import constant_propagation as constant_propagation
     from elastic_jax._engine import convolutions as convolutions
     from elastic_jax._engine import forward_pass as forward_pass
+    from elastic_jax._engine import gpu_compiler as gpu_compiler
     from elastic_jax._engine import jaxprs as jaxprs
     from elastic_jax._engine import kernels as kernels
     from elastic_jax._engine import linearity as linearity

@@ -41,6 +41,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax._core import platforms
 from elastic_jax._engine import switch
 from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, eval_jaxpr
 from elastic_jax._engine.jaxprs import count, equations, jaxprs_in_params
@@ -61,7 +62,7 @@ def canonicalize(function: Callable[..., Any]) -> Callable[..., Any]:
     """Rewrite the convolutions of a function so that they stay fast inside loops on the CPU.
 
     On backends other than the CPU, and if there is no convolution, the function itself is called. Both are decided
-    whenever the result is traced, by `jax.default_backend()` and the function's jaxpr. For this the function is traced
+    whenever the result is traced, by `platforms.is_cpu()` and the function's jaxpr. For this the function is traced
     one more time, so it must be pure, as under `jax.jit`. Call the result inside `jax.jit`; otherwise it is traced and
     rewritten in each call.
 
@@ -105,7 +106,7 @@ def count_equations(function: Callable[..., Any], *args: Any) -> int:
 
 
 def _call_canonical(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if jax.default_backend() != "cpu" or not switch.is_on():
+    if not platforms.is_cpu() or not switch.is_on():
         return function(*args, **kwargs)
     closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args, **kwargs)
     if not _convolves(closed.jaxpr) or not switch.is_available("fast convolutions"):

@@ -15,6 +15,7 @@ import jax
 import numpy as np
 from jax import lax
 
+from elastic_jax._core import platforms
 from elastic_jax._engine.jax_internals import not_intercepted
 
 QUICK = {
@@ -25,7 +26,12 @@ QUICK = {
 """Options with which XLA compiles small programs in a third of the time, but to slower code."""
 AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
 """The options of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
-
+WITHOUT_A_GPU = {
+    "xla_backend_optimization_level": 0,
+    "xla_gpu_disable_gpuasm_optimizations": True,
+    "xla_gpu_enable_triton_gemm": False,
+}
+"""For a program that is only analysed: its machine code does not matter, and Triton's tiles cannot be tuned."""
 
 DISABLED = "xla_disable_hlo_passes"
 SMALL_LOOPS = "small-while-loop-hoisting"
@@ -81,7 +87,7 @@ def in_place() -> dict[str, Any]:
     another version of jaxlib than `TESTED` only if the loop that shows this fault is right.
     """
     ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
-    if not ordered or jax.default_backend() != "cpu":
+    if not ordered or not platforms.is_cpu():
         return {}
     options = with_users_flags({**ordered, DISABLED: SMALL_LOOPS})
     is_safe = DISABLED in options and (metadata.version("jaxlib") in TESTED or keeps_order(tuple(options.items())))

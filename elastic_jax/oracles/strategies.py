@@ -22,6 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, stacked
+from elastic_jax._core import platforms
 from elastic_jax._engine.jax_internals import compile_collectives_again
 from elastic_jax.base import PyTree
 
@@ -84,7 +85,7 @@ def resolve(
     function = jax.jit(function, inline=True)  # so that the checks below trace it only once
     k = jax.tree.leaves(rows)[0].shape[0]
     one_row = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rows)
-    on_cpu = _engine.is_on() and jax.default_backend() == "cpu"
+    on_cpu = _engine.is_on() and platforms.is_cpu()
     has_convolution = on_cpu and _engine.convolutions.has_convolution(function, *one_row)
     if strategy not in ("auto", "pmap"):
         return Resolved(strategy, has_convolution, None if strategy == "map" else chunk)

@@ -17,6 +17,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, base, keys, metrics
+from elastic_jax._core import platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import jax_internals, xla
 from elastic_jax._metrics import timing
@@ -85,7 +86,7 @@ _DATA = np.float32(1), np.float32(0)
 def num_active(algorithm: Algorithm, shapes: Params) -> int:
     """Return the number of slots for gradients in a step."""
     key = jax.random.key(0)
-    with jax.enable_x64(True):
+    with platforms.float64_on_cpu():
         info = jax.eval_shape(lambda params: algorithm.step(key, algorithm.init(key, params), _DATA)[1], shapes)
     return len(info.workers)
 
@@ -128,7 +129,7 @@ def simulate(
     unsettled = min(max(wanted, 16 * horizon.rare), affordable // 4)
     if MIN_ROUNDS * horizon.rare > affordable:
         remarks.append(f"An event that happens once in {horizon.rare} steps is too rare for this simulation.")
-    with jax.enable_x64(True), jax.default_device(_cpu()):  # sums of many steps need float64
+    with platforms.float64_on_cpu():  # sums of many steps need float64
         take, has_losses = _compiled(name, algorithm := make(cases[0]), cases, shapes)
         take(horizon.start + max(2 * horizon.cycle, unsettled))
         batches = [take(batch), take(batch)]
@@ -169,14 +170,6 @@ def _in_stretches(clock: Clock, key: Array, workers: Array, numbers: Array, *, l
     """Draw recorded times in stretches whose beginnings, multiples of the golden ratio, are spread evenly."""
     fractions = ((numbers // length).astype(jnp.float64) * (math.sqrt(5) - 1) / 2) % 1
     return clock.draw(key, workers, (fractions * of_log).astype(jnp.int32) + numbers % length)
-
-
-def _cpu() -> Any:
-    """Return the CPU, on which tiny steps are fastest; None if JAX is set up without it."""
-    try:
-        return jax.local_devices(backend="cpu")[0]
-    except RuntimeError:
-        return None
 
 
 @or_usual_keys

@@ -20,7 +20,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import data, oracles, stacked
-from elastic_jax._core import arguments, limits, products
+from elastic_jax._core import arguments, limits, platforms, products
 from elastic_jax._engine import jax_internals
 from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, Problem, PyTree, Shards
@@ -128,7 +128,7 @@ def minimise(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.nda
     from scipy.sparse import linalg
 
     size = math.prod(shape)
-    with jax.enable_x64(True):
+    with platforms.float64_on_cpu():
         wide = jax.tree.map(_widened, shards)
 
         def function(flat: Array, examples: Shards) -> Array:

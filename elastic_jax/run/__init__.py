@@ -20,7 +20,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine
 from elastic_jax._compat.moved import former_names
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._footprint import Footprint as Footprint
@@ -127,7 +127,7 @@ def run(
         UserWarning: the last parameters are not finite, unless `on_divergence` is "continue"; or the run never does
             what its method is for, for example because it is shorter than a period.
     """
-    with _engine.switched(None if engine is None else arguments.flag("engine", engine)):
+    with _engine.switched(None if engine is None else arguments.flag("engine", engine)), platforms.of_mesh(mesh):
         return launch(
             algorithm,
             params,

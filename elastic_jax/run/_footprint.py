@@ -11,7 +11,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Compiled
 
-from elastic_jax import base, devices, keys, oracles, stacked
+from elastic_jax import _engine, base, devices, keys, oracles, stacked
 from elastic_jax._core import arguments, layouts
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
@@ -115,10 +115,12 @@ def compile_loop(
     metrics: Mapping[str, Metric] | None = None,
     options: Mapping[str, Any] | None = None,
     seeds: int | None = None,
+    chip: str | None = None,
 ) -> Compiled:
     """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter.
 
-    With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds.
+    With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds. With a `chip` of
+    `gpu_compiler`, it is for such GPUs in place of the devices at hand.
     """
     key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
     data = data if mesh is None else packing.shapes(data)
@@ -136,7 +138,11 @@ def compile_loop(
         core = jax.tree.map(_on, core, devices.shardings(core, mesh))
         rows, key = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
         data = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
-    lowered = _program.compiled(program).lower(core, rows, key, data, *[np.int32(0)] * 3, np.True_)
+    others = key, data, *[np.int32(0)] * 3, np.True_
+    if chip is not None:
+        loop = partial(_program.advance, program)
+        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), others, mesh, options or {})
+    lowered = _program.compiled(program).lower(core, rows, *others)
     return lowered.compile(dict(options) if options else None)
 
 

@@ -22,7 +22,7 @@ from jax import Array
 from jax.stages import Compiled
 
 from elastic_jax import devices, processes
-from elastic_jax._core import arrays
+from elastic_jax._core import arrays, platforms
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Running
 from elastic_jax.run import _outcome, _program, _reading
@@ -107,7 +107,7 @@ class Loop:
                 thread.submit(final.compile)
             for lane in self.lanes:
                 jax.block_until_ready(self._advance(lane, self.done))
-        is_on_cpu = self.program.mesh is None and jax.default_backend() == "cpu"
+        is_on_cpu = self.program.mesh is None and platforms.is_default_cpu()
         if len(self.lanes) > 1 and is_on_cpu and not self.feed.is_host_fed and not self.program.is_plain:
             self._start_threads_if_small()
         if self.may_stop and not self.program.is_checked:

@@ -10,6 +10,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import _engine, costs, stacked
+from elastic_jax._core import platforms
 from elastic_jax._core.tracing import traced_once
 from elastic_jax._engine.jax_internals import JaxprEqn
 from elastic_jax.base import Algorithm, PyTree
@@ -79,7 +80,7 @@ def plan(
     shared = Shared(one_key, one_schedule, is_equal[: len(at_first)], is_equal[len(at_first) :])
 
     wasted = sum(map(_bytes_of_all_ways, flow.choices))
-    if jax.default_backend() == "cpu":
+    if platforms.is_cpu():
         # Batches save only the overhead of small operations, and make convolutions grouped ones, which are slow.
         most = max(SMALL_STATE_BYTES, LOOP_BYTES * (seeds or 1) * (num_points or 1))
         convolves = _engine.jaxprs.count(program, "conv_general_dilated") > 0

@@ -26,7 +26,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, devices, dry_run, processes
 from elastic_jax._compat import old_rules
-from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._core import arguments, descriptions, limits, platforms
 from elastic_jax._io import files
 from elastic_jax._methods.stored import Swept as Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
@@ -166,7 +166,7 @@ def sweep(
         is_told = earlier is None or TOLD in (earlier["run"].get("config") or {})
         algorithm = _with_points(partial(build, **fixed), first.algorithm, is_told=is_told)
         algorithm = swept.setdefault((kind, is_told), algorithm)
-        with _engine.switched(engine):
+        with _engine.switched(engine), platforms.of_mesh(mesh):
             result = launch(
                 algorithm,
                 params,

@@ -18,6 +18,7 @@ from jax import Array, lax
 from scipy import optimize
 
 from elastic_jax import base, clocks, data, keys, oracles, schedules, stacked
+from elastic_jax._core import platforms
 from elastic_jax.algorithms import scheduled_sgd
 from elastic_jax.problems import nonconvex_logistic
 from experiments.parts import sweeps
@@ -192,7 +193,7 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
 
     squares = []
     for number in range(jax.tree.leaves(found.data)[0].shape[0]):
-        with jax.enable_x64(True):
+        with platforms.float64_on_cpu():
             shards = jax.tree.map(lambda leaf, own=number: _widened(np.asarray(leaf[own])), found.data)
             settled = optimize.minimize(value_and_grad, start, args=(shards,), jac=True, method="L-BFGS-B", tol=1e-10)
             squares.append(float(stacked.norm_sq(both(jnp.asarray(settled.x), shards)[3])))

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import stacked
-from elastic_jax._core import layouts
+from elastic_jax._core import layouts, platforms
 from elastic_jax.base import PyTree
 from elastic_jax.drops import DropModel
 
@@ -30,7 +30,7 @@ def due(state: Any) -> PyTree:
     """
     is_due, messages = state.due_steps == state.num_steps, state.messages
     is_large = len(is_due) > FEW_SLOTS and stacked.num_elements(state.received_params) > FEW_ENTRIES * len(is_due[0])
-    is_on_one_cpu = jax.default_backend() == "cpu" and layouts.mesh_of(messages) is None
+    is_on_one_cpu = platforms.is_cpu() and layouts.mesh_of(messages) is None
     return _one_by_one(is_due, messages) if is_large and is_on_one_cpu else _by_product(is_due, messages)
 
 

@@ -38,7 +38,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import processes, stacked
 from elastic_jax._compat.old_checkpoints import are_as_saved, of_format_1, of_rearranged
-from elastic_jax._core import arrays, checksums
+from elastic_jax._core import arrays, checksums, platforms
 from elastic_jax._core.checksums import is_split as is_split
 from elastic_jax._io import files
 from elastic_jax.base import PyTree
@@ -204,7 +204,7 @@ class Checkpoints:
             is_saved = self._manager.save(num_steps, args=args, custom_metadata=metadata)
         if not is_saved:
             raise OSError(f"orbax did not save the checkpoint of step {num_steps} to {self.folder}")
-        if jax.default_backend() == "cpu" and stacked.num_bytes(leaves) > FEW_BYTES:
+        if platforms.is_cpu() and stacked.num_bytes(leaves) > FEW_BYTES:
             self.wait()
 
     def _rename_unreadable(self) -> None:
