@@ -20,7 +20,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, base, stacked
-from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._core import arguments, descriptions, limits, platforms
 from elastic_jax.compressors import split
 from elastic_jax.compressors.entrywise import largest as largest_entries
 from elastic_jax.compressors.entrywise import num_kept
@@ -180,7 +180,8 @@ def view(params: PyTree, writes: PyTree, unseen: PyTree, *, max_delay: int) -> P
             lambda leaf, write, hidden: leaf - jnp.where(hidden[row], write[row], 0), params, writes, unseen
         )
 
-    return lax.fori_loop(0, max_delay, hide, params) if max_delay else params
+    unroll = 16 if platforms.is_gpu() else None  # there, each pass would be a kernel for each leaf
+    return lax.fori_loop(0, max_delay, hide, params, unroll=unroll) if max_delay else params
 
 
 def staleness(unseen: PyTree, num_steps: Array, *, max_delay: int) -> Array:
@@ -211,8 +212,11 @@ def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
         # ⌊(τ + 1) b / 2^16⌋ of 16 bits costs a third of randint
         bits = jax.random.bits(key, leaf.shape[1:], jnp.uint16).astype(jnp.uint32)
         drawn = ((bits * jnp.uint32(max_delay + 1)) >> 16).astype(jnp.uint16)
+        ages = jnp.arange(1, max_delay + 1, dtype=jnp.uint16)
+        if platforms.is_gpu():
+            return jax.vmap(lambda age: drawn >= age)(ages)
         # age by age in a loop: in a single expression XLA would draw the bits again for each age
-        return lax.map(lambda age: drawn >= age, jnp.arange(1, max_delay + 1, dtype=jnp.uint16))
+        return lax.map(lambda age: drawn >= age, ages)
 
     return _drawn(of_leaf, key, writes)
 

@@ -38,7 +38,7 @@ PyTree = Any
 _LARGE_TABLE_BYTES = 2**15
 """Size from which a copy of all rows costs more than a branch on a CPU."""
 _OF_ACCELERATORS = 2**10
-"""So many times as much is assumed on accelerators, where the host waits for the condition of a branch."""
+"""So many times as much is assumed on accelerators, where the host waits for each pass of a loop."""
 
 
 def add(first: PyTree, second: PyTree) -> PyTree:
@@ -124,7 +124,8 @@ def weighted_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
 def _weighted_sum(weights: Array, rows: PyTree, num_axes: int, is_pooled: bool) -> PyTree:
     def of_leaf(leaf: Array, weights: Array) -> Array:
         numbers = products.wide(leaf)
-        return products.tensordot(weights.astype(numbers.dtype), numbers, num_axes).astype(leaf.dtype)
+        factors = products.unmerged(weights.astype(numbers.dtype), numbers)
+        return products.tensordot(*factors, num_axes).astype(leaf.dtype)
 
     is_matrix = weights.ndim == num_axes + 1
     if is_matrix and pooling.pays(rows, len(weights), 2 * len(weights), num_axes=num_axes):
@@ -248,6 +249,16 @@ def swap_row(rows: PyTree, index: Array, row: PyTree) -> tuple[PyTree, PyTree]:
 def fill_rows(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
     """Replace each of the rows [n, ...] where `is_filled` bool[n] is True by `row` [...]; the others cost nothing."""
     return (_fill_one_by_one if _is_large(rows) else _fill_all)(rows, is_filled, row)
+
+
+def if_due(is_due: Array, due: Callable[..., PyTree], idle: Callable[..., PyTree], *operands: PyTree) -> PyTree:
+    """Return `lax.cond(is_due, due, idle, *operands)` for bool[], where `idle` returns large arrays unchanged.
+
+    XLA's GPU compiler copies these arrays in every idle step, unless `idle` is the branch for True (JAX 0.10.2).
+    """
+    if platforms.is_gpu():
+        return lax.cond(jnp.logical_not(is_due), idle, due, *operands)
+    return lax.cond(is_due, due, idle, *operands)
 
 
 def where(is_first: Array, first: PyTree, second: PyTree) -> PyTree:

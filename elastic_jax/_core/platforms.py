@@ -1,4 +1,4 @@
-"""The kind of device that a program is for. All code that differs between CPUs and accelerators asks `is_cpu`."""
+"""The kind of device that a program is for. All code that differs between CPUs and accelerators asks here."""
 
 from __future__ import annotations
 
@@ -22,6 +22,11 @@ def current() -> str:
 def is_cpu() -> bool:
     """Return whether the program that is being traced is for a CPU."""
     return current() == "cpu"
+
+
+def is_gpu() -> bool:
+    """Return whether it is for a GPU. Forms that were chosen with its compiler are not known to suit a TPU."""
+    return current() == "gpu"
 
 
 def is_default_cpu() -> bool:

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import layouts, pooling, sparse_matrices
+from elastic_jax._core import layouts, platforms, pooling, sparse_matrices
 
 PyTree = Any
 
@@ -35,6 +35,11 @@ def wide_dtype(dtype: Any) -> Any:
     """Return float32 for narrower floats, otherwise `dtype`."""
     is_narrow = jnp.issubdtype(dtype, jnp.floating) and jnp.dtype(dtype).itemsize < 4
     return jnp.float32 if is_narrow else dtype
+
+
+def unmerged(weights: Any, leaf: Array) -> tuple[Array, Array]:
+    """Return both factors of a product. Without this, a GPU concatenates all leaves that meet the same matrix."""
+    return lax.optimization_barrier((weights, leaf)) if platforms.is_gpu() and weights.ndim > 1 else (weights, leaf)
 
 
 def like(tree: PyTree, other: PyTree) -> PyTree:
@@ -150,7 +155,7 @@ def _mixed(
 def _by_product(leaf: Array, matrix: np.ndarray | Array) -> Array:
     """Mix one leaf [n, ...] by any matrix [n, n], in float32 or wider, with a single rounding."""
     rows = wide(leaf)
-    return tensordot(jnp.asarray(matrix, rows.dtype), rows, 1).astype(leaf.dtype)
+    return tensordot(*unmerged(jnp.asarray(matrix, rows.dtype), rows), 1).astype(leaf.dtype)
 
 
 def _shifts(matrix: np.ndarray, weights: sparse_matrices.Entries, grid: tuple[int, ...]) -> list[int] | None:

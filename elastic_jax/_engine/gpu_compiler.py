@@ -18,8 +18,8 @@ CHIPS = {
     "H100": (9, 132, 128, 228, 50, 1.98, 80, 3350),
     "H200": (9, 132, 128, 228, 50, 1.98, 141, 4800),
 }
-"""From NVIDIA's data sheets: compute capability, multiprocessors, and the float32 units and KiB of shared memory of each;
-MiB of L2, GHz, GB of memory, and GB/s."""
+"""From NVIDIA's data sheets: compute capability, multiprocessors, and the float32 units and KiB of shared memory of
+each; MiB of L2, GHz, GB of memory, and GB/s."""
 
 
 def _description(chip: str) -> str:

@@ -5,6 +5,8 @@ takes memory and time; they share kernels, because XLA compiles equal kernels on
 operations into the kernels that use them. A leaf's place in the tree would make each kernel different, and each would
 derive its key again. So kernels read places and keys from memory.
 
+A GPU does without all this, since each pass of a loop would launch its own kernels.
+
 Gain: the first step of `sparta_sgd` with 100 leaves, which compiles, takes half as long as without the engine.
 """
 
@@ -19,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import layouts
+from elastic_jax._core import layouts, platforms
 from elastic_jax._engine import switch
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._engine.jaxprs import equations
@@ -75,7 +77,7 @@ def traced_by_shape(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
     """Return `partial(jax.random.fold_in, key)` for places below `number`; all keys are derived in one loop."""
-    is_plain = number < 2 or not switch.is_on()
+    is_plain = number < 2 or not switch.is_on() or platforms.is_gpu()
     return partial(jax.random.fold_in, key) if is_plain else partial(_row, rows=_folded(key, number))
 
 
@@ -107,5 +109,5 @@ def _in_memory(numbers: Sequence[int]) -> Any:
 
 
 def _applies() -> bool:
-    """Return whether the engine is on, and a program is traced; outside one, each new `jit` would compile its own."""
-    return switch.is_on() and isinstance(lax.optimization_barrier(np.True_), Tracer)
+    """Return whether the engine applies, and a program is traced; outside one, each `jit` would compile its own."""
+    return switch.is_on() and not platforms.is_gpu() and isinstance(lax.optimization_barrier(np.True_), Tracer)

@@ -22,7 +22,7 @@ from typing import Any
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, platforms
 from elastic_jax.compressors.casts import bfloat16 as bfloat16
 from elastic_jax.compressors.casts import float16 as float16
 from elastic_jax.compressors.compressor import GATHERED, check_decodes_alone, constant, decode_whole, sizes
@@ -56,16 +56,15 @@ def compress(compressor: Compressor, key: Array, message: PyTree) -> PyTree:
 def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTree:
     """Return C(message) for every worker: key[k] and [k, ...] -> [k, ...].
 
-    Large messages are compressed one after the other, because a batched selection scatters and does not fit into the
-    cache. On a mesh, each device compresses only its own workers' messages; `vmap` of `compress` would gather them.
+    Except on a GPU, large messages are compressed one after the other, because a batched selection does not fit into
+    the cache. On a mesh, each device compresses only its own workers' messages; `vmap` of `compress` would gather them.
     """
     if is_identity(compressor):
         return messages
     num_elements = stacked.num_elements(messages) // stacked.num_rows(messages)
     is_split = compressor.gathers != "message"
-    return stacked.map_rows(
-        partial(compress, compressor), keys, messages, in_turn=num_elements > LARGE, is_split=is_split
-    )
+    in_turn = num_elements > LARGE and not platforms.is_gpu()
+    return stacked.map_rows(partial(compress, compressor), keys, messages, in_turn=in_turn, is_split=is_split)
 
 
 def residual_fraction(compressor: Compressor, message: PyTree) -> float | None:

@@ -13,7 +13,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, platforms
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 from elastic_jax.compressors.compressor import (
@@ -532,7 +532,7 @@ def _bits_seeded(size: int, width: int, *, fraction: float) -> int:
 # Select exactly the k largest entries of a vector, fast for all sizes.
 
 LARGE = 50_000
-"""Size above which entries are selected by radix selection, and workers are compressed one after the other."""
+"""Size above which a CPU selects entries by radix selection, and compresses workers one after the other."""
 
 
 def largest(magnitudes: Array, k: int) -> Array:
@@ -546,6 +546,8 @@ def largest(magnitudes: Array, k: int) -> Array:
         bool[d] with k True entries.
     """
     d = magnitudes.size
+    if platforms.is_gpu():  # for k > 16 its top-k is a full sort, which is cheap only for short vectors
+        return by_indices(magnitudes, k) if k <= 16 or d <= 4096 else by_digits(magnitudes, k)
     # above LARGE, both are equally fast at k/d = 0.7 to 1.3 %, depending on the processor
     if d <= LARGE or k <= d // 200:
         return by_indices(magnitudes, k)
@@ -577,7 +579,7 @@ def by_digits(magnitudes: Array, k: int) -> Array:
         from_end = np.uint32(size - 1) - lax.iota(jnp.uint32, size)
         words = (bits >> shifts[number].astype(bits.dtype)).astype(jnp.uint32), from_end >> shifts[number]
         digits = (jnp.where(number < len(of_bits), *words) & np.uint32(2**_DIGIT - 1)).astype(jnp.int32)
-        is_open = fates == _OPEN
+        is_open = (fates == _OPEN) & (wanted > 0) if platforms.is_gpu() else fates == _OPEN
         counts = jnp.zeros(2**_DIGIT, jnp.int32).at[jnp.where(is_open, digits, 2**_DIGIT)].add(1, mode="drop")
         at_least = lax.cumsum(counts, reverse=True)
         digit = jnp.sum(at_least >= wanted, dtype=jnp.int32) - 1
@@ -586,7 +588,10 @@ def by_digits(magnitudes: Array, k: int) -> Array:
 
     # `wanted` of the open entries are still to be chosen; 0 stands for all of them
     start = jnp.int32(0), jnp.asarray(k, jnp.int32), jnp.full(size, _OPEN, jnp.int8)
-    fates: Array = lax.while_loop(lambda carry: (carry[1] > 0) & (carry[0] < len(shifts)), next_digit, start)[2]
+    if platforms.is_gpu():  # all passes, since the host would wait for the test of each
+        fates: Array = lax.fori_loop(0, len(shifts), lambda _, carry: next_digit(carry), start)[2]
+    else:
+        fates = lax.while_loop(lambda carry: (carry[1] > 0) & (carry[0] < len(shifts)), next_digit, start)[2]
     return fates >= _OPEN
 
 

@@ -53,6 +53,7 @@ class Tally:
     """Adds up the counts of thunks. Each copy is also counted under "copy" and its name, to find it in the text."""
 
     def __init__(self, text):
+        """Index the text of the compiled program."""
         _, self.bodies = hlo_text.computations(text)
         self.named = {each.name: each for body in self.bodies.values() for each in body}
         fusions = [each.called("calls")[0] for each in self.named.values() if each.operation == "fusion"]

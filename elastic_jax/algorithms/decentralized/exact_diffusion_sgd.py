@@ -41,7 +41,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
@@ -110,7 +110,7 @@ def step(
     sent = views if combine_first else duals.corrected(views, updates, state.duals, size)
     of_round = partial(duals.step_size_of_round, step_size, state.num_steps, period, first_exchange)
     mix = partial(_mix, topology=topology, step_size=of_round)
-    local_params, new_duals = lax.cond(is_due, mix, _keep, sent, state.duals)
+    local_params, new_duals = stacked.if_due(is_due, mix, _keep, sent, state.duals)
 
     # apply
     if combine_first:

@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
@@ -99,7 +99,7 @@ def step(
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     num_mixings = timetables.num_exchanges(state.num_steps, period, first_exchange)
     exchanged = state.local_params if combine_first else stacked.add(state.local_params, updates)
-    exchanged = lax.cond(is_due, partial(mixing.mix, key_schedule, num_mixings), _keep, exchanged)
+    exchanged = stacked.if_due(is_due, partial(mixing.mix, key_schedule, num_mixings), _keep, exchanged)
 
     # apply
     local_params = stacked.add(exchanged, updates) if combine_first else exchanged

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
@@ -115,7 +115,7 @@ def step(
         return z, z, p
 
     # apply
-    x, z, p = lax.cond(is_due, meet, lambda: (y, state.outer_params, state.velocities))
+    x, z, p = stacked.if_due(is_due, meet, lambda: (y, state.outer_params, state.velocities))
     new_state = State(state.num_steps + 1, local_params=x, outer_params=z, velocities=p, opt_states=opt_states)
     messages = pairs.num_messages(keys.schedule, num_rounds).astype(jnp.float32)
     return new_state, base.info(

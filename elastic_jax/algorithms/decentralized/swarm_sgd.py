@@ -44,7 +44,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, compressors, stacked, topologies
 from elastic_jax._core import arguments, sparse_matrices
@@ -152,7 +152,7 @@ def step(
         merged = _merged(keys.schedule, stepped, average, mode)
         return merged._replace(distances=received.distances), received.num_failures
 
-    met, num_failures = lax.cond(is_due, meet, lambda: (stepped, jnp.zeros_like(partners)))
+    met, num_failures = stacked.if_due(is_due, meet, lambda: (stepped, jnp.zeros_like(partners)))
     is_met = is_due & (partners != jnp.arange(len(partners), dtype=jnp.int32))
     met = met._replace(meeting_steps=jnp.where(is_met, state.num_steps + 1, own.meeting_steps))
 

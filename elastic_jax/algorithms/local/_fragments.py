@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments
@@ -57,8 +57,8 @@ class Stream(NamedTuple):
             y, e = (_take(rows, pieces, axis=1) for rows in (state.local_params, state.outer_memories))
             outer = partial(_update, self.optimizer, opt_states[index], z, pieces=pieces, like=state.outer_params)
             unsent = partial(tuple, (z, e, opt_states[index]))
-            z, e, opt_states[index] = lax.cond(is_sent, partial(send, z, y, e, outer), unsent)
-            x, moves = lax.cond(has_arrived, receive, lambda y, z: (y, stacked.scale(0.0, z)), y, z)
+            z, e, opt_states[index] = stacked.if_due(is_sent, partial(send, z, y, e, outer), unsent)
+            x, moves = stacked.if_due(has_arrived, receive, lambda y, z: (y, stacked.scale(0.0, z)), y, z)
             state = state._replace(
                 outer_params=_put(state.outer_params, pieces, z),
                 local_params=_put(state.local_params, pieces, x, axis=1),

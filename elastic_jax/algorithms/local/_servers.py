@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import pooling
@@ -74,5 +74,7 @@ def around_round(
         return moved, opt_state, stacked.broadcast(moved, len(info.workers)), stacked.subtract(moved, mean)
 
     is_due = timetables.is_due(new.num_steps, period, first_exchange)
-    z, opt_state, x, shift = lax.cond(is_due, serve, lambda: (z, state.server_opt_state, new.local_params, info.shift))
+    z, opt_state, x, shift = stacked.if_due(
+        is_due, serve, lambda: (z, state.server_opt_state, new.local_params, info.shift)
+    )
     return new._replace(local_params=x, server_params=z, server_opt_state=opt_state), info._replace(shift=shift)

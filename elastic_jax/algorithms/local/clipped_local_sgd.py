@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
@@ -87,7 +87,7 @@ def step(
 
     # communicate: x^i = (1/n) Σ_j y^j if it is due, else y^i
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
-    local_params = lax.cond(is_due, _average, _keep, stepped_params)
+    local_params = stacked.if_due(is_due, _average, _keep, stepped_params)
 
     # apply
     new_state = State(num_steps=state.num_steps + 1, local_params=local_params, opt_states=opt_states)

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
@@ -90,7 +90,7 @@ def step(
 
     # communicate: x^i = (1/n) Σ_j z^j + y^i - z^i, z^i = x^i if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
-    local_params, round_params = lax.cond(is_due, _correct, _keep, stepped_params, state.round_params)
+    local_params, round_params = stacked.if_due(is_due, _correct, _keep, stepped_params, state.round_params)
 
     # apply
     new_state = State(

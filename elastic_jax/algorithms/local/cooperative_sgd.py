@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
@@ -115,7 +115,7 @@ def step(
     mix = partial(_with_auxiliary, partial(mixing.mix, key_schedule, num_mixings))
 
     # apply
-    local_params, auxiliary_params = lax.cond(is_due, mix, lambda *same: same, *stepped)
+    local_params, auxiliary_params = stacked.if_due(is_due, mix, lambda *same: same, *stepped)
     new_state = State(
         num_steps=state.num_steps + 1,
         auxiliary_params=auxiliary_params,

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
@@ -103,7 +103,7 @@ def step(
     # communicate: x^i = y^i - a (y^i - z), z = z + a Σ_i (y^i - z) if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     pull = partial(_pull, elasticity=elasticity)
-    local_params, anchor_params = lax.cond(is_due, pull, _keep, pulled, state.anchor_params)
+    local_params, anchor_params = stacked.if_due(is_due, pull, _keep, pulled, state.anchor_params)
 
     # apply
     new_state = State(

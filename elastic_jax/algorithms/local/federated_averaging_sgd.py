@@ -36,7 +36,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, arrays
@@ -141,7 +141,7 @@ def step(
         drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
         return drawn, stacked.broadcast(_servers.average(weights, y, state), num_sampled)
 
-    participants, x = lax.cond(is_due, serve, lambda: (workers, y))
+    participants, x = stacked.if_due(is_due, serve, lambda: (workers, y))
     bits = jnp.where(is_due, 8.0 * stacked.num_bytes(stacked.first(views)), 0.0)
 
     # apply

@@ -36,7 +36,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, products, sparse_matrices
@@ -153,7 +153,7 @@ def step(
         deltas = _group_means(stacked.subtract(starts, y), num_groups)  # exactly 0 where nothing moved
         moves, new_states = stacked.update_optimizers(group_optimizer, deltas, now.group_opt_states, now.group_params)
         now = now._replace(group_params=stacked.add(now.group_params, moves), group_opt_states=new_states)
-        now = lax.cond(is_global, between_groups, lambda same: same, now)
+        now = stacked.if_due(is_global, between_groups, lambda same: same, now)
         return now._replace(local_params=stacked.unpool(stacked.take_slots(now.group_params, workers // size)))
 
     # every H₁ H₂ steps: w = w + outer(the mean of s_q - z_q), s_q = z_q = b z_q + (1 - b) w
@@ -165,7 +165,7 @@ def step(
         return now._replace(outer_params=w, outer_opt_state=opt_state, group_params=z, base_params=z)
 
     # apply; the first worker of each group also sends for its group
-    new_state = lax.cond(is_due, in_groups, lambda same: same, stepped)
+    new_state = stacked.if_due(is_due, in_groups, lambda same: same, stepped)
     num_messages = is_due.astype(jnp.float32) + (is_global & (workers % size == 0)).astype(jnp.float32)
     return new_state, base.info(
         workers=workers,

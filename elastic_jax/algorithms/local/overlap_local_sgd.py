@@ -32,7 +32,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
@@ -101,7 +101,7 @@ def step(
     # communicate: x^i = (1 - a) y^i + a z, m = β m + z - x̄, z = z - m if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     meet = partial(_meet, pull=pull, anchor_decay=anchor_decay)
-    new_rows = lax.cond(is_due, meet, _keep, stepped_params, state.anchor_params, state.anchor_momentum)
+    new_rows = stacked.if_due(is_due, meet, _keep, stepped_params, state.anchor_params, state.anchor_momentum)
 
     # apply
     local_params, anchor_params, anchor_momentum = new_rows

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
@@ -96,7 +96,7 @@ def step(
     # communicate: x^i = (1/n) Σ_j y^j and π^i = π^i + (y^i - x^i)/(α H), with probability 1/H
     is_due = jax.random.bernoulli(key_schedule, 1.0 / mean_period)
     average = partial(_average, step_size=size * mean_period)
-    local_params, new_duals = lax.cond(is_due, average, _keep, corrected_params, state.duals)
+    local_params, new_duals = stacked.if_due(is_due, average, _keep, corrected_params, state.duals)
 
     # apply
     new_state = State(num_steps=state.num_steps + 1, local_params=local_params, duals=new_duals, opt_states=opt_states)

@@ -37,7 +37,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
@@ -143,7 +143,7 @@ def step(
         return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
 
     unserved = workers, stepped_params, state.round_start, state.controls, state.mean_control
-    participants, x, z, controls, mean_control = lax.cond(is_due, serve, lambda: unserved)
+    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unserved)
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)

@@ -35,7 +35,7 @@ def _in_chunks(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree
         numbers = products.wide(blocks)
         for _ in range(2):  # along the rows, then along the columns
             if (side := numbers.shape[2]) > 1:
-                matrix = _matrix(side).astype(numbers.dtype)
+                matrix, numbers = products.unmerged(_matrix(side).astype(numbers.dtype), numbers)
                 numbers = products.matmul(numbers, matrix if is_inverse else matrix.T)
             numbers = numbers.swapaxes(1, 2)
         return numbers.astype(blocks.dtype)

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax.base import Stacked, Unmixed
@@ -54,7 +54,7 @@ def step(
 
     # communicate: x^i_{t+1} = (1/n) Σ_j y^j_t if t + 1 is a multiple of H, else y^i_t
     is_due = (state.num_steps + 1) % period == 0
-    local_params = lax.cond(is_due, average, lambda rows: rows, stepped_params)
+    local_params = stacked.if_due(is_due, average, lambda rows: rows, stepped_params)
 
     return State(state.num_steps + 1, local_params), base.info(
         workers=workers,

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax.base import Served, Stacked, Unmixed
@@ -75,7 +75,7 @@ def step(
 
     # communicate and apply, if t + 1 is a multiple of H
     is_due = stepped.num_steps % period == 0
-    new_state, shift = lax.cond(is_due, partial(meet, outer_optimizer=outer_optimizer), wait, stepped)
+    new_state, shift = stacked.if_due(is_due, partial(meet, outer_optimizer=outer_optimizer), wait, stepped)
 
     return new_state, base.info(
         workers=workers,
