@@ -437,11 +437,14 @@ def _once(taken: PyTree, rows: PyTree) -> PyTree:
     """Return `taken`. If it is small compared with a large table `rows`, it is computed once, before anything uses it.
 
     XLA would read the table again in each kernel that uses a row. If one of these runs after the table is written, the
-    old table must survive, and is copied in every step. A branch that is never taken prevents this; a barrier does not.
+    old table must survive, and is copied in every step. A barrier prevents this on a GPU. A CPU drops barriers too
+    early, and needs a branch that is never taken.
     """
     is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(taken))
     if not is_traced or not _is_large(rows) or num_bytes(rows) < 2 * num_bytes(taken):
         return taken
+    if platforms.is_gpu():
+        return lax.optimization_barrier(taken)
     return lax.cond(lax.optimization_barrier(False), partial(jax.tree.map, jnp.zeros_like), lambda same: same, taken)
 
 
