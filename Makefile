@@ -32,7 +32,7 @@ WITH_PAGE = PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html"
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-other test-optimized test-proofs test-smoke
-.PHONY: measure test-wheel test-lowest test-site test-pytorch check-all check-release
+.PHONY: measure test-wheel test-lowest test-site test-pytorch test-gpu-compiler check-all check-release
 .PHONY: install-peers test-peers peers-table lint types prove bench bench-peers data test-data docs site accelerator clean
 
 help:  ## what can be made
@@ -117,11 +117,22 @@ test-peers: install-peers  ## real PyTorch, in several processes, and Flower giv
 peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/from_pytorch.md
 	$(WITH_PEERS) $(BIN)/python tests/peers/side_by_side.py
 
+# Without a GPU, its plugin logs an error at each start of JAX, and it changes dry runs: so it is kept apart as well.
+CUDA := $(abspath $(VENV))/cuda
+
+$(VENV)/cuda/.installed: $(VENV)/.installed
+	$(INSTALL) --upgrade --target "$(CUDA)" 'nvidia-cuda-nvcc>=13,<14' \
+		"jax-cuda13-plugin==$$($(BIN)/python -c 'import jaxlib.version as v; print(v.__version__)')"
+	@touch $@
+
+test-gpu-compiler: $(VENV)/cuda/.installed  ## what a step copies, sorts and waits for on an H100; needs Linux, but no GPU
+	JAX_PLATFORMS=cpu PYTHONPATH="$(CUDA)" $(BIN)/python -m pytest -q tests/gpu_compiler/check_*.py $(ARGS)
+
 check-all: install-docs  ## lint, types, every test that needs no download, and all proofs; continues after a failure
 	$(MAKE) --keep-going lint types test-all test-optimized
 
-check-release: install-peers data  ## the site, the wheel, the lowest versions, PyTorch and Flower, downloaded data, every experiment at size smoke
-	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-lowest test-peers test-pytorch test-data test-smoke
+check-release: install-peers data  ## the site, the wheel, the lowest versions, PyTorch and Flower, downloaded data, every experiment at size smoke, the GPU's compiler
+	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-lowest test-peers test-pytorch test-data test-smoke test-gpu-compiler
 
 lint: install  ## style and imports
 	$(BIN)/ruff check .

@@ -6,7 +6,8 @@
 
 Programs that are not executed return ones, so the surrounding code must accept any result. `run.run` takes no steps,
 and needs only the shapes of the parameters, `jax.eval_shape(problem.init, key)`. With a mesh, which may consist of
-virtual devices, its loop is compiled, and its memory and traffic are those of one device, see `run.footprint`.
+virtual devices, its loop is compiled, and its memory and traffic are those of one device, see `run.footprint`. If
+XLA's GPU compiler is installed, it compiles the loops of all runs for a GPU.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import jax
@@ -37,7 +38,7 @@ from rich.text import Text
 
 from elastic_jax import costs
 from elastic_jax._core import arguments, layouts, limits, platforms
-from elastic_jax._engine import jax_internals
+from elastic_jax._engine import gpu_compiler, jax_internals
 from elastic_jax._engine.jax_internals import ClosedJaxpr
 from elastic_jax._io import texts, units
 from elastic_jax._reports import provenance
@@ -55,6 +56,12 @@ COMPILED = (
     "Memory and traffic on a mesh are read from a program that was compiled for virtual CPU devices, not for a GPU or "
     "TPU, whose compilers choose other temporary arrays and collectives."
 )
+TRACED = "No compiler was asked: memory is estimated from the traced programs, which is rough."
+FOR_GPU = (
+    "Memory and traffic of runs are read from XLA's GPU compiler, for an {}. It does not tune kernels here, so the "
+    "workspace of cuDNN's convolutions is missing, and so are the buffers of NCCL."
+)
+EXTRA = 'To ask the GPU\'s compiler, install the extra "gpu-compiler"; it does not need a GPU.'
 
 
 class OnMesh(NamedTuple):
@@ -108,6 +115,8 @@ class Recorder:
     """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
     devices_per_worker: int = field(default=1, kw_only=True)
     """Devices per worker of the last mesh; results that were not allocated are taken to be split over so many."""
+    chip: str | None = field(default=None, kw_only=True)
+    """The GPU for which the loops of runs are compiled; None without its compiler."""
     _lowered: set[Hashable] = field(default_factory=set)
 
     def lower(self, kind: Hashable, make: Callable[[], ClosedJaxpr]) -> None:
@@ -166,7 +175,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
         NotImplementedError: see `jax_internals.intercept_calls`.
     """
     global _recorder
-    new_recorder = Recorder(accelerator)
+    new_recorder = Recorder(accelerator, chip=_chip(accelerator))
     backend = "gpu" if accelerator.platform == "cuda" else accelerator.platform
     with (
         jax_internals.intercept_calls(new_recorder.answer),
@@ -183,6 +192,12 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
         finally:
             _recorder = None
             costs.clear()
+
+
+def _chip(accelerator: Accelerator) -> str | None:
+    """Return the GPU to compile for; an A100 stands in for one that is only known by its figures."""
+    chip = next((name for name in gpu_compiler.CHIPS if name in accelerator.name), "A100")
+    return chip if accelerator.platform == "cuda" and gpu_compiler.devices(chip) else None
 
 
 @contextmanager
@@ -274,6 +289,7 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         _progress(f"lowering all programs of {name} for {chosen.name}", programs),
     ):
         warnings.filterwarnings("ignore", "Mean of empty slice")  # statistics of the ones that programs return
+        used = cast(Recorder, recorder())
         work()
     program_needs = needs(programs, chosen)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)
@@ -285,13 +301,15 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
     _show(program_needs, memory, hours, is_complete=is_complete, title=title, is_spread=num_devices > 1)
     for own_name, on_mesh in spread.items():
         _show_device(own_name, on_mesh)
-    if spread:
-        page().print(COMPILED)
+    page().print(FOR_GPU.format(used.chip) if used.chip else COMPILED if spread else TRACED)
+    if chosen.platform == "cuda" and not _chip(chosen):
+        page().print(EXTRA)
     if stood_in:
         page().print(f"Not on this machine: {', '.join(sorted(stood_in))}. Random data of that size were used instead.")
     _show_fit(memory, chosen)
     record = {
         "accelerator": chosen.name,
+        "compiler": "gpu" if used.chip else "cpu" if spread else None,
         "programs": [need._asdict() | {"on_mesh": need.on_mesh and need.on_mesh._asdict()} for need in program_needs],
         "memory_bytes": memory,
         "usable_bytes": usable,

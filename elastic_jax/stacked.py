@@ -251,13 +251,20 @@ def fill_rows(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
     return (_fill_one_by_one if _is_large(rows) else _fill_all)(rows, is_filled, row)
 
 
-def if_due(is_due: Array, due: Callable[..., PyTree], idle: Callable[..., PyTree], *operands: PyTree) -> PyTree:
+def if_due(
+    is_due: Array, due: Callable[..., PyTree], idle: Callable[..., PyTree], *operands: PyTree, is_buffered: bool = False
+) -> PyTree:
     """Return `lax.cond(is_due, due, idle, *operands)` for bool[], where `idle` returns large arrays unchanged.
 
-    XLA's GPU compiler copies these arrays in every idle step, unless `idle` is the branch for True (JAX 0.10.2).
+    XLA's GPU compiler copies these arrays in every idle step, unless `idle` is the branch for True (JAX 0.10.2), and
+    `due` can overwrite them. If it cannot, pass `is_buffered=True`: its results then go through a temporary array.
     """
+
+    def overwrite(*operands: PyTree) -> PyTree:
+        return where(*lax.optimization_barrier((is_due, due(*operands))), idle(*operands))
+
     if platforms.is_gpu():
-        return lax.cond(jnp.logical_not(is_due), idle, due, *operands)
+        return lax.cond(jnp.logical_not(is_due), idle, overwrite if is_buffered else due, *operands)
     return lax.cond(is_due, due, idle, *operands)
 
 

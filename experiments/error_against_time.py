@@ -170,7 +170,8 @@ def found_minimum(config: Config, problem: base.Problem) -> dict[str, np.ndarray
 
 
 def _doubled(leaf: Array) -> Array:
-    return leaf.astype(jnp.float64) if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf
+    """Return a copy on the default device, with floats in float64."""
+    return jnp.asarray(np.asarray(leaf), jnp.float64 if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf.dtype)
 
 
 def grid(results: Results) -> np.ndarray:

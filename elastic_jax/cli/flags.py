@@ -74,6 +74,8 @@ class Devices:
         from elastic_jax import devices
         from elastic_jax._core import arguments
 
+        if self._is_dry_run():  # the GPUs of this machine, if it has any, are not those that it plans for
+            jax.config.update("jax_platforms", "cpu")
         per_worker = arguments.integer("--devices-per-worker", self.devices_per_worker, low=1)
         num_devices, given = self._count()
         if num_devices is None:
@@ -82,8 +84,6 @@ class Devices:
             example = per_worker * (num_workers or 1)
             raise ValueError(f"--devices-per-worker = {per_worker} needs --num-devices, e.g. --num-devices {example}")
         check_layout(given, num_devices, per_worker, num_workers)
-        if self._is_dry_run():  # the GPUs of this machine, if it has any, are not those that it plans for
-            jax.config.update("jax_platforms", "cpu")
         if num_devices != 1 and not self.is_multiprocess():
             devices.request_cpu_devices(num_devices)
         return devices.make_mesh(num_devices, devices_per_worker=per_worker)

@@ -81,12 +81,15 @@ def plan(
         whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
     held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
     name, on_mesh = (described or program.algorithm).name, None
-    if (mesh := program.mesh) is not None:
-        alike = name, mesh, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
-        if alike not in recorder.known:
-            start = params if point is None else (point, params)
-            metrics = dict(program.metrics)
-            recorder.known[alike] = _footprint.footprint(program.algorithm, start, data, mesh=mesh, metrics=metrics)
+    mesh, batched = program.mesh, lanes if strategy == "vmap" else None
+    alike = name, mesh, batched, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
+    if (mesh is not None or recorder.chip) and alike not in recorder.known:
+        start = params if point is None else (point, params)
+        loop: dict[str, Any] = {"mesh": mesh, "metrics": dict(program.metrics), "seeds": batched}
+        recorder.known[alike] = _footprint.of_loop(program.algorithm, start, data, **loop)
+    if mesh is None and recorder.chip:
+        held = recorder.known[alike].memory + (0 if batched else lanes - 1) * stacked.num_bytes(state)
+    elif mesh is not None:
         on_mesh = _on_mesh(recorder.known[alike], params if keeps_params else (), mesh, lanes)
         held = on_mesh.state_bytes + on_mesh.loop_bytes
         recorder.devices_per_worker = on_mesh.devices_per_worker

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -11,8 +12,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Compiled
 
-from elastic_jax import _engine, base, devices, keys, oracles, stacked
-from elastic_jax._core import arguments, layouts
+from elastic_jax import _engine, base, devices, dry_run, keys, oracles, stacked
+from elastic_jax._core import arguments, layouts, platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
 from elastic_jax._engine.xla import for_large_arrays
@@ -65,8 +66,9 @@ def footprint(
     """Return the memory and traffic of one device in `run` with these arguments, without allocating or taking a step.
 
     The figures are those of the loop that `run` compiles for the devices of the mesh. Virtual CPU devices can model
-    many accelerators, whose compilers may choose other temporaries and collectives. An all-reduce of S bytes among g
-    devices counts 2 S (g - 1) / g, an all-gather with a result of S bytes S (g - 1) / g.
+    many accelerators, whose compilers may choose other temporaries and collectives; within `dry_run.recording`, the
+    GPU's compiler is asked if it is installed. An all-reduce of S bytes among g devices counts 2 S (g - 1) / g, an
+    all-gather with a result of S bytes S (g - 1) / g.
 
     Args:
         algorithm: of a variant's `build`.
@@ -87,9 +89,21 @@ def footprint(
         devices.check_divisible("num_workers", algorithm.num_workers, devices.check_mesh("mesh", mesh))
     data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
-    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
-    options = for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state)))
-    loop = compile_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics), options=options)
+    with platforms.of_mesh(mesh):
+        return of_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
+
+
+def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **given: Any) -> Footprint:
+    """Return `footprint` for checked arguments of `compile_loop`; in a dry run, by the GPU's compiler if it has one."""
+    state, recorder = jax.eval_shape(algorithm.init, jax.random.key(0), params), dry_run.recorder()
+    compile_with, loop = partial(compile_loop, algorithm, params, data, mesh=mesh, **given), None
+    if recorder is not None and recorder.chip:
+        try:
+            loop = compile_with(chip=recorder.chip)
+        except (RuntimeError, ValueError) as error:  # such as a callback, which needs a device
+            recorder.chip, reason = None, str(error).partition("\n")[0]
+            warnings.warn(f"the dry run continues without the GPU's compiler: {reason}", RuntimeWarning, stacklevel=1)
+    loop = loop or compile_with(options=for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state))))
     text, buffers = loop.as_text(), loop.memory_analysis()
     if text is None or buffers is None:
         raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")

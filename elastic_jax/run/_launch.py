@@ -20,7 +20,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._compat import old_rules
-from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
+from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, platforms
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_among_kinds
@@ -221,6 +221,8 @@ def _lay_out(
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
     if mesh is None and options.seed_strategy != "vmap" and not is_small:  # small steps cost less than communication
         mesh = processes.get_default_mesh(algorithm.num_workers)
+        if mesh is not None and platforms.is_cpu() and mesh.devices.flat[0].platform != "cpu":
+            mesh = None  # the caller has chosen the CPU, for example for float64
     if mesh is None and not processes.writes(processes.get_default_mesh()):
         folder = None  # every process computes the whole run, and only the first one saves it
     is_plain = not _engine.is_on()

@@ -17,8 +17,8 @@ import thunks
 import tyro
 
 from elastic_jax import devices
-from elastic_jax._core import layouts, platforms
-from elastic_jax._engine import collectives, gpu_compiler, jax_internals
+from elastic_jax._core import platforms
+from elastic_jax._engine import gpu_compiler, jax_internals
 from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
 from elastic_jax.run import _footprint
@@ -56,9 +56,6 @@ def of_train(command):
             depth=lambda: 1 + bool(spy.call_args.args[1].args[0].apart),
         )
     counts["share"] = counts["copied"] / _footprint.share([spy.call_args.args[2][0].state], mesh)
-    if mesh is not None:
-        between, within = collectives.traffic(text, mesh.size, layouts.devices_per_worker(mesh))
-        counts.update(between_workers=between.least, within_worker=within.least)
     return counts, text
 
 

@@ -16,8 +16,8 @@ from commands import exit_status
 from jax import lax
 from trees import assert_close, assert_same
 
-from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run
-from elastic_jax._core import usual_names
+from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run, stacked
+from elastic_jax._core import platforms, usual_names
 from elastic_jax._engine import convolutions, kernels, shuffles, threefry, xla
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.data.feeding import Batches
@@ -148,6 +148,32 @@ def assert_agree(found, expected):
 def test_the_engine_gives_the_results_of_the_reference(name, key):
     job, key = drawn(name), jax.random.key(jax.random.bits(key, dtype=jnp.uint32))
     assert_agree(job.by_run(key), job.by_reference(key))
+
+
+@pytest.mark.parametrize("name", [*algorithms.variants(), *usual_names.presets()])
+def test_the_branches_of_a_gpu_give_the_results_of_the_reference(name, key, monkeypatch):
+    takes = inspect.signature(algorithms.variant(name).build).parameters
+    job = drawn(name)
+    periods = {"period": 3, "global_period": 2} if name in algorithms.variants() else {}  # so that both branches run
+    job = job._replace(arguments=job.arguments | {each: value for each, value in periods.items() if each in takes})
+    expected = job.by_reference(key)
+    monkeypatch.setattr(stacked, "_LARGE_TABLE_BYTES", 0)
+    with platforms.tracing_for("gpu"):
+        assert_agree(job.by_run(key), expected)
+
+
+@pytest.mark.parametrize("platform", ["gpu", "tpu"])
+@pytest.mark.parametrize(
+    "job",
+    [
+        Job("local_sgd", {"period": 2}, model=convolving, seeds=2),
+        Job("synchronous_sgd", {"compressor": compressors.random_k(0.5)}, num_layers=13),
+    ],
+)
+def test_models_on_an_accelerator_give_the_results_of_the_reference(platform, job, key):
+    with platforms.tracing_for(platform):
+        found = job.by_run(key)
+    assert_agree(found, job.by_reference(key))
 
 
 def test_every_way_to_run_is_drawn():

@@ -23,7 +23,7 @@ from functools import partial
 import numpy as np
 
 from tools.accelerator import sides
-from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, VARIANTS, Trajectory, of_model
+from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, TIMED, VARIANTS, Trajectory, of_model
 from tools.accelerator.findings import Finding, attempt
 
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
@@ -36,6 +36,11 @@ REPLAYED = {"small": ("language_model",), "full": ("language_model", "cnn")}
 """The gradient of an embedding is a scatter-add, and GPUs do not add in a fixed order by default."""
 NUM_REPLAYS = 2
 FLAG = "--xla_gpu_deterministic_ops=true"
+UNCONFIRMED = {
+    "region analysis": "--xla_gpu_copy_insertion_use_region_analysis=true",
+    "loops in CUDA graphs": "--xla_gpu_enable_command_buffer=+WHILE --xla_gpu_graph_min_graph_size=1",
+}
+"""Options that lower the counts of XLA's GPU compiler. The library does not set them until a GPU has confirmed them."""
 
 
 def variants(size: str) -> Iterator[Finding]:
@@ -80,6 +85,18 @@ def model(size: str, name: str) -> Iterator[Finding]:
                 return compared(case, here(case), reference, limit)
 
             yield attempt(case, compare)
+
+
+def options(size: str) -> Iterator[Finding]:
+    """Compare the results and times of runs with and without each option, in one process after the other."""
+    cases, flags = TIMED[: 1 if size == "small" else None], os.environ.get("XLA_FLAGS", "")
+    with sides.computing(size, cases, {}) as usual:
+        references = {case: usual(case) for case in cases}
+    for name, option in UNCONFIRMED.items():
+        with sides.computing(size, cases, {"XLA_FLAGS": f"{flags} {option}"}) as changed:
+            for case, reference in references.items():
+                note = f"{changed(case).seconds / reference.seconds:.2f} of the time without {option}"
+                yield Finding(f"{case}, {name}", distance(changed(case), reference), "relative", MODEL_LIMIT, note)
 
 
 def compared(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:

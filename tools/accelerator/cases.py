@@ -19,6 +19,8 @@ VARIANTS = (
     "pairs, a matching",
 )
 """Names in `benchmarks.relaxed.CASES`, each of another variant."""
+TIMED = ("local_sgd", "outer_optimizer_sgd", "asynchronous_sgd")
+"""Variants that train an MLP in the loop of `run.run`; their record has only x_0 and x_T."""
 EXACT, DEFAULT, BFLOAT16 = "float32", "float32 as JAX rounds products", "bfloat16"
 """Precisions of a model. By default GPUs round the factors of float32 products to TF32, and TPUs to bfloat16."""
 
@@ -37,3 +39,5 @@ class Trajectory(NamedTuple):
     """int32[T, k]: active workers."""
     staleness: np.ndarray
     """int32[T, k], steps."""
+    seconds: float = 0.0
+    """Of all steps, without compiling; 0 if they were not timed."""

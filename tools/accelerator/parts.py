@@ -86,6 +86,7 @@ PARTS = (
     Part("agreement with the CPU: CNN", 45, ".agreement", "model", ("{size}", "cnn")),
     Part("agreement with the CPU: language model", 45, ".agreement", "model", ("{size}", "language_model")),
     Part("replays", 60, ".agreement", "replays", ("{size}", "{platform}")),
+    Part("options of XLA", 75, ".agreement", "options", ("{size}",)),
     Part("a worker on several devices", 80, ".meshes", "two_axes", ("{size}", "{platform}")),
     Part("step times against DrJAX", 30, ".steps", "rounds", ("{size}", "{platform}")),
     Part("agreement with the CPU: ResNet", 90, ".agreement", "model", ("{size}", "resnet")),

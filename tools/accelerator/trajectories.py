@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import jax
@@ -10,12 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import algorithms, base, data, keys, problems
+from elastic_jax import algorithms, base, data, keys, problems, run
 from elastic_jax._engine import xla
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.benchmarks import relaxed
 from elastic_jax.problems import language_model, quadratic
-from tools.accelerator.cases import BFLOAT16, EXACT, Trajectory
+from tools.accelerator.cases import BFLOAT16, EXACT, TIMED, Trajectory
 
 MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "cnn": {"small": {}, "full": {"channels": (16, 32, 64)}},
@@ -35,9 +36,11 @@ def follow(case: str, size: str) -> Trajectory:
     """Compute a case on the default device.
 
     Args:
-        case: one of `cases.VARIANTS`, or as `cases.of_model` names it.
+        case: one of `cases.VARIANTS` or `cases.TIMED`, or as `cases.of_model` names it.
         size: of models, "small" or "full"; small ones are compiled quickly and run slowly.
     """
+    if case in TIMED:
+        return _timed(case, size)
     if case in relaxed.CASES:
         variant, parts = relaxed.CASES[case]
         problem = quadratic.build(num_workers=relaxed.NUM_WORKERS, dim=1000)
@@ -49,6 +52,16 @@ def follow(case: str, size: str) -> Trajectory:
     algorithm = local_sgd.build(problem.oracle, num_workers=problem.num_workers, step_size=0.05)
     with jax.default_matmul_precision("highest" if precision == EXACT else "default"):
         return _follow(algorithm, problem, MODEL_STEPS, size)
+
+
+def _timed(variant: str, size: str) -> Trajectory:
+    problem = problems.problem("mlp").build(num_workers=8, widths=(8,) if size == "small" else (2048, 2048))
+    algorithm, key = algorithms.variant(variant).build(problem.oracle, num_workers=8), jax.random.key(0)
+    train = partial(run.run, algorithm, start := problem.init(key), problem.data, key=key, progress=False)
+    with jax.default_matmul_precision("highest"):
+        results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
+    ends, unknown = np.stack([_flat(start), _flat(results[0].params)]), np.zeros((0, 0), np.int32)
+    return Trajectory(ends, unknown, unknown, float(np.median([each.seconds for each in results])))
 
 
 def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:

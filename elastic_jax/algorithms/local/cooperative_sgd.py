@@ -115,7 +115,7 @@ def step(
     mix = partial(_with_auxiliary, partial(mixing.mix, key_schedule, num_mixings))
 
     # apply
-    local_params, auxiliary_params = stacked.if_due(is_due, mix, lambda *same: same, *stepped)
+    local_params, auxiliary_params = stacked.if_due(is_due, mix, lambda *same: same, *stepped, is_buffered=True)
     new_state = State(
         num_steps=state.num_steps + 1,
         auxiliary_params=auxiliary_params,

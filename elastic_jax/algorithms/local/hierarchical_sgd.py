@@ -165,7 +165,7 @@ def step(
         return now._replace(outer_params=w, outer_opt_state=opt_state, group_params=z, base_params=z)
 
     # apply; the first worker of each group also sends for its group
-    new_state = stacked.if_due(is_due, in_groups, lambda same: same, stepped)
+    new_state = stacked.if_due(is_due, in_groups, lambda same: same, stepped, is_buffered=True)
     num_messages = is_due.astype(jnp.float32) + (is_global & (workers % size == 0)).astype(jnp.float32)
     return new_state, base.info(
         workers=workers,

@@ -143,7 +143,7 @@ def step(
         return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
 
     unserved = workers, stepped_params, state.round_start, state.controls, state.mean_control
-    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unserved)
+    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unserved, is_buffered=True)
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
