@@ -93,7 +93,7 @@ def _rows(leaf: Any, workers: Array) -> Any:
     """Return leaf[workers]; a worker that is out of range reads NaN."""
     if isinstance(leaf, packing.Packed):
         return leaf.select(_rows(leaf.firsts, workers), _rows(leaf.sizes, workers))
-    return leaf.at[workers].get(mode="fill")
+    return jnp.asarray(leaf).at[workers].get(mode="fill")
 
 
 def _examples(leaf: Array, workers: Array | None, chosen: Array) -> Array:
