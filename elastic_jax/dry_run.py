@@ -195,7 +195,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
 
 
 def _chip(accelerator: Accelerator) -> str | None:
-    """Return the GPU to compile for; an A100 stands in for one that is only known by its figures."""
+    """Return the GPU to compile for; an A100 replaces one that is only known by its figures."""
     chip = next((name for name in gpu_compiler.CHIPS if name in accelerator.name), "A100")
     return chip if accelerator.platform == "cuda" and gpu_compiler.devices(chip) else None
 

@@ -134,7 +134,7 @@ def compile_loop(
     """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter.
 
     With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds. With a `chip` of
-    `gpu_compiler`, it is for such GPUs in place of the devices at hand.
+    `gpu_compiler`, it is for such GPUs in place of the available devices.
     """
     key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
     data = data if mesh is None else packing.shapes(data)

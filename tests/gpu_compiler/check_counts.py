@@ -1,4 +1,4 @@
-"""What a step does on an H100 stays within limits. `make test-gpu-compiler` installs the compiler and runs this."""
+"""The counts of a step on an H100 stay within limits. `make test-gpu-compiler` installs the compiler and runs this."""
 
 import json
 
@@ -20,7 +20,8 @@ LIMITS = {"kernels": 105, "waits": 1, "share": 0.6, "sorted": 2**16}
 
 SELECTS = {"kernels": 250}  # five passes of radix selection for each large leaf
 SORTS_CHUNKS = {"kernels": 150, "sorted": 35e6}  # 4,096 entries at a time
-ON_A_MESH = {"kernels": 5000, "waits": 2}  # the host decides a condition that holds a collective
+ON_A_MESH = {"kernels": 5000, "waits": 3}  # the host decides each condition that holds a collective or a loop
+COPIES_ONCE = {"share": 1.0}
 TOP_K = "synchronous_sgd --set error_feedback=True compressor=top_k({})"
 LARGE = (
     "DiLoCo --problem language_model --num-workers {} --num-devices {} --devices-per-worker {} --problem-set width={} "
@@ -33,11 +34,15 @@ PROGRAMS = {name: {} for name in (*algorithms.variants(), *usual_names.presets()
     "rennala_sgd": {"waits": 2},  # a loop over an unknown number of arrivals
     "sparta_sgd": SELECTS,
     "demo_sgd": SORTS_CHUNKS,
+    "demo": SORTS_CHUNKS,
+    "sparse_loco": {"waits": 2},
+    "easgd": COPIES_ONCE,  # these two mix in every step, and a row is still read when its successor is written
+    "d_psgd": COPIES_ONCE,
     TOP_K.format(0.001): SELECTS,
     TOP_K.format(0.01): SELECTS,
     "gossip_sgd --problem cnn": {},
-    "local_sgd --problem resnet --problem-set depth=20": {"kernels": 500},
-    "local_sgd --problem language_model": {"kernels": 500},
+    "local_sgd --problem resnet --problem-set depth=20": COPIES_ONCE | {"kernels": 450},  # 9 MB
+    "local_sgd --problem language_model": {"share": 1.4},  # 0.6 MB
     "local_sgd --num-seeds 4": {},
     "k_async_sgd --num-seeds 4": {},
     LARGE.format(2, 8, 4, 2048, 16, 20, 8192): ON_A_MESH | {"memory": 8.5e9},

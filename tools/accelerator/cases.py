@@ -40,4 +40,4 @@ class Trajectory(NamedTuple):
     staleness: np.ndarray
     """int32[T, k], steps."""
     seconds: float = 0.0
-    """Of all steps, without compiling; 0 if they were not timed."""
+    """Duration of all steps, without compiling; 0 if they were not timed."""
