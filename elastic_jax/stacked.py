@@ -261,7 +261,8 @@ def if_due(
     """
 
     def overwrite(*operands: PyTree) -> PyTree:
-        return where(*lax.optimization_barrier((is_due, due(*operands))), idle(*operands))
+        is_new, new = lax.optimization_barrier((is_due, due(*operands)))
+        return where(is_new, new, idle(*operands))
 
     if platforms.is_gpu():
         return lax.cond(jnp.logical_not(is_due), idle, overwrite if is_buffered else due, *operands)
