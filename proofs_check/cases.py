@@ -35,6 +35,8 @@ NUM_LAYERS = 2
 
 NUM_SEEDS = 256
 NUM_STEPS = 40
+MANY_SHORT_RUNS: Mapping[str, Any] = {"num_seeds": 2048, "num_steps": 12}
+"""For statements about one step whose sides are nearly equal, which fewer seeds leave undecided."""
 
 NUM_WORKERS_EXACT = 2
 NUM_WORKERS_SAMPLED = 4

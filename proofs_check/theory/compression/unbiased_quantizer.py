@@ -96,7 +96,7 @@ CLAIMS = (
 
 def tried(chosen: Mapping[str, Compressor] = UNBIASED) -> Iterator[Case]:
     """Yield every synchronous setting without memory and each unbiased compressor, over seeds."""
-    return specimens.sampled(chosen, error_feedback=False, num_seeds=1024, num_steps=6)
+    return specimens.sampled(chosen, error_feedback=False, num_seeds=8192, num_steps=6)
 
 
 def bugs() -> Bugs:

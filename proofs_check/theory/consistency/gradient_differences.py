@@ -24,6 +24,8 @@ Source
 
 from __future__ import annotations
 
+from functools import partial
+
 import jax.numpy as jnp
 import numpy as np
 
@@ -34,7 +36,10 @@ from proofs_check.record import Hypothesis
 
 ID = "EC:X5"
 NAME = "differences of gradients"
-tried = claims.tried("isotropic", "rational", seeds=("nonconvex_logistic",), applies_to=cases.takes_all)
+tried = partial(
+    claims.tried("isotropic", "rational", seeds=("nonconvex_logistic",), applies_to=cases.takes_all),
+    **cases.MANY_SHORT_RUNS,
+)
 
 
 def _pairs(values: Array) -> tuple[Array, Array]:

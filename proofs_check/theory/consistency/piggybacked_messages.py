@@ -41,6 +41,8 @@ ID = "EC:E5'"
 NAME = "bound for resent messages"
 NUM_WORKERS = 4
 NUM_SEEDS = 2048
+MORE_SEEDS = 40_000
+"""For equal gradients, which attain the bound."""
 NUM_STEPS = 16
 
 EQUAL = Problem(
@@ -63,13 +65,14 @@ def tried() -> Iterator[Case]:
     """Yield every setting with independent drops and no losses, with a separate schedule for each seed."""
     problems = {"equal gradients": EQUAL, "nonconvex_logistic": cases.sampled_problem("nonconvex_logistic")}
     for name, problem in problems.items():
+        num_seeds = MORE_SEEDS if problem is EQUAL else NUM_SEEDS
         for setting in settings.every():
             algorithm = settings.made(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE)
             if has_pending(algorithm) and cases.declared(algorithm)["drops"].rate:
                 run = trajectory.sampled(
-                    algorithm, problem, num_steps=NUM_STEPS, num_seeds=NUM_SEEDS, has_own_schedules=True
+                    algorithm, problem, num_steps=NUM_STEPS, num_seeds=num_seeds, has_own_schedules=True
                 )
-                text = f"{setting.name} on {name}, {NUM_SEEDS} seeds and schedules"
+                text = f"{setting.name} on {name}, {num_seeds} seeds and schedules"
                 yield Case(text, algorithm, run, problem.constants, cases.STEP_SIZE)
 
 

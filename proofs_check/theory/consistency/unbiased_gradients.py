@@ -51,7 +51,8 @@ NUM_RUNS_ENUMERATED = 4
 
 def check() -> list[Check]:
     """Test every setting for every past, and the defaults on a finite sum with all its examples."""
-    found = (cases.exact(("rational",)), cases.dropping(("rational",)), cases.sampled((FINITE_SUM,)))
+    sampled = cases.sampled((FINITE_SUM,), **cases.MANY_SHORT_RUNS)
+    found = (cases.exact(("rational",)), cases.dropping(("rational",)), sampled)
     return [one for runs in found for case in runs for one in _judge(case)]
 
 

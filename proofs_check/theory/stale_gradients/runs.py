@@ -18,7 +18,7 @@ from jax import Array
 
 from elastic_jax import algorithms
 from elastic_jax.base import Algorithm, Constants, Problem, PyTree
-from proofs_check import cases, trajectory, watched
+from proofs_check import _stash, cases, trajectory, watched
 from proofs_check.claims import Claim, Plant, Recording, Side
 from proofs_check.record import Hypothesis
 from proofs_check.theory.stale_gradients import moments
@@ -76,7 +76,7 @@ def exact(setting: Setting) -> Levels:
     )
 
 
-@functools.cache
+@_stash.cache
 def sampled(setting: Setting, plant: Plant | None = None, **given: int) -> Levels:
     """Run the variant of a setting, with the arguments of `run`. γ is that of a quadratic with exponential times."""
     found = run(setting, plant, **given)

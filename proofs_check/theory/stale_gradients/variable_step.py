@@ -100,7 +100,7 @@ def tried() -> Iterator[Recording]:
 
 def _run(label: str, plant: Plant | None = None) -> Compensated:
     setting, limit = SETTINGS[label]
-    return Compensated(setting, limit, runs.run(setting, plant, staleness_compensation=limit))
+    return Compensated(setting, limit, runs.run(setting, plant, num_seeds=1000, staleness_compensation=limit))
 
 
 def rule(seen: Compensated) -> np.ndarray:
