@@ -36,9 +36,9 @@ from jax.sharding import NamedSharding
 from rich.table import Table
 from rich.text import Text
 
-from elastic_jax import costs
+from elastic_jax import _engine, costs
 from elastic_jax._core import arguments, layouts, limits, platforms
-from elastic_jax._engine import gpu_compiler, jax_internals
+from elastic_jax._engine import jax_internals
 from elastic_jax._engine.jax_internals import ClosedJaxpr
 from elastic_jax._io import texts, units
 from elastic_jax._reports import provenance
@@ -196,8 +196,8 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
 
 def _chip(accelerator: Accelerator) -> str | None:
     """Return the GPU to compile for; an A100 replaces one that is only known by its figures."""
-    chip = next((name for name in gpu_compiler.CHIPS if name in accelerator.name), "A100")
-    return chip if accelerator.platform == "cuda" and gpu_compiler.devices(chip) else None
+    chip = next((name for name in _engine.gpu_compiler.CHIPS if name in accelerator.name), "A100")
+    return chip if accelerator.platform == "cuda" and _engine.gpu_compiler.devices(chip) else None
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Compiled
 
 from elastic_jax._engine import xla
+from elastic_jax._engine.jax_internals import get_topology_desc
 
 CHIPS = {
     "A100": (8, 108, 64, 164, 40, 1.41, 80, 2039),
@@ -42,11 +43,9 @@ def devices(chip: str, number: int = 1) -> list[Any]:
     """Return GPUs of `CHIPS` to compile for, in machines of eight; [] if JAX has not loaded the compiler."""
     jax.devices()  # this loads the plugins
     try:
-        from jax.experimental.topologies import get_topology_desc
-
         shape = f"{math.ceil(number / 8)}x1x{min(number, 8)}"
         return list(get_topology_desc(chip, "cuda", target_config=_description(chip), topology=shape).devices[:number])
-    except (ImportError, RuntimeError):
+    except RuntimeError:  # also if JAX has removed the function
         return []
 
 

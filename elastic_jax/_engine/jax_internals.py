@@ -26,6 +26,7 @@ HOMES = {
     ),
     "dce_jaxpr": "jax.interpreters.partial_eval",
     "define_prng_impl": "jax.extend.random",
+    "get_topology_desc": "jax.experimental.topologies",
     "process_allgather": "jax.experimental.multihost_utils",
 }
 """{name: module of JAX}."""
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
     from jax.core import Tracer as Tracer
     from jax.core import eval_jaxpr as eval_jaxpr
     from jax.experimental.multihost_utils import process_allgather as process_allgather
+    from jax.experimental.topologies import get_topology_desc as get_topology_desc
     from jax.extend.core import ClosedJaxpr as ClosedJaxpr
     from jax.extend.core import Jaxpr as Jaxpr
     from jax.extend.core import JaxprEqn as JaxprEqn

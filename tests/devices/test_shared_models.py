@@ -59,6 +59,7 @@ def measure_apart(*given):
     command = [sys.executable, __file__, *map(str, given)]
     # the level is that of the machine code, which does not change the buffers
     own = os.environ | {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": "--xla_backend_optimization_level=0"}
+    own["PYTHONPATH"] = os.pathsep.join(sys.path)  # for the helpers of the tests
     return json.loads(subprocess.run(command, env=own, stdout=subprocess.PIPE, text=True, check=True).stdout)
 
 
