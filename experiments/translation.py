@@ -6,7 +6,7 @@ compared at the same number of gradients and examples. Large-batch Adam takes on
 workers, every time: an outer Adam with H = 1 whose inner step is the gradient itself. It differs from `synchronous_sgd`
 with Adam, in which each worker has its own Adam and the updates are averaged. In all other methods each worker has its
 own Adam. The schedule counts the steps of an optimiser and is the same for all methods: it rises to the configured step
-size and then falls as a cosine.
+size and then falls as a cosine. Each method has the step size with the lowest validation loss after shorter runs.
 
 The measure is BLEU on the held-out pages, with greedy decoding, for x and for one worker's parameters at the last step,
 and also for the untranslated source. Seeds are paired: a seed is one starting point for all methods, and one order of
@@ -37,8 +37,8 @@ from elastic_jax.problems import bleu, decoding, sequences, transformer
 from experiments.parts import curves, earlier, one_network, panels, record, runs, sweeps, tables
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.judging import OURS, PAPER, Claim, at_least, claim
-from experiments.parts.settings import CHOICES
+from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
+from experiments.parts.settings import CHOICES, carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
@@ -56,7 +56,7 @@ REVERSAL = "reversal"
 MARGIN = 5.0
 """BLEU points by which a translation must beat the untranslated source."""
 ALLOWED = 1.0
-"""BLEU points that a method may lose against large-batch Adam on average, and a worker against x."""
+"""BLEU points that a method may lose against large-batch Adam, and a worker against x."""
 
 
 class Way(NamedTuple):
@@ -121,8 +121,27 @@ class Config:
     """Multiples of the gradients of SwarmSGD; ascending from 1."""
     search_steps: int = 0
     """Gradients per worker in the runs that find the best step size of each method; with 0 all use `step_size`."""
+    num_search_seeds: int = field(default=1, metadata={record.FORMERLY: 1})
+    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    """Training pairs that are held out to judge step sizes; with 0 the training loss judges them."""
+
+    def replaced(self) -> Config:
+        """Return the configuration with which older folders of size small continue."""
+        return carried_over(self, SIZES["small"], EARLIER_SMALL)
 
 
+EARLIER_SMALL = Config(
+    max_length=20,
+    width=64,
+    num_layers=1,
+    hidden_width=256,
+    num_steps=1200,
+    step_size=4e-3,
+    warm_up=150,
+    ways=tuple(WAYS),
+    multipliers=(1.0, 1.5),
+    search_steps=240,
+)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         corpus=REVERSAL,
@@ -140,17 +159,14 @@ SIZES: Mapping[str, Config] = {
         num_samples=3,
         num_seeds=2,
     ),
-    "small": Config(
-        max_length=20,
-        width=64,
-        num_layers=1,
-        hidden_width=256,
-        num_steps=1200,
-        step_size=4e-3,
-        warm_up=150,
-        ways=tuple(WAYS),
-        multipliers=(1.0, 1.5),
-        search_steps=240,
+    "small": replace(
+        EARLIER_SMALL,
+        ways=(LARGE_BATCH, PLAIN_SWARM),
+        step_size=0.016,
+        search_steps=400,
+        num_search_seeds=2,
+        num_validation=1000,
+        num_seeds=8,
     ),
     "paper": Config(
         num_subwords=8000,
@@ -169,6 +185,8 @@ SIZES: Mapping[str, Config] = {
         ways=tuple(WAYS),
         multipliers=(1.0, 1.5),
         search_steps=6000,
+        num_search_seeds=2,
+        num_validation=1000,
     ),
 }
 
@@ -261,7 +279,7 @@ def piece(name: str, multiplier: float = 1.0) -> str:
 
 
 def best_step_sizes(config: Config, problem: base.Problem, run_dir: Path) -> dict[str, float]:
-    """Return {method: step size with the lowest training loss at the end of short runs}, on a separate seed.
+    """Return {method: step size with the lowest loss at the end of short runs}, on separate seeds.
 
     A swarm and large batches need different step sizes: the length of Adam's steps hardly depends on the gradient's
     norm, and the mean of n noisy steps is about √n shorter than one step on the mean gradient.
@@ -272,11 +290,17 @@ def best_step_sizes(config: Config, problem: base.Problem, run_dir: Path) -> dic
     short = replace(
         config, num_steps=config.search_steps, warm_up=config.warm_up * config.search_steps // config.num_steps
     )
+    if config.num_validation:
+        corpus = load(config)
+        dataset = sweeps.for_validation(corpus.dataset, config.num_validation)
+        problem = build_problem(config, corpus._replace(dataset=dataset))
 
     def cost(name: str, step_size: float) -> float:
         program = build(short, problem, name, step_size=step_size)
-        losses = follow(short, problem, program, config.num_seeds).history["losses"][1]
-        return float(np.mean(losses[-len(losses) // 10 :]))
+        ends = (follow(short, problem, program, config.num_seeds + each) for each in range(config.num_search_seeds))
+        if config.num_validation:
+            return float(np.mean([problem.evaluate(end.params)["test_loss"] for end in ends]))
+        return float(np.mean([end.history["losses"][1][-program.num_steps // 10 :] for end in ends]))
 
     for name in config.ways:
         if WAYS[name].rate_of not in config.ways:
@@ -389,9 +413,8 @@ def translate(problem: base.Problem, params: base.Params) -> np.ndarray:
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that each method translates, that none loses much against large-batch Adam, and no worker against x.
 
-    Methods are compared by their means, because bands over three seeds are several points wide. The paper says that its
-    swarm translates as well at the end, but not after how many gradients, so its claim is judged by the swarm with
-    the most gradients.
+    The paper says that its swarm translates as well at the end, but not after how many gradients, so its claim is
+    judged by the swarm with the most gradients.
     """
     *trained, source = results
     reference, judged = results.only(way=LARGE_BATCH), []
@@ -404,8 +427,8 @@ def claims(results: Results, _: Config) -> list[Claim]:
             text = f"{name}: BLEU of one worker minus that of x"
             judged.append(claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED)))
             text, whose = f"{name}: BLEU of x minus that of {LARGE_BATCH}", PAPER if row["multiplier"] == most else OURS
-            band = bands.of_mean(scores - reference["bleu"], level)
-            judged.append(claim(text, band, at_least(-ALLOWED, "middle"), source=whose))
+            band = bands.of_mean(scores - reference["bleu"], bands.simultaneous(len(trained) - 1))
+            judged.append(claim(text, band, between(-ALLOWED, None), source=whose))
             share = float((row["copies"] / reference["copies"]).mean())
             text = f"{name}: bits that a worker sends / those with {LARGE_BATCH}"
             judged.append(Claim.exact(text, "< 1", share, holds=share < 1))

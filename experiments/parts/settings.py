@@ -52,6 +52,7 @@ USUAL = {
     "num_splits": "Random splits of the data, over which bands are taken.",
     "num_tuning_splits": "Other splits, on which step sizes are chosen.",
     "num_examples": "Number of training examples.",
+    "num_validation": "Training examples that are held out while step sizes are chosen.",
     "num_test": "Number of test examples.",
     "is_augmented": "Whether training images are augmented.",
     "dim": "Dimension of the problem.",
@@ -138,6 +139,13 @@ def differences(config: Any, original: Any) -> dict[str, Any]:
     return {
         name: own.value for name, own in of(config).items() if name not in before or own.value != before[name].value
     }
+
+
+def carried_over(config: Config, original: Config, other: Config) -> Config:
+    """Return `other` with the changes that lead from `original` to `config`."""
+    for name, value in differences(config, original).items():
+        other = _replaced(other, name, value)
+    return other
 
 
 def as_text(value: Any, separators: str = ",:") -> str:

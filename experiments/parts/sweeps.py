@@ -15,7 +15,9 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._core import arguments
 from elastic_jax.base import Constants, Problem, PyTree
+from elastic_jax.data import Dataset
 from experiments.parts import record
 
 
@@ -38,6 +40,17 @@ def sweepable(problem: Problem) -> Problem:
 def with_step_size(problem: Problem, step_size: float) -> PyTree:
     """Return the data of `sweepable(problem)`: (data, α for each worker, float[n])."""
     return problem.data, jnp.full(problem.num_workers, step_size, jnp.float32)
+
+
+def for_validation(dataset: Dataset, num_validation: int) -> Dataset:
+    """Hold out random training examples in place of the test set, which a search must not see; 0 changes nothing."""
+    inputs, targets = dataset.train_inputs, dataset.train_targets
+    if not arguments.integer("num_validation", num_validation, low=0, high=len(inputs) - 1):
+        return dataset
+    held, rest = np.split(np.random.default_rng(0).permutation(len(inputs)), [num_validation])
+    return dataset._replace(
+        train_inputs=inputs[rest], train_targets=targets[rest], test_inputs=inputs[held], test_targets=targets[held]
+    )
 
 
 def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
