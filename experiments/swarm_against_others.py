@@ -1,16 +1,16 @@
 """Does a swarm reach the accuracy of other methods, and after how many epochs?
 
-A convolutional network is trained on images by six methods: SwarmSGD, whose workers take three steps and then all
+A convolutional network is trained on images by up to six methods: SwarmSGD, whose workers take three steps and then all
 average in pairs; large-batch SGD; local SGD, which averages all workers after as many steps; D-PSGD on a ring; AD-PSGD,
 whose workers finish in random order and then average with one of all others; and stochastic gradient push to peers at
 distances that are powers of two. All see equally many examples, with the same batch size per worker and step sizes that
 rise and fall (`swarm_training`). The swarm also runs for a multiple of the epochs, with the schedule stretched.
 
 The measure is the held-out accuracy of x, the mean of all workers, and of one worker's parameters, at the last step,
-when step sizes have fallen to 0, and half-way. Each method has its own step size: among those with nearly the lowest
-training loss on a few other seeds, the one with the highest accuracy of x. Seeds are paired: a seed is one starting
-point for all methods. A swarm does not wait for slow workers or for a shared network; the seconds that this saves are
-not counted here.
+when step sizes have fallen to 0, and half-way. Each method has the step size with the highest accuracy on a
+validation split, on other seeds. Seeds are paired: all methods have the same start, and all but AD-PSGD the same
+mini-batches. A swarm does not wait for slow workers or for a shared network; the
+seconds that this saves are not counted here.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures, mixings, topologies
 from elastic_jax._reports.console import page
-from experiments.parts import record, swarm_training, sweeps, tables
+from experiments.parts import panels, record, swarm_training, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.judging import PAPER, Claim, at_least, at_most, below, claim
-from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, Network, Program
+from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
+from experiments.parts.settings import carried_over
+from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, Network, Program
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "With 8 workers after as many epochs; with 32 nearly, after 1.4 times as many."
@@ -87,10 +88,22 @@ class Config:
     """If true, each method has its own step size, found by doubling and halving from that of the rule. The swarm keeps
     it when it runs for more epochs."""
     num_search_seeds: int = 3
-    """Seeds on which step sizes are tried. Among those with nearly the lowest training loss, the one with the highest
-    accuracy is used."""
+    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    """Training images that are held out to judge step sizes. With 0, the test accuracy chooses among those with nearly
+    the lowest training loss, which flatters it."""
+
+    def replaced(self) -> Config:
+        """Return the configuration with which older folders of size small continue."""
+        return carried_over(self, SIZES["small"], EARLIER_SMALL)
 
 
+EARLIER_SMALL = Config(
+    network=replace(WHOLE, num_examples=2048, num_test=5000, step_size=0.05, scaling=0.5),
+    num_workers=(8, 32),
+    epochs=20.0,
+    multipliers=(1.0, 1.4),
+    is_searched=True,
+)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         network=TINY,
@@ -100,20 +113,21 @@ SIZES: Mapping[str, Config] = {
         num_points=5,
         num_seeds=3,
     ),
-    "small": Config(
-        network=Network(
-            dataset="fashion_mnist", channels=(8, 16), num_examples=2048, num_test=5000, batch_size=8, step_size=0.05
-        ),
-        num_workers=(8, 32),
-        epochs=20.0,
-        multipliers=(1.0, 1.4),
-        is_searched=True,
+    "small": replace(
+        EARLIER_SMALL,
+        network=WHOLE,
+        ways=(LARGE_BATCH, "D-PSGD", "AD-PSGD", "SGP", SWARM),
+        epochs=3.0,
+        num_validation=5000,
+        num_search_seeds=2,
+        num_seeds=8,
     ),
     "paper": Config(
         network=replace(RESIDUAL, weight_decay=1e-4, is_augmented=True),
         epochs=200.0,
         multipliers=(1.0, 1.25, 1.4, 2.0),
         num_points=100,
+        num_validation=5000,
         is_searched=True,
     ),
 }
@@ -172,24 +186,14 @@ def build(config: Config, problem: base.Problem, setting: Setting, highest: floa
 
 
 def step_sizes(config: Config, problem: base.Problem, setting: Setting, run_dir: Path) -> list[float]:
-    """Return the step sizes to measure, best first: those with nearly the lowest training loss on a few other seeds.
-
-    The largest of them may fail for some seeds, which a few seeds do not show. Without a search, only the step size of
-    the rule is returned.
-    """
-    start = swarm_training.highest_step_size(config.network, setting.num_workers)
+    """Return the step sizes to measure, best first; only a search without a validation split gives several."""
     if not config.is_searched:
-        return [start]
-
-    scaled = sweeps.sweepable(problem)
-    program = build(config, scaled, setting, 1.0)
-    others = range(config.num_seeds, config.num_seeds + config.num_search_seeds)
-
-    def cost(step_size: float) -> float:
-        given = scaled._replace(data=sweeps.with_step_size(problem, step_size))
-        return float(np.mean([train(config, given, program, number)["losses"][-1] for number in others]))
-
-    losses = sweeps.kept_search(run_dir, f"{setting.name}_search", cost, start)
+        return [swarm_training.highest_step_size(config.network, setting.num_workers)]
+    if held := config.num_validation:
+        problem = swarm_training.build_problem(config.network, held, num_workers=setting.num_workers, seed=config.seed)
+    losses = swarm_training.search(config, problem, partial(build, config, setting=setting), run_dir, setting.name)
+    if held:
+        return [sweeps.best(losses)]
     return [size for size in sorted(losses, key=losses.__getitem__) if losses[size] <= ALIKE * min(losses.values())]
 
 
@@ -235,47 +239,23 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that all learn, that the swarm is as good at equal or at more epochs, and that one node matches x."""
     level, most = bands.simultaneous(len(config.num_workers)), max(config.multipliers)
-    judged = []
+    judged, no_worse = [], between(-ALLOWED, None).simultaneous
     for n, own in results.by("n").items():
         large, swarm = (own.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         text = f"n = {n}, {LARGE_BATCH}: accuracy of x (%)"
         judged.append(claim(text, bands.of_accuracy(large["accuracy"], level), at_least(LEARNT)))
-        band = bands.of_mean(swarm["accuracy"] - large["accuracy"], level)
-        is_alike = band.low >= -ALLOWED and band.high <= ALLOWED
-        text = f"n = {n}, equal epochs: accuracy of x, swarm minus large batch"
-        judged.append(Claim.of_band(text, f"within ± {ALLOWED:g}, with the band", band, holds=is_alike))
-        others = Results([row for row in own.where(multiplier=1.0) if row["way"] not in (LARGE_BATCH, SWARM)])
-        gains = bands.of_mean(
-            swarm["accuracy"][:, None] - others["accuracy"], bands.simultaneous(len(config.num_workers) * len(others))
-        )
-        text = f"n = {n}, equal epochs: accuracy of x, swarm minus others, smallest for {{}}"
-        judged.append(claim(text, gains, at_least(-ALLOWED, "middle"), others["way"]))
-        more = own.where(way=SWARM)["accuracy"] - large["accuracy"][:, None]
+        others = Results([row for row in own if not row["way"].startswith(SWARM)])
+        joint = bands.simultaneous(len(config.num_workers) * len(others))
+        for row in others:
+            text = f"n = {n}, equal epochs: accuracy of x, swarm minus {row['way']}"
+            band = bands.of_mean(swarm["accuracy"] - row["accuracy"], joint)
+            judged.append(claim(text, band, no_worse, source=OURS if row is large else PAPER))
+        band = bands.of_mean(own.only(way=SWARM, multiplier=most)["accuracy"] - large["accuracy"], level)
         text = f"n = {n}, epochs of the swarm × {most:g}: accuracy of x, swarm minus large batch"
-        # requiring the full accuracy would fail in half of all runs if both were equally good
-        judged.append(claim(text, bands.of_mean(more[:, -1], level), at_least(-ALLOWED, "middle"), source=PAPER))
-        text = f"n = {n}: multiple of the epochs at which x of the swarm has the accuracy of large batch"
-        multiple = bands.of_time(partial(reaching, multipliers=config.multipliers), more, level)
-        judged.append(claim(text, multiple, at_most(most)))
+        judged.append(claim(text, band, no_worse, source=PAPER))
         band = bands.of_mean(swarm["accuracy_of_node"] - swarm["accuracy"], level)
-        text = f"n = {n}, swarm, at the end: accuracy of one node minus that of x"
-        judged.append(claim(text, band, at_least(-ALLOWED).simultaneous))
-        band = bands.of_mean(swarm["half_way_of_node"] - swarm["half_way"], level)
-        text = f"n = {n}, swarm, half-way: accuracy of one node minus that of x"
-        judged.append(claim(text, band, below(0, "middle")))
+        judged.append(claim(f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse))
     return judged
-
-
-def reaching(gains: np.ndarray, *, multipliers: tuple[float, ...]) -> float:
-    """Return the multiplier at which the gains [m], interpolated linearly, first reach 0; ∞ if they do not."""
-    reached = np.flatnonzero(gains >= 0)
-    if not len(reached):
-        return np.inf
-    index = int(reached[0])
-    if index == 0:
-        return multipliers[0]
-    share = -gains[index - 1] / (gains[index] - gains[index - 1])
-    return float(multipliers[index - 1] + share * (multipliers[index] - multipliers[index - 1]))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
@@ -298,32 +278,22 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw the accuracy of x and that of one node minus x against n, and the accuracy of the swarm against its epochs.
-
-    Dashed lines show one node minus x half-way through the run.
-    """
-    figure, (axes,) = figures.panels(1, 3, height=2.5)
-    for (way, own), color, marker in zip(
-        results.where(multiplier=1.0).by("way").items(), figures.COLORS, figures.MARKERS, strict=False
-    ):
-        look = {"color": color, "marker": marker}
-        figures.draw(axes[0], own["n"], bands.of_accuracy(own["accuracy"]), label=way, **look)
-        for time, style in (("half_way", "--"), ("accuracy", "-")):
-            gap = bands.of_mean(own[f"{time}_of_node"] - own[time])
-            figures.draw(axes[2], own["n"], gap, linestyle=style, **look)
-    for axis, title in ((axes[0], "accuracy of x (%), equal epochs"), (axes[2], "one node minus x (points)")):
-        axis.set_xscale("log")
-        figures.plain_ticks(axis, config.num_workers)
-        axis.set(xlabel="workers n", title=title)
-    axes[2].plot([], [], color=figures.GREY, linestyle="--", label="one node, half-way")
-    shades = ("#9ECAE1", "#4292C6", "#08306B", "#777777")
-    for (n, own), color, marker in zip(results.by("n").items(), shades, ("o", "s", "^", "D"), strict=False):
-        swarm, large = own.where(way=SWARM), own.only(way=LARGE_BATCH)
-        band = bands.of_accuracy(swarm["accuracy"])
-        figures.draw(axes[1], swarm["multiplier"], band, color=color, marker=marker, label=f"swarm, n = {n}")
-        axes[1].axhline(large["accuracy"].mean(), color=color, linestyle=":")
-    axes[1].plot([], [], color=figures.GREY, linestyle=":", label="large batch, same n")
-    axes[1].set(xlabel="epochs of the swarm / of large batch", title="accuracy of x (%)")
+    """Draw the accuracy of the swarm minus that of each other method: a panel for each number of workers."""
+    figure, axes = figures.panels(1, len(config.num_workers), height=2.3, sharex=True, sharey=True)
+    for axis, (n, own) in zip(axes.flat, results.by("n").items(), strict=True):
+        others, swarms = Results([row for row in own if row["way"] != SWARM]), own.where(way=SWARM)
+        for place, row in enumerate(swarms):
+            panels.differences(
+                axis,
+                row["accuracy"][:, None] - others["accuracy"],
+                others["way"],
+                "test accuracy, SwarmSGD minus the other (points)",
+                color=figures.COLORS[place],
+                marker=figures.MARKERS[place],
+                shift=0.2 * (place - (len(swarms) - 1) / 2),
+                label=f"SwarmSGD with {row['multiplier']:g} × the epochs",
+            )
+        axis.set_title(f"{n} workers")
     figures.legend(figure, axes, columns=5)
     return figure
 

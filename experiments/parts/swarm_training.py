@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import itertools
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -27,7 +28,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, metrics, stacked
-from experiments.parts import images, runs
+from experiments.parts import images, record, runs, sweeps
 
 PLACES = ("x", "one node")
 """Parameters at which accuracies are measured, in this order."""
@@ -71,6 +72,8 @@ class Network(images.Images):
 
 TINY = Network(**images.TINY, num_examples=1000, num_test=300, batch_size=4, step_size=0.02)
 """The network in the size smoke."""
+WHOLE = Network(dataset="fashion_mnist", channels=(8, 16), num_examples=60_000, step_size=0.1, scaling=0.0)
+"""The network in the size small."""
 RESIDUAL = Network(reduce=1, depth=20, batch_size=16, step_size=0.1, reference_batch=128, scaling=1.0, is_bfloat16=True)
 """The network in the size paper."""
 
@@ -88,15 +91,64 @@ class Program(NamedTuple):
     measured: Mapping[str, metrics.Metric]
 
 
-def build_problem(network: Network, *, num_workers: int, seed: int) -> base.Problem:
-    """Build the network on shards that are alike."""
+@dataclass(frozen=True)
+class Comparison:
+    """Methods that train one network, each with its best step size: a base class for the `Config` of an experiment."""
+
+    network: Network = WHOLE
+    num_workers: int = 8
+    epochs: float = 2.0
+    alpha: float = 0.3
+    """Concentration of the Dirichlet distribution by which each class is split among the workers."""
+    num_validation: int = 5000
+    num_search_seeds: int = 2
+    num_seeds: int = 8
+    seed: int = 0
+
+    def measure(self, run_dir: Path, name: str, variant: str, **arguments: Any) -> dict[str, Any]:
+        """Return the best step size, and for each seed the test accuracy of x (%) and the models sent per gradient."""
+        shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}
+        problem, tuning = (build_problem(self.network, held, **shards) for held in (0, self.num_validation))
+        made = partial(build, self.network, variant=variant, arguments=arguments, epochs=self.epochs, local_steps=1)
+        best = sweeps.best(search(self, tuning, made, run_dir, name))
+        program = made(problem, highest=best)
+
+        def one(number: int) -> dict[str, np.ndarray]:
+            run = train(problem, program, seed=self.seed, number=number)
+            copies = run["bits"][-1] / bits_of_copy(problem) / program.num_rounds
+            return {"accuracy": 100 * run["accuracies"][1, 0], "copies": copies, "num_failures": run["num_failures"]}
+
+        return {"step_size": best, **record.kept_seeds(run_dir, name, self.num_seeds, one)}
+
+
+def search(
+    config: Any, problem: base.Problem, made: Callable[..., Program], run_dir: Path, name: str
+) -> dict[float, float]:
+    """Return {step size: cost on separate seeds} for the programs `made(problem, highest=...)`.
+
+    The cost is the final validation error of x, or without a validation split the final training loss.
+    """
+    scaled = sweeps.sweepable(problem)
+    program, numbers = made(scaled, highest=1.0), range(config.num_seeds, config.num_seeds + config.num_search_seeds)
+
+    def cost(size: float) -> float:
+        given = scaled._replace(data=sweeps.with_step_size(problem, size))
+        ends = [train(given, program, seed=config.seed, number=number) for number in numbers]
+        if config.num_validation:
+            return 1 - float(np.mean([end["accuracies"][1, 0] for end in ends]))
+        return float(np.mean([over_blocks(end["losses"], config.num_points)[-1] for end in ends]))
+
+    return sweeps.kept_search(run_dir, f"{name}_search", cost, highest_step_size(config.network, problem.num_workers))
+
+
+def build_problem(network: Network, num_validation: int = 0, **shards: Any) -> base.Problem:
+    """Build the network; `shards` are `num_workers`, `seed`, and `split` and `alpha` unless they are i.i.d."""
     return images.network(
         depth=network.depth,
         channels=network.channels,
-        num_workers=num_workers,
-        dataset=network.load(),
+        **shards,
+        dataset=network.load(num_validation),
         batch_size=network.batch_size,
-        seed=seed,
         weight_decay=network.weight_decay,
         is_augmented=network.is_augmented,
         is_bfloat16=network.is_bfloat16,
