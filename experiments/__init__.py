@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from experiments import error_runtime_trade_off as error_runtime_trade_off
     from experiments import families_on_digits as families_on_digits
     from experiments import fedbuff_local_steps as fedbuff_local_steps
+    from experiments import gossip_with_an_anchor as gossip_with_an_anchor
     from experiments import heterogeneous_shards as heterogeneous_shards
     from experiments import how_b_scales as how_b_scales
     from experiments import how_many_to_wait_for as how_many_to_wait_for
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from experiments import slow_and_stale_time as slow_and_stale_time
     from experiments import speed_up_in_n as speed_up_in_n
     from experiments import swarm_against_others as swarm_against_others
+    from experiments import swarm_all_at_once as swarm_all_at_once
     from experiments import swarm_spread as swarm_spread
     from experiments import swarm_time_per_batch as swarm_time_per_batch
     from experiments import translation as translation

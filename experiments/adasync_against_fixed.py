@@ -1,19 +1,20 @@
 """Is AdaSync, which waits for more gradients as the loss falls, always as good as the best fixed K?
 
-Training loss against simulated seconds for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
-a mean of 1 s, the same plus 1 s, and at size `paper` also Pareto with shape 2 and a minimum of 1 s. 8 workers train
-with a fixed K of 1, 2, 4 or 8 gradients per update, or with a K that follows the loss (`schedules.growing`), which is
-measured once per window. AdaSync starts from the best K of 1, 2 and 4 on separate seeds.
+Test accuracy against simulated seconds for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
+a mean of 1 s; size `paper` adds the same plus 1 s, and Pareto times with shape 2. 8 workers train with a fixed number K
+of gradients per update, or with a K that follows the loss (`schedules.growing`), which is measured once per window.
+AdaSync starts from the K of 1, 2 and 4 that is best on a validation split and separate seeds. All runs have the same
+start; their mini-batches and compute times differ, since each method draws them in another order.
 
 The model is a convolutional network on CIFAR-10, with plain SGD. 8 workers, mini-batches of 32, the step size of 0.12
-and the comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Of the paper itself
-only the abstract was read, so all claims are our own expectations.
+and the comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was
+read, claims a better trade-off between error and run time; we measure that by the mean accuracy over time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,9 +27,10 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, figures
 from elastic_jax._reports.console import page
-from experiments.parts import images, panels, ratios, record, tables, training_at_times
+from experiments.parts import images, panels, record, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.judging import Claim, above, at_most, below, claim, pick
+from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
+from experiments.parts.settings import carried_over
 from experiments.parts.training_at_times import Course
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -43,8 +45,6 @@ WAITING = {"k_sync": "K-sync", "k_async": "K-async"}
 ADASYNC = "AdaSync"
 COMPARED = (2, 4, 8)
 """Fixed K that the paper compares with, according to a reader."""
-NEAR = 0.05
-"""Share by which the final loss of AdaSync may exceed that of the best fixed K and still count as equally good."""
 
 
 @dataclass(frozen=True)
@@ -80,8 +80,29 @@ class Config(images.Images):
     """Candidates for the initial K of AdaSync; the best one is measured."""
     num_search_seeds: int = 2
     """Seeds for choosing the initial K, if there are several candidates."""
+    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    """Training images that are held out to choose the initial K; with 0 the training loss chooses it."""
+    num_measured: int | None = None
+    """Training images on which the loss of the curves is measured; None uses all."""
+
+    def replaced(self) -> Config:
+        """Return the configuration with which older folders of size small continue."""
+        return carried_over(self, SIZES["small"], EARLIER_SMALL)
 
 
+EARLIER_SMALL = Config(
+    reduce=2,
+    num_examples=2048,
+    channels=(8, 16),
+    batch_size=32,
+    step_size=0.12,
+    clocks=("exponential", "shifted"),
+    window=10.0,
+    horizon=300.0,
+    first=5.0,
+    num_times=25,
+    starts=(1, 2, 4),
+)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         dataset="digits",
@@ -96,18 +117,19 @@ SIZES: Mapping[str, Config] = {
         num_times=12,
         num_seeds=3,
     ),
-    "small": Config(
-        reduce=2,
-        num_examples=2048,
-        channels=(8, 16),
-        batch_size=32,
-        step_size=0.12,
-        clocks=("exponential", "shifted"),
-        window=10.0,
-        horizon=300.0,
-        first=5.0,
-        num_times=25,
-        starts=(1, 2, 4),
+    "small": replace(
+        EARLIER_SMALL,
+        num_examples=50_000,
+        num_test=10_000,
+        fixed=(1, 2, 3, 4, 8),
+        clocks=("exponential",),
+        window=30.0,
+        horizon=900.0,
+        first=50.0,
+        num_times=16,
+        num_seeds=8,
+        num_validation=5000,
+        num_measured=2048,
     ),
     "paper": Config(
         reduce=1,
@@ -118,6 +140,7 @@ SIZES: Mapping[str, Config] = {
         step_size=0.12,
         starts=(1, 2, 4),
         num_seeds=10,
+        num_validation=5000,
     ),
 }
 
@@ -139,16 +162,21 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(rows)
 
 
-def build_problem(config: Config) -> base.Problem:
+def build_problem(config: Config, num_validation: int = 0) -> base.Problem:
     """Build a convolutional network or a perceptron on small images."""
-    return images.network(
+    dataset = config.load(num_validation)
+    network = partial(
+        images.network,
         channels=config.channels,
         widths=None if config.channels else config.widths,
         num_workers=config.num_workers,
-        dataset=config.load(),
         batch_size=config.batch_size,
         seed=config.seed,
     )
+    if config.num_measured is None:
+        return network(dataset=dataset)
+    part = network(dataset=images.some(dataset, config.num_measured, None))
+    return network(dataset=dataset)._replace(objective=lambda params, _: part.objective(params, part.data))
 
 
 def times_of(config: Config) -> np.ndarray:
@@ -157,13 +185,17 @@ def times_of(config: Config) -> np.ndarray:
 
 
 def best_start(config: Config, problem: base.Problem, clock: str, waiting: str, run_dir: Path) -> int:
-    """Return the initial K with the lowest mean log loss over all times, on separate seeds."""
+    """Return the initial K with the best validation accuracy, or else training loss, on separate seeds."""
     if len(config.starts) == 1:
         return config.starts[0]
+    if config.num_validation:
+        problem = build_problem(config, config.num_validation)
 
     def cost(start: int) -> float:
         seeds = jax.random.split(jax.random.key(config.seed + 2), config.num_search_seeds)
         measured = train(config, problem, build(config, problem, clock, waiting, 0, start=start), seeds)
+        if config.num_validation:
+            return -float(over_time(measured["accuracies"], config).mean())
         return float(np.log(measured["losses"]).mean())
 
     def search() -> dict[str, np.ndarray]:
@@ -193,50 +225,50 @@ def train(config: Config, problem: base.Problem, algorithm: base.Algorithm, seed
     return course._asdict()
 
 
-def above_best(own: Results, config: Config) -> np.ndarray:
-    """Return ln (loss of AdaSync / loss of the fixed K with the lowest mean at that time): [S, m]."""
-    fixed = own.where(K=config.fixed)["loss"][:, :, 1:]
-    best = fixed.mean(axis=0).argmin(axis=0)
-    return np.log(own.only(K=ADASYNC)["loss"][:, 1:] / fixed[:, best, np.arange(len(best))])
+def over_time(accuracies: np.ndarray, config: Config) -> np.ndarray:
+    """Return the mean accuracy from the first measurement to the end, in per cent: [..., m] -> [...]."""
+    middles = (accuracies[..., 1:-1] + accuracies[..., 2:]) / 2
+    return np.asarray(100 * np.average(middles, axis=-1, weights=np.diff(times_of(config)[1:])))
+
+
+def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
+    """Return the mean accuracy over time of AdaSync minus that of each fixed K: points [S, k]."""
+    return over_time(own.where(K=ADASYNC)["accuracy"] - own.where(K=fixed)["accuracy"], config)
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
-    """Judge that AdaSync beats each fixed K on average over time, ends as low as the best one, and increases K.
-
-    The paper's abstract is about the trade-off between error and run time. We judge it by the mean over all times,
-    against each K of `COMPARED`. The K that is best at each moment cannot be chosen in advance.
-    """
+    """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
     judged = []
     for (clock, waiting), own in results.by("clock", "waiting").items():
-        name, adasync, fixed = f"{WAITING[waiting]}, {TITLES[clock]}", own.only(K=ADASYNC), own.where(K=COMPARED)
-        above_each = np.log(adasync["loss"][:, None, 1:] / fixed["loss"][:, :, 1:]).mean(axis=2)
-        others = ratios.geometric(above_each, bands.simultaneous(len(fixed)))
-        hardest, listed = int(others.middle.argmax()), ", ".join(map(str, fixed["K"]))
-        text = f"{name}: loss of AdaSync / that of K = {fixed['K'][hardest]}, mean over times; the best of {listed}"
-        judged.append(claim(text, pick(others, hardest), below(1)))
-        end = ratios.geometric(above_best(own, config)[:, -1])
-        judged.append(claim(f"{name}: loss of AdaSync / best fixed K, at the end", end, at_most(1 + NEAR, "middle")))
+        name, adasync = f"{WAITING[waiting]}, {TITLES[clock]}", own.only(K=ADASYNC)
+        text, compared = (
+            f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times",
+            own.where(K=COMPARED)["K"],
+        )
+        among = f"{text}; the best of {', '.join(map(str, compared))}"
+        judged.append(claim(among, gains(own, COMPARED, config), between(0, None), compared, source=PAPER))
+        judged.append(
+            claim(f"{text}; the best K", gains(own, config.fixed, config), between(-POINT, None), config.fixed)
+        )
         judged.append(claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"])))
     return judged
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
-    """Show a line for each clock and way of waiting."""
-    fewest, lines = min(config.fixed), []
-    for (clock, waiting), own in results.by("clock", "waiting").items():
-        adasync = own.only(K=ADASYNC)
-        saved = 100 * (1 - adasync["gradients"][:, -1] / own.only(K=fewest)["gradients"][:, -1])
-        lines.append(
-            {
-                "": f"{WAITING[waiting]}, {TITLES[clock]}",
-                **{label(row): row["loss"][:, -1] for row in own},
-                "highest / best fixed K": np.exp(above_best(own, config).mean(axis=0).max()),
-                "K at the start": adasync["start"],
-                "final K": adasync["awaited"][:, -1],
-                f"gradients, K = {fewest} minus AdaSync (%)": saved,
-            }
-        )
-    caption = f"training loss after {config.horizon:g} simulated seconds; final K"
+    """Show a line for each run."""
+    lines = [
+        {
+            "": f"{WAITING[row['waiting']]}, {TITLES[row['clock']]}, {label(row)}",
+            "first K": row["start"],
+            "last K": row["awaited"][:, -1].mean(),
+            "gradients": row["gradients"][:, -1].mean(),
+            "final training loss": row["loss"][:, -1],
+            "final accuracy": 100 * row["accuracy"][:, -1],
+            "mean accuracy over time": over_time(row["accuracy"], config),
+        }
+        for row in results
+    ]
+    caption = f"test accuracy in per cent, from {config.first:g} to {config.horizon:g} simulated seconds"
     return [tables.titled(lines, title=f"{config.num_seeds} seeds", caption=caption)]
 
 
@@ -246,31 +278,24 @@ def label(row: Result) -> str:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw losses against time, with the K that AdaSync reaches: a panel for each clock and way of waiting."""
-    num_rows = len(config.waiting)
-    figure, axes = figures.panels(num_rows, len(config.clocks), height=2.2 * num_rows + 0.5, sharex=True)
-    for axis, ((clock, waiting), own) in zip(axes.T.flat, results.by("clock", "waiting").items(), strict=True):
-        draw(axis, own)
-        axis.set_title(f"{WAITING[waiting]}, {TITLES[clock]}")
-    panels.label(axes, x="simulated seconds", y="training loss")
-    figures.legend(figure, axes, columns=len(config.fixed) + 1)
+    """Draw test accuracy against time, and what AdaSync gains over each fixed K: a row for each clock and server."""
+    groups = results.by("clock", "waiting")
+    figure, axes = figures.panels(len(groups), 2, height=1.8 * len(groups) + 0.6, sharex="col")
+    for (left, right), ((clock, waiting), own) in zip(axes, groups.items(), strict=True):
+        draw(left, own)
+        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="test accuracy (%)")
+        names, colors = map(label, own.rows[:-1]), [look["color"] for look in figures.CURVES[: len(config.fixed)]]
+        text = "mean accuracy, AdaSync minus fixed K (points)"
+        panels.differences(right, gains(own, config.fixed, config), names, text, color=colors)
+    figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
 
 
 def draw(axis: Axes, own: Results) -> None:
-    """Draw losses; a labelled point marks where the mean K of AdaSync over seeds reaches a whole number."""
-    *fixed, adasync = own
-    times = adasync["seconds"][0, 1:]
-    for row, color in zip(fixed, figures.COLORS[1:], strict=False):
-        figures.draw(axis, times, bands.of_mean(row["loss"][:, 1:]), color=color, label=label(row))
-    band = bands.of_mean(adasync["loss"][:, 1:])
-    figures.draw(axis, times, band, color="black", linestyle="--", label="AdaSync, with its K")
-    reached = np.maximum.accumulate(np.floor(adasync["awaited"][:, 1:].mean(axis=0) + 0.05))
-    for point in np.flatnonzero(np.diff(reached, prepend=0) > 0):
-        where = (times[point], band.middle[point])
-        axis.plot(*where, "o", color="black", markersize=3)
-        axis.annotate(f"{reached[point]:.0f}", where, (2, 3), textcoords="offset points")
-    panels.logarithmic(axis)
+    """Draw the accuracies of all K, and that of AdaSync in black."""
+    for row, look in zip(own, [*figures.CURVES[: len(own) - 1], {"color": "black", "marker": "o"}], strict=True):
+        band = bands.of_accuracy(100 * row["accuracy"][:, 1:])
+        figures.draw(axis, row["seconds"][0, 1:], band, label=label(row), **look)
 
 
 main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)

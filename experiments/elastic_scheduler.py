@@ -3,8 +3,8 @@
 A residual network is trained by SGD. Each worker continues as soon as the layers it has received carry a share β of the
 norms of its own gradient, Σ_received a_l >= β Σ a_l, as in the authors' code. Late layers are left out of one gradient
 (norm-bounded) or replaced by the worker's own (variance-bounded). β = 1 waits for everything, which is synchronous SGD,
-the control. All runs use the step size that is best for the control, found by doubling and halving on a separate seed;
-the results are over five others.
+the control. All runs use the step size that is best for the control, found by doubling and halving on a validation
+split and separate seeds. Seeds are paired: the same start and the same mini-batches.
 
 The number of layers that each worker awaits in each step feeds the time model of `layered_time`. A layer's forward pass
 takes time in proportion to its share of operations, its backward pass twice that, and its message time in proportion to
@@ -16,27 +16,28 @@ unsynchronised machines are not modelled.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from matplotlib.axes import Axes
+import optax
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, barriers, base, dry_run, figures, metrics
 from elastic_jax._reports.console import page
 from elastic_jax.algorithms import elastic_scheduling_sgd
 from elastic_jax.problems import flax_modules, resnet
-from experiments.parts import arrangements, curves, layered_time, layers, record, runs, sweeps, tables
+from experiments.parts import arrangements, curves, layered_time, layers, panels, record, runs, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import Images
 from experiments.parts.images import reduced as reduced
-from experiments.parts.judging import Claim, at_most, below, claim, claim_each
+from experiments.parts.judging import OURS, PAPER, POINT, Claim, between, claim_each
 from experiments.parts.layered_time import Layers
+from experiments.parts.settings import carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Up to 28 % compared with waiting for everything, and 15 % compared with a good sending order."
@@ -81,8 +82,19 @@ class Config:
     """Number of test examples to use, from the first on; None uses all."""
     is_bfloat16: bool = False
     """Layers compute in bfloat16 while they train."""
+    is_decayed: bool = field(default=False, metadata={record.FORMERLY: False})
+    """The step size falls to 0 as a cosine."""
+    num_search_seeds: int = field(default=1, metadata={record.FORMERLY: 1})
+    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    """Training images that are held out to judge step sizes; with 0 the training loss judges them."""
+
+    def replaced(self) -> Config:
+        """Return the configuration with which older folders of size small continue."""
+        return carried_over(self, SIZES["small"], EARLIER_SMALL)
 
 
+EARLIER_SMALL = Config(dataset="mnist", depth=8, num_steps=1280, num_examples=2048, num_test=2000, num_points=40)
+TUNED = Config(is_decayed=True, num_search_seeds=2, num_validation=5000)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         dataset="digits",
@@ -94,8 +106,11 @@ SIZES: Mapping[str, Config] = {
         ratios=(1.0,),
         num_points=4,
     ),
-    "small": Config(dataset="mnist", depth=8, num_steps=1280, num_examples=2048, num_test=2000, num_points=40),
-    "paper": Config(
+    "small": replace(
+        TUNED, dataset="fashion_mnist", depth=8, num_steps=1875, shares=(0.25, 0.5, 1.0), step_size=0.2, num_seeds=8
+    ),
+    "paper": replace(
+        TUNED,
         width=16,
         reduction=1,
         num_workers=8,
@@ -116,9 +131,14 @@ def measure(config: Config, run_dir: Path) -> Results:
     """
     costs, problem = build(config)
     control = runner(config, problem, KINDS[0], 1.0)
+    tuning = build(config, config.num_validation)[1] if config.num_validation else problem
+    searched = runner(config, tuning, KINDS[0], 1.0) if config.num_validation else control
 
     def cost(step_size: float) -> float:
-        return float(curves.last_quarter(control(step_size, config.seed + 1, 1).history["losses"][1]).mean())
+        ends = searched(step_size, config.seed + 1, config.num_search_seeds)
+        if config.num_validation:
+            return 1 - float(runs.evaluated(tuning, ends.params)["test_accuracy"].mean())
+        return float(curves.last_quarter(ends.history["losses"][1]).mean())
 
     step_size = sweeps.best(sweeps.kept_search(run_dir, "search", cost, config.step_size))
     page().print(f"control: α = {step_size:g}, {len(costs.order)} layers")
@@ -163,9 +183,9 @@ def settings(config: Config) -> list[tuple[str, float]]:
     return [(kind, share) for kind in KINDS for share in config.shares if share < 1 or kind == KINDS[0]]
 
 
-def build(config: Config) -> tuple[layers.Costs, base.Problem]:
+def build(config: Config, num_validation: int = 0) -> tuple[layers.Costs, base.Problem]:
     """Return the costs of the layers, and the problem with its layers in the order of the forward pass."""
-    dataset = Images(config.dataset, config.reduction, (), config.num_examples, config.num_test).load()
+    dataset = Images(config.dataset, config.reduction, (), config.num_examples, config.num_test).load(num_validation)
     problem = resnet.build(
         num_workers=config.num_workers,
         dataset=dataset,
@@ -200,7 +220,7 @@ def runner(config: Config, problem: base.Problem, kind: str, share: float) -> ru
     algorithm = elastic_scheduling_sgd.build(
         sweeps.sweepable(problem).oracle,
         num_workers=problem.num_workers,
-        step_size=1.0,  # α is among the data
+        step_size=optax.cosine_decay_schedule(1.0, config.num_steps) if config.is_decayed else 1.0,  # α is in the data
         barrier=barriers.own_norm_sum(share),
         substitute=kind == KINDS[1],
     )
@@ -217,43 +237,34 @@ def runner(config: Config, problem: base.Problem, kind: str, share: float) -> ru
 def train(config: Config, problem: base.Problem, own: runs.Runs, step_size: float) -> dict[str, np.ndarray]:
     """Train all seeds of one setting; `awaited` is the number of layers that each worker waited for, int[S, T, n]."""
     result = own(step_size, config.seed + 2, config.num_seeds)
-    tests = [
-        problem.evaluate(jax.tree.map(lambda leaf, s=seed: leaf[s], result.params)) for seed in range(config.num_seeds)
-    ]
+    tests = runs.evaluated(problem, result.params)
+    mean_sq = step_size**2 * (3 / 8 if config.is_decayed else 1)  # of α_t over the run
     history = {name: values for name, (_, values) in result.history.items()}
     return {
         "losses": curves.in_stretches(history["losses"], config.num_points),
-        "test_losses": np.array([float(test["test_loss"]) for test in tests]),
-        "accuracies": np.array([float(test["test_accuracy"]) for test in tests]),
+        "test_losses": tests["test_loss"],
+        "accuracies": tests["test_accuracy"],
         "awaited": len(jax.tree.leaves(result.params)) - history["num_late"],
-        "constant_sq": history["distances_sq"].astype(np.float64).mean(axis=(1, 2)) / step_size**2,
+        "constant_sq": history["distances_sq"].astype(np.float64).mean(axis=(1, 2)) / mean_sq,
     }
 
 
-def of_kind(results: Results, kind: str) -> Results:
-    """Select one kind of scheduler with the control, by β."""
-    rows = [row for row in results.where(kind=KINDS) if row["kind"] == kind or row["share"] == 1]
-    return Results(sorted(rows, key=itemgetter("share")))
+def elastic(results: Results) -> tuple[Results, list[str], np.ndarray]:
+    """Return the schedulers with β < 1, their names, and their test accuracy minus the control's: points [S, m]."""
+    own = Results([row for row in results if row["share"] < 1])
+    gains = 100 * (own["test_accuracy"] - results.where(kind=KINDS[0], share=1.0)["test_accuracy"])
+    return own, [f"{row['kind']}, β = {row['share']:g}" for row in own], gains
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
-    """Judge that a smaller β takes less time, with the loss of the control: our reading of the paper's abstract."""
-    level = bands.simultaneous(len(results.where(kind=KINDS)) - 1)
-    judged = []
-    for kind in KINDS:
-        own = of_kind(results, kind)
-        rises = np.diff([own[f"time_{rho:g}"].mean(axis=0) for rho in config.ratios], axis=1)
-        least = float(rises.min())
-        title = f"{kind}: time of an iteration, smallest rise from one β to the next"
-        judged.append(Claim(title, ">= 0", least, least, float(rises.max()), least >= -1e-9))
-        change = bands.of_mean(own["loss"][:, :-1] - own["loss"][:, -1:], level)
-        text = f"{kind}, β = {{:g}}: training loss minus that of the control"
-        judged += claim_each(text, change, at_most(0, "low"), own["share"][:-1])
-    for rho in config.ratios:
-        time, best = f"time_{rho:g}", min(of_kind(results, KINDS[0]), key=lambda row: abs(row["share"] - 0.5))
-        others = min(results.only(kind=kind)[time] for kind in (PLAIN, CROSSED))
-        text = f"ρ = {rho:g}: time of an iteration at β = {best['share']:g} / the better of plain and cross-barrier"
-        judged.append(claim(text, best[time] / others, below(1)))
+    """Judge that each scheduler is as accurate as the control, and faster at the ρ that is closest to 1."""
+    own, names, gains = elastic(results)
+    rho, level = min(config.ratios, key=lambda ratio: abs(np.log(ratio))), bands.simultaneous(len(own))
+    time, text = f"time_{rho:g}", "{}: test accuracy minus that of the control"
+    judged = claim_each(text, bands.of_mean(gains, level), between(-POINT, POINT), names, source=PAPER)
+    for kind, source in ((PLAIN, PAPER), (CROSSED, OURS)):
+        text = f"{{}}: time of an iteration at ρ = {rho:g} / that of {kind}"
+        judged += claim_each(text, own[time] / results.only(kind=kind)[time], between(None, 1), names, source=source)
     return judged
 
 
@@ -276,51 +287,18 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw time, loss and accuracy against β, and loss against time."""
-    figure, axes = figures.panels(2, 2, height=5.6)
-    draw_times(axes[0, 0], results, config)
-    draw_race(axes[0, 1], results, config)
-    for kind, color, marker in zip(KINDS, figures.COLORS, figures.MARKERS, strict=False):
-        own = of_kind(results, kind)
-        figures.draw(axes[1, 0], own["share"], bands.of_mean(own["loss"]), color=color, marker=marker, label=kind)
-        figures.draw(
-            axes[1, 1], own["share"], bands.of_accuracy(100 * own["test_accuracy"]), color=color, marker=marker
-        )
-    axes[1, 0].set(title="training loss, last quarter", xlabel="β")
-    axes[1, 1].set(title="test accuracy (%)", xlabel="β")
-    figures.legend(figure, axes, columns=4)
+    """Draw the time that each scheduler saves over waiting for all layers, and the accuracy that it costs."""
+    figure, [[left, right]] = figures.panels(1, 2, height=1.5 + 0.2 * len(settings(config)), sharey=True)
+    own, names, gains = elastic(results)
+    panels.differences(right, gains, names, "test accuracy minus synchronous SGD's (points)")
+    for rho, color, marker in zip(config.ratios, figures.COLORS, figures.MARKERS, strict=False):
+        plain, crossed = (results.only(kind=kind)[f"time_{rho:g}"] for kind in (PLAIN, CROSSED))
+        times = np.column_stack([own[f"time_{rho:g}"], np.full(len(gains), crossed)])
+        look: dict[str, Any] = {"color": color, "marker": marker, "label": f"link time / compute time ρ = {rho:g}"}
+        panels.bars(left, bands.of_mean(100 * (1 - times / plain)), [*names, CROSSED], **look)
+    left.set_xlabel("simulated time saved over synchronous SGD (%)")
+    figures.legend(figure, [left, right], columns=4)
     return figure
-
-
-def draw_times(axis: Axes, results: Results, config: Config) -> None:
-    """Draw the time of an iteration against β, with plain and cross-barrier."""
-    own, styles = of_kind(results, KINDS[0]), {PLAIN: "--", CROSSED: ":"}
-    for color, rho in zip(figures.COLORS[2:], config.ratios, strict=False):
-        band = bands.of_mean(own[f"time_{rho:g}"])
-        figures.draw(axis, own["share"], band, color=color, marker="o", label=f"ρ = {rho:g}")
-        for kind, style in styles.items():
-            axis.axhline(results.only(kind=kind)[f"time_{rho:g}"], color=color, linestyle=style, linewidth=0.8)
-    for kind, style in styles.items():
-        axis.plot([], [], color="black", linestyle=style, linewidth=0.8, label=kind)
-    axis.set(title="time / compute time of a step", xlabel="β", ylim=(0.9, None))
-
-
-def draw_race(axis: Axes, results: Results, config: Config) -> None:
-    """Draw loss against time for the ρ closest to 1, without the steep first tenth."""
-    rho = min(config.ratios, key=lambda ratio: abs(np.log(ratio)))
-    control, num_points = results.only(kind=KINDS[0], share=1.0), config.num_points
-    steps = (np.arange(num_points) + 0.5) * (config.num_steps // num_points)
-    later = slice(max(1, num_points // 10), None)
-    racing = [(control, results.only(kind=kind), "black", style) for kind, style in ((PLAIN, "--"), (CROSSED, ":"))]
-    for share, color in ((0.25, figures.COLORS[0]), (0.5, figures.COLORS[5])):
-        racing += [(row, row, color, "-") for row in results.where(kind=KINDS[0], share=share)]
-    for row, timed, color, style in racing:
-        label = "" if row is control else f"{row['kind']}, β = {row['share']:g}"
-        times = steps[later] * np.mean(timed[f"time_{rho:g}"])
-        band = bands.of_mean(row["losses"][:, later])
-        axis.plot(times, band.middle, style, color=color, label=label or None)
-        axis.fill_between(times, band.low, band.high, color=color, alpha=0.08, linewidth=0)
-    axis.set(title=f"loss, ρ = {rho:g}, after the first tenth", xlabel="time / compute time of a step")
 
 
 main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)

@@ -1,41 +1,45 @@
 """Does error feedback help asynchronous sparsified SGD?
 
-A convolutional network is trained to the end by n processes, which write the top k of their updates to a shared memory.
-In each coordinate a read may miss up to τ of the last writes. What a write leaves out is either kept and written later
-(with memory) or lost (without). Both send the same number of bits. The control is synchronous SGD with n workers, which
-applies equally many gradients of the same size, α/n each, and sends the same.
+n processes write the top k of their updates to a shared memory. In each coordinate a read may miss up to τ of the last
+writes. What a write leaves out is written later, with error feedback, or else lost. Both send the same number of bits.
+The control is synchronous SGD with n workers, which applies equally many gradients of the same size, α/n each.
 
-Each setting has its own best step size. Lost entries make steps shorter, so a common step size would compare step sizes
-instead of memory. The step size is found by doubling and halving, by the mean loss in the last quarter of the run on
-separate seeds; the results are over five others. α falls to a tenth after half and after three quarters of the run. The
-advantage of memory is the ratio of the losses without and with it, seed by seed, because both use the same batches and
-the same reads. Test loss and accuracy are those of the shared parameters at the end, without what processes hold back.
+Softmax regression on the digits, which is strongly convex, gives a map over k and τ of the final f - f*. A
+convolutional network gives test accuracies at a few points. Both are measured at the shared parameters, without what
+processes hold back. Seeds are paired: the same start, mini-batches and reads.
+
+Each setting has its own step size, since lost entries make steps shorter. It is found by doubling and halving on
+separate seeds: by f for the regression, on a validation split for the network. It falls to a tenth at each of `drops`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from elastic_jax import bands, base, compressors, figures, metrics, reads
+from elastic_jax import bands, base, compressors, data, figures, metrics, reads, run
 from elastic_jax._reports.console import page
 from elastic_jax.algorithms import shared_memory_sgd, synchronous_sgd
-from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm
-from experiments.parts import arrangements, curves, images, ratios, record, runs, swarm_training, sweeps, tables
+from elastic_jax.problems import logistic
+from experiments.parts import arrangements, curves, images, panels, ratios, record, runs, swarm_training, sweeps, tables
 from experiments.parts.experiment import Results, experiment
-from experiments.parts.judging import PAPER, Claim, above, at_most, below, claim, pick
+from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim_each, pick
+from experiments.parts.settings import carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Yes, if much is left out, and until the end of training: at top 1 % and 5 %, but not at 30 %."
+CNN, CONVEX = "CNN", "softmax regression"
 
 
 @dataclass(frozen=True)
@@ -74,6 +78,18 @@ class Config:
     is_augmented: bool = False
     is_bfloat16: bool = False
     """Layers compute in bfloat16 while they train."""
+    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    """Training images that are held out to judge step sizes; with 0 the training loss judges them."""
+    num_convex_seeds: int = field(default=0, metadata={record.FORMERLY: 0})
+    """Seeds of the regression; 0 leaves it out."""
+    convex_fractions: tuple[float, ...] = (0.3, 0.1, 0.03, 0.01)
+    """k/d < 1 for the regression."""
+    convex_delays: tuple[int, ...] = (1, 4, 16, 64)
+    """τ for the regression."""
+
+    def replaced(self) -> Config:
+        """Return the configuration with which older folders of size small continue."""
+        return carried_over(self, SIZES["small"], EARLIER_SMALL)
 
     @property
     def sparse(self) -> tuple[float, ...]:
@@ -81,20 +97,33 @@ class Config:
         return tuple(fraction for fraction in self.fractions if fraction < 1)
 
 
+EARLIER_SMALL = Config(
+    dataset="mnist",
+    reduction=2,
+    num_examples=2048,
+    num_test=2000,
+    channels=(8, 16),
+    num_gradients=2560,
+    batch_size=16,
+    fractions=(1.0, 0.3, 0.1, 0.05, 0.01),
+    num_search_seeds=1,
+    drops=(0.5, 0.75),
+    num_points=20,
+)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(dataset="digits", channels=(4, 4), num_gradients=240, batch_size=8, fractions=(0.02,), delays=(8,)),
     "small": Config(
-        dataset="mnist",
         reduction=2,
-        num_examples=2048,
-        num_test=2000,
         channels=(8, 16),
-        num_gradients=2560,
-        batch_size=16,
-        fractions=(1.0, 0.3, 0.1, 0.05, 0.01),
-        num_search_seeds=1,
+        num_gradients=3200,
+        batch_size=32,
+        fractions=(0.3, 0.1, 0.01),
+        delays=(16,),
         drops=(0.5, 0.75),
-        num_points=20,
+        num_points=2,
+        num_seeds=10,
+        num_validation=5000,
+        num_convex_seeds=32,
     ),
     "paper": Config(
         num_workers=16,
@@ -106,6 +135,8 @@ SIZES: Mapping[str, Config] = {
         drops=(0.5, 0.75),
         num_points=100,
         depth=20,
+        num_validation=5000,
+        num_convex_seeds=32,
         weight_decay=1e-4,
         is_augmented=True,
         is_bfloat16=True,
@@ -127,6 +158,12 @@ class Setting(NamedTuple):
         late = "synchronous" if self.delay is None else f"late_{self.delay}"
         return f"{late}_top_{self.fraction:g}" + ("_memory" if self.has_memory else "")
 
+    @property
+    def labels(self) -> dict[str, Any]:
+        """Return its labels among the results."""
+        delay = "synchronous" if self.delay is None else self.delay
+        return {"fraction": self.fraction, "delay": delay, "memory": self.has_memory}
+
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train all settings, each at its best step size.
@@ -141,8 +178,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         compute = partial(train, config, problem, setting, near[-1] if near else config.step_size)
         kept = record.kept(run_dir, setting.name, compute)
         best[setting] = float(kept["step_sizes"][kept["costs"].argmin()])
-        delay = "synchronous" if setting.delay is None else setting.delay
-        labels = {"fraction": setting.fraction, "delay": delay, "memory": setting.has_memory}
+        labels = {**setting.labels, "problem": CNN}
         searched = zip(kept["step_sizes"], kept["costs"], strict=True)
         tried += [{**labels, "step_size": size, "loss": loss} for size, loss in searched]
         measured = {
@@ -156,17 +192,37 @@ def measure(config: Config, run_dir: Path) -> Results:
         rows.append({**labels, "step_size": best[setting], "bits": int(kept["num_bits"]), **measured})
         page().print(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best[setting]:g}")
     Results(tried).save(run_dir / "searches.csv")
+    if config.num_convex_seeds:
+        for setting in settings(replace(config, fractions=config.convex_fractions, delays=config.convex_delays)):
+            kept = record.kept(run_dir, f"convex_{setting.name}", partial(regression, config, setting))
+            rows.append({**setting.labels, "problem": CONVEX, **kept, "step_size": float(kept["step_size"])})
     return Results(rows)
 
 
-def build_problem(config: Config) -> base.Problem:
-    """Build the network, whose parameters are one vector, on shards that are alike."""
+def regression(config: Config, setting: Setting) -> dict[str, np.ndarray]:
+    """Return the best step size of the convex problem, and for each seed B and the final f - f*, as `loss`."""
+    digits, n = data.load("digits"), config.num_workers
+    batch_size = min(config.batch_size, len(digits.train_inputs) // n)
+    problem = logistic.build(num_workers=n, dataset=digits, batch_size=batch_size)
+    own = runner(config, problem, setting)
+
+    def gaps(result: run.Result) -> np.ndarray:
+        values = jax.vmap(problem.objective, (0, None))(result.state.params, problem.data)
+        return np.asarray(values, np.float64) - problem.constants.optimal_value
+
+    best = sweeps.best(sweeps.search(lambda size: gaps(own(size, config.seed + 1, 4)).mean(), 0.1))
+    result = own(best, config.seed + 2, config.num_convex_seeds)
+    return {"step_size": np.asarray(best), "loss": gaps(result), "B": np.sqrt(distance_sq(config, result)) / best}
+
+
+def build_problem(config: Config, num_validation: int = 0) -> base.Problem:
+    """Build the network, whose parameters are one vector, on i.i.d. shards."""
     loaded = images.Images(config.dataset, config.reduction, (), config.num_examples, config.num_test)
     network = images.network(
         depth=config.depth,
         channels=config.channels,
         num_workers=config.num_workers,
-        dataset=loaded.load(),
+        dataset=loaded.load(num_validation),
         batch_size=config.batch_size,
         weight_decay=config.weight_decay,
         is_augmented=config.is_augmented,
@@ -207,8 +263,8 @@ def build(setting: Setting, problem: base.Problem, config: Config = Config()) ->
     return shared_memory_sgd.build(problem.oracle, **given, reads=reads.ages(setting.delay))
 
 
-def train(config: Config, problem: base.Problem, setting: Setting, start_size: float) -> dict[str, np.ndarray]:
-    """Search for the best step size, then train all seeds with it."""
+def runner(config: Config, problem: base.Problem, setting: Setting) -> runs.Runs:
+    """Return the runs of a setting, by the step size of a single gradient."""
     algorithm = build(setting, sweeps.sweepable(problem), config)
     num_active = 1 if setting.delay is not None else config.num_workers
     num_steps = config.num_gradients // num_active
@@ -221,28 +277,42 @@ def train(config: Config, problem: base.Problem, setting: Setting, start_size: f
     }
 
     own = runs.at_step_sizes(algorithm, problem, config, num_steps=num_steps, metrics=measured)
+    return lambda step_size, key, num_seeds: own(step_size * num_active, key, num_seeds)
+
+
+def distance_sq(config: Config, result: run.Result) -> np.ndarray:
+    """Return the mean of ‖x_t - v_t‖² until α falls: [S]."""
+    values = result.history["distances_sq"][1]
+    return np.asarray(values[:, : round(min(config.drops, default=1.0) * values.shape[1])].mean((1, 2), np.float64))
+
+
+def train(config: Config, problem: base.Problem, setting: Setting, start_size: float) -> dict[str, np.ndarray]:
+    """Search for the best step size, then train all seeds with it."""
+    own = runner(config, problem, setting)
+    tuning = build_problem(config, config.num_validation) if config.num_validation else problem
+    searched = runner(config, tuning, setting) if config.num_validation else own
 
     def cost(step_size: float) -> float:
-        losses = own(step_size * num_active, config.seed + 1, config.num_search_seeds).history["losses"][1]
-        return float(curves.last_quarter(losses).mean())
+        ends = searched(step_size, config.seed + 1, config.num_search_seeds)
+        if config.num_validation:
+            return 1 - float(runs.evaluated(tuning, ends.state.params)["test_accuracy"].mean())
+        return float(curves.last_quarter(ends.history["losses"][1]).mean())
 
     tried = sweeps.search(cost, start_size)
     best = sweeps.best(tried)
-    result = own(best * num_active, config.seed + 2, config.num_seeds)
+    result = own(best, config.seed + 2, config.num_seeds)
     losses = result.history["losses"][1]
     # from the second on: the first is the starting point, and the end is in the state
     seen = np.concatenate([result.history["memory"][1][:, 1 : config.num_points], result.state.params[:, None]], axis=1)
     tests = [[problem.evaluate(jnp.asarray(vector)) for vector in vectors] for vectors in seen]
     accuracies = np.array([[float(test["test_accuracy"]) for test in seed] for seed in tests])
-    is_high = slice(round(min(config.drops, default=1.0) * num_steps))
-    distances_sq = result.history["distances_sq"][1][:, is_high].astype(np.float64)
     return {
         "step_sizes": np.array(list(tried)),
         "costs": np.array(list(tried.values())),
         "losses": curves.last_quarter(losses),
         "test_losses": np.array([float(seed[-1]["test_loss"]) for seed in tests]),
         "accuracies": accuracies[:, -1],
-        "constant_sq": distances_sq.mean(axis=(1, 2)) / best**2,
+        "constant_sq": distance_sq(config, result) / best**2,
         "num_bits": np.asarray(result.history["bits"][1][0, -1], np.float64),
         "loss_curves": np.stack([swarm_training.over_blocks(seed, config.num_points) for seed in losses]),
         "accuracy_curves": accuracies,
@@ -250,7 +320,7 @@ def train(config: Config, problem: base.Problem, setting: Setting, start_size: f
 
 
 def advantage(results: Results, name: str = "loss") -> np.ndarray:
-    """Return the gain from memory in each pair of settings, seed by seed: [S, m]; for losses the log of their ratio.
+    """Return the gain from error feedback in each pair of settings: [S, m]; for losses the log of their ratio.
 
     Final losses differ by factors, so the one seed with the highest loss would dominate a mean of differences.
     """
@@ -259,74 +329,73 @@ def advantage(results: Results, name: str = "loss") -> np.ndarray:
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
-    """Judge that memory helps the control most, and that with asynchrony it may not help, or helps less."""
-    smallest, latest = min(config.sparse), max(config.delays)
-    control, late = (results.where(fraction=config.sparse, delay=delay) for delay in ("synchronous", config.delays))
-    text = f"synchronous, {_top(smallest)}: advantage of memory, ln of the ratio of losses"
-    judged = [claim(text, advantage(control.where(fraction=smallest)), above(0))]
-    gains = bands.of_mean(advantage(late), bands.simultaneous(len(config.sparse) * len(config.delays)))
-    least = int(gains.middle.argmin())
-    row = late.where(memory=True).rows[least]
-    text = f"asynchronous: smallest advantage of memory, at {_top(row['fraction'])} and τ = {row['delay']}"
-    rule = at_most(0, "low").simultaneous  # it does not necessarily help
-    judged.append(claim(text, pick(gains, least), rule, source=PAPER))
-    change = bands.of_mean(advantage(late.where(delay=latest)) - advantage(control))
-    for fraction, *ends in zip(config.sparse, *change, strict=True):
-        text = f"{_top(fraction)}: advantage at τ = {latest} minus that of the synchronous control"
-        judged.append(claim(text, Band(*ends), below(0, "middle")))
+    """Judge that error feedback gains at most a point somewhere with asynchrony, and where it does help."""
+    own = results.where(problem=CNN, fraction=config.sparse)
+    late = own.where(delay=config.delays)
+    gains = bands.of_mean(100 * advantage(late, "test_accuracy"), bands.simultaneous(len(late) // 2))
+    least = int(gains.high.argmin())
+    text = f"CNN: smallest advantage of error feedback in points of accuracy, at {names(late)[least]}"
+    judged = [claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER)]
+    own, text = own.where(fraction=min(config.sparse)), "CNN, {}: advantage of error feedback in points of accuracy"
+    judged += claim_each(text, 100 * advantage(own, "test_accuracy"), between(POINT, None), names(own))
+    if convex := results.where(problem=CONVEX):
+        factors = ratios.geometric(advantage(convex), bands.simultaneous(len(convex) // 2))
+        text = "regression: f − f* without / with error feedback, least at {}"
+        judged.append(claim(text, factors, between(1, None), names(convex)))
     return judged
 
 
-def table(results: Results, config: Config) -> list[tables.Titled]:
-    """Show a line for each pair of settings."""
-    lines = []
-    for (fraction, delay), own in results.by("fraction", "delay").items():
-        line: dict[str, Any] = {"": f"{_top(fraction)}, " + (delay if delay == "synchronous" else f"τ = {delay}")}
-        line["Mbit"] = own["bits"][0] / 1e6
-        for row in own:
-            which = "with" if row["memory"] else "without"
-            line |= {f"α {which}": row["step_size"], f"loss {which}": row["loss"]}
-            if row["memory"]:
-                line["loss without / with"] = pick(ratios.geometric(advantage(own)), 0)
-                line["accuracy with − without (%)"] = 100 * advantage(own, "test_accuracy")[:, 0]
-            line[f"B {which}"] = np.sqrt((row["B"] ** 2).mean())
-        lines.append(line)
-    caption = "loss: training loss in the last quarter, with and without memory; 95 % bands"
-    return [tables.titled(lines, title=f"{config.num_seeds} seeds", caption=caption)]
+def names(results: Results) -> list[str]:
+    """Return the name of each pair of settings."""
+    return [f"{_top(fraction)}, {_late(delay)}" for fraction, delay in results.by("fraction", "delay")]
+
+
+def table(results: Results, _: Config) -> list[tables.Titled]:
+    """Show a table for each problem, with a line for each pair of settings."""
+    found = []
+    for problem, rows in results.by("problem").items():
+        lines = []
+        for name, own in zip(names(rows), rows.by("fraction", "delay").values(), strict=True):
+            line: dict[str, Any] = {"": name}
+            for row in own:
+                which = "with" if row["memory"] else "without"
+                line |= {f"α {which}": row["step_size"], f"B {which}": np.sqrt((row["B"] ** 2).mean())}
+                line[which] = 100 * row["test_accuracy"] if problem == CNN else ratios.geometric(np.log(row["loss"]))
+            lines.append(line)
+        caption = f"{'test accuracy (%)' if problem == CNN else 'final f − f*'} without and with error feedback"
+        found.append(tables.titled(lines, title=f"{problem}, {len(rows['B'])} seeds", caption=caption))
+    return found
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw the advantage of memory against k, in loss and in accuracy, and both loss curves at the smallest k."""
-    figure, axes = figures.panels(2, 2, height=5.6)
-    percent = 100 * np.array(config.sparse)
-    for number, (delay, own) in enumerate(results.where(fraction=config.sparse).by("delay").items(), start=2):
-        look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number]}
-        label = delay if delay == "synchronous" else f"τ = {delay}"
-        figures.draw(axes[0, 0], percent, ratios.geometric(advantage(own)), **look, label=label)
-        figures.draw(axes[0, 1], percent, bands.of_mean(100 * advantage(own, "test_accuracy")), **look)
-    smallest, latest = min(config.sparse), max(config.delays)
-    shares = np.arange(1, config.num_points + 1) / config.num_points
-    for row in results.where(fraction=(smallest, 1.0), delay=latest):
-        look = {"color": figures.GREY, "marker": "x", "label": "everything sent"}
-        if row["fraction"] < 1:
-            number = int(not row["memory"])
-            look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number]}
-            look["label"] = "with memory" if row["memory"] else "without memory"
-        figures.draw(axes[1, 0], shares, ratios.geometric(np.log(row["losses"])), **look)
-        figures.draw(axes[1, 1], shares, bands.of_accuracy(row["accuracies"]), **look)
-    for axis, title, none in (
-        (axes[0, 0], "training loss without / with memory", 1.0),
-        (axes[0, 1], "test accuracy with − without memory (%)", 0.0),
-    ):
-        axis.axhline(none, color="black", linewidth=0.6)
-        axis.set(title=title, xlabel="top k (%)", xscale="log", yscale="log" if none else "linear")
-        figures.plain_ticks(axis, percent)
-    for axis, name, scale in ((axes[1, 0], "training loss", "log"), (axes[1, 1], "test accuracy", "linear")):
-        axis.set(title=f"{_top(smallest)}, τ = {latest}", xlabel="share of the run", ylabel=name, yscale=scale)
-    for axis in axes[:, 0]:
-        figures.plain_decades(axis)
-    figures.legend(figure, axes, columns=4)
+    """Draw maps over k and τ of the gain and of B on the regression, and below them the gain of the network."""
+    convex, own = results.where(problem=CONVEX), results.where(problem=CNN, fraction=config.sparse)
+    figure, axes = figures.panels(1 + bool(convex), 2, height=4.4 if convex else 2.6)
+    if convex:
+        kept = convex.where(memory=True)
+        draw_map(axes[0, 0], kept, np.exp(advantage(convex).mean(axis=0)), "f − f* without / with error feedback")
+        draw_map(axes[0, 1], kept, np.sqrt((kept["B"] ** 2).mean(axis=0)), "B with error feedback")
+    axis, text = figures.merged(figure, axes[-1]), "CNN: test accuracy with minus without error feedback (points)"
+    panels.differences(axis, 100 * advantage(own, "test_accuracy"), names(own), text, color=figures.COLORS[0])
+    figures.legend(figure, axis, columns=1)
     return figure
+
+
+def draw_map(axis: Axes, own: Results, values: np.ndarray, title: str) -> None:
+    """Draw a cell with its value for each k and τ."""
+    rows, columns = own.by("fraction"), own.by("delay")
+    cells = values.reshape(len(rows), len(columns))
+    axis.imshow(cells, cmap="Blues", norm="log", alpha=0.55, aspect="auto")
+    for (row, column), value in np.ndenumerate(cells):
+        axis.text(column, row, f"{value:.3g}" if value < 100 else f"{value:.0f}", ha="center", va="center")
+    axis.set_xticks(range(len(columns)), [str(delay)[:4] for delay in columns])
+    axis.set_yticks(range(len(rows)), [f"{100 * fraction:g}" for fraction in rows])
+    axis.set(title=f"regression: {title}", xlabel="delay τ (writes)", ylabel="top k (%)")
+    axis.grid(visible=False)
+
+
+def _late(delay: int | str) -> str:
+    return delay if isinstance(delay, str) else f"τ = {delay}"
 
 
 def _top(fraction: float) -> str:

@@ -13,6 +13,7 @@ max_i (mean over seeds of ‖x_t - v_t^i‖²)^½ / α.
 
 from __future__ import annotations
 
+import csv
 import importlib
 import inspect
 import json
@@ -22,6 +23,8 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -36,12 +39,12 @@ from elastic_jax import algorithms, base, compressors, figures, metrics, problem
 from elastic_jax._io import files
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
-from experiments.parts import tables
+from experiments.parts import drawing, tables
 from experiments.parts.answer import Answer
 from experiments.parts.judging import Claim, at_least
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with memory a fifteenth."
+ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with error feedback a fifteenth."
 
 STEP_LENGTHS: Mapping[str, float] = {"demo_sgd": 1e-3}
 """{row: α} of methods that move every parameter by α, whatever the gradient; with SGD's α they learn nothing."""
@@ -135,7 +138,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     table = tables.as_markdown(HEADINGS, [cells(row) for row in rows])
     (run_dir / "table.md").write_text(table, encoding="utf-8")
     save_metrics(rows, run_dir / "metrics.csv")
-    plot(rows, config, run_dir / "figure.png")
+    plot(rows, config, run_dir / "figure.png", size)
     answer = Answer.of_run(QUESTION, size, config, claims(rows, config), time.perf_counter() - start, table)
     answer.save(run_dir)
     answer.tell(console, run_dir, data="curves")
@@ -274,37 +277,61 @@ def save_metrics(rows: list[Row], path: Path) -> None:
     tables.save_csv(path.with_name("distances.csv"), headings, distances)
 
 
-def plot(rows: list[Row], config: Config, path: Path) -> None:
+def plot(rows: list[Row], config: Config, path: Path, size: str = "small") -> None:
     """Draw loss against gradients and against bits, and below them each row's B next to its bound."""
-    sizes: Any = ("font.size", "axes.titlesize", "axes.labelsize", "xtick.labelsize", "ytick.labelsize")
-    with figures.paper(), matplotlib.rc_context(dict.fromkeys(sizes, 9)):  # the README shows it 800 pixels wide
-        heights = (2.2, 0.75 + 0.19 * len(rows))  # inches
-        figure = Figure(figsize=(figures.PAGE, 0.3 + sum(heights)), layout="constrained")
-        above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=heights).flat
-        by_gradients, by_bits = above.subplots(1, 2, sharey=True)
-        constants = below.subplots()
-        for place, row in enumerate(rows):
-            lap, number = divmod(place, len(figures.CURVES))
-            look = figures.CURVES[number] | {"marker": ("", *figures.MARKERS)[lap], "markevery": 8}
-            sent = row.bits[0] / 1e6
-            for axis, points, shown in (
-                (by_gradients, row.steps * row.num_active, sent >= 0),
-                (by_bits, sent, sent > 0),
-            ):
-                low, high, mean = (function(row.losses[:, shown], axis=0) for function in (np.min, np.max, np.mean))
-                axis.plot(points[shown], mean, **look)
-                axis.fill_between(points[shown], low, high, color=look["color"], alpha=0.15, linewidth=0)
-            _draw_constant(constants, place, row, look)
-        by_gradients.set(
-            xlabel="gradients", ylabel="training loss f(x)", yscale="log", title="computation (the curves overlap)"
-        )
-        by_bits.set(xlabel="Mbit sent by all workers", xscale="log", title="communication")
-        constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
-        constants.set_xlabel("B, measured (●) and its bound (○)")
-        constants.set_yticks(range(len(rows)), [row.label for row in rows])
-        constants.tick_params(axis="y", length=0, pad=36)  # room for the samples of the curves
-        figure.suptitle(f"CNN on digits, {config.num_workers} workers, mean and range of {config.num_seeds} seeds")
-        figures.save_twice(figure, path)
+    drawing.save(partial(draw, rows, config), path, question=QUESTION, size=size, config=config)
+
+
+def draw_folder(config: Config, run_dir: Path) -> Figure:
+    """Draw the figure from the files of `save_metrics`."""
+    rows, (curves, gaps) = [], (_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
+    for label, points in curves.items():
+        _, steps, gradients, bits, losses = points.reshape(len(points), config.num_seeds, -1)
+        active, (at, distances, bounds) = round(gradients.max() / max(1, steps.max())), gaps[label]
+        size = STEP_LENGTHS.get(label, config.step_size) * active / config.num_workers
+        known = None if np.isnan(bounds).all() else bounds
+        rows.append(Row(label, active, size, steps[0], losses, bits, 0, at, distances, known, np.empty(0), 0, 0))
+    return draw(rows, config)
+
+
+def _by_label(path: Path) -> dict[str, np.ndarray]:
+    _, *lines = csv.reader(path.read_text(encoding="utf-8").splitlines())
+    groups = groupby(lines, itemgetter(0))
+    return {label: np.array([[cell or "nan" for cell in line[1:]] for line in own], float).T for label, own in groups}
+
+
+def draw(rows: list[Row], config: Config) -> Figure:
+    """Return the figure of `plot`."""
+    heights = (2.2, 0.75 + 0.19 * len(rows))  # inches
+    figure = figures.panels(1, 1, height=0.5 + sum(heights))[0]
+    figure.clear()
+    above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=heights).flat
+    by_gradients, by_bits = above.subplots(1, 2, sharey=True)
+    constants = below.subplots()
+    for place, row in enumerate(rows):
+        lap, number = divmod(place, len(figures.CURVES))
+        look = figures.CURVES[number] | {"marker": ("", *figures.MARKERS)[lap], "markevery": 8}
+        sent = row.bits[0] / 1e6
+        for axis, points, shown in (
+            (by_gradients, row.steps * row.num_active, sent >= 0),
+            (by_bits, sent, sent > 0),
+        ):
+            low, high, mean = (function(row.losses[:, shown], axis=0) for function in (np.min, np.max, np.mean))
+            axis.plot(points[shown], mean, **look)
+            axis.fill_between(points[shown], low, high, color=look["color"], alpha=0.15, linewidth=0)
+        _draw_constant(constants, place, row, look)
+    by_gradients.set(
+        xlabel="gradients", ylabel="training loss f(x)", yscale="log", title="computation (the curves overlap)"
+    )
+    by_bits.set(xlabel="Mbit sent by all workers", xscale="log", title="communication")
+    constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
+    constants.set_xlabel("B, measured (●) and its bound (○), in units of the gradient")
+    constants.set_yticks(range(len(rows)), [row.label.replace("memory", "error feedback") for row in rows])
+    constants.tick_params(
+        axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"]
+    )  # room for the samples of the curves
+    figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds")
+    return figure
 
 
 def _draw_constant(axis: Axes, place: int, row: Row, look: dict[str, Any]) -> None:

@@ -8,8 +8,8 @@ and parameters have a much larger norm than differences of parameters, so it is 
 many steps, and seeds are paired.
 
 The measures are the held-out accuracy and loss of x, the mean of all workers, and of one worker's parameters, at the
-last step, when step sizes have fallen to 0, and half-way. Messages that were decoded wrongly, which workers do not
-notice, are counted. Seconds are simulated: a step takes `compute`, and a meeting takes `latency` plus the bits that a
+last step, when step sizes have fallen to 0, and half-way. Messages that were decoded wrongly are sent again, and
+their bits count. Seconds are simulated: a step takes `compute`, and a meeting takes `latency` plus the bits that a
 worker sends over `bandwidth`, in both directions at once. All workers are equally fast and do not wait.
 """
 
@@ -90,6 +90,8 @@ class Config:
     """Points of a curve; each is a mean over equally many steps."""
     num_seeds: int = 5
     seed: int = 0
+    resend: bool = field(default=True, metadata={record.FORMERLY: False})
+    """Messages that were decoded wrongly are sent again in full."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -144,6 +146,7 @@ def result(config: Config, kind: str, kept: Mapping[str, np.ndarray]) -> Result:
 def build(config: Config, problem: base.Problem, kind: str) -> Program:
     """Build the swarm with one kind of messages."""
     others = {"local_steps": config.local_steps, "parallel": True, "quantizer": KINDS[kind].quantizer}
+    others["resend"] = config.resend
     return swarm_training.build(
         config.network, problem, "swarm_sgd", others, epochs=config.epochs, local_steps=config.local_steps
     )

@@ -124,6 +124,8 @@ class Config:
     num_search_seeds: int = field(default=1, metadata={record.FORMERLY: 1})
     num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
     """Training pairs that are held out to judge step sizes; with 0 the training loss judges them."""
+    resend: bool = field(default=True, metadata={record.FORMERLY: False})
+    """Quantised messages that were decoded wrongly are sent again in full."""
 
     def replaced(self) -> Config:
         """Return the configuration with which older folders of size small continue."""
@@ -141,6 +143,7 @@ EARLIER_SMALL = Config(
     ways=tuple(WAYS),
     multipliers=(1.0, 1.5),
     search_steps=240,
+    resend=False,
 )
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
@@ -167,6 +170,7 @@ SIZES: Mapping[str, Config] = {
         num_search_seeds=2,
         num_validation=1000,
         num_seeds=8,
+        resend=True,
     ),
     "paper": Config(
         num_subwords=8000,
@@ -365,6 +369,7 @@ def build(
         problem.oracle,
         num_workers=config.num_workers,
         **{way.takes_adam_as: adam, **way.others},
+        **({"resend": config.resend} if "quantizer" in way.others else {}),
     )
     num_active = base.num_active(algorithm, problem.init(jax.random.key(config.seed)), problem.data)
     num_steps = gradients * config.num_workers // num_active
@@ -457,18 +462,15 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, _: Config) -> Figure:
-    """Draw training losses and final BLEU."""
-    *trained, source = results
+    """Draw training losses, and the final BLEU relative to large-batch Adam."""
+    *trained, _source = results
     own, colors = Results(trained), figures.COLORS[: len(trained)]
     figure, (axes,) = figures.panels(1, 2, height=2.4)
     for row, color in zip(trained, colors, strict=True):
         figures.draw(axes[0], row["gradients"][0], bands.of_mean(row["loss"]), color=color, label=row["way"])
-    axes[0].set(xlabel="gradients of a worker", ylabel="loss", title="training loss of workers")
-    for name, shift, look in (("bleu", -0.1, {}), ("bleu_of_worker", 0.1, {"markerfacecolor": "white"})):
-        panels.bars(axes[1], bands.of_mean(own[name]), own["way"], color=colors, shift=shift, **look)
-    axes[1].axvline(source["bleu"], color="black", linestyle="--", linewidth=0.8, label=SOURCE)
-    axes[1].set_xlim(left=0)
-    axes[1].set(xlabel="BLEU", title="held-out pages: x full, one worker hollow")
+    axes[0].set(xlabel="gradients of a worker", ylabel="training loss (nats per token)")
+    gains, text = own["bleu"][:, 1:] - own["bleu"][:, :1], f"BLEU minus that of {own['way'][0]}"
+    panels.differences(axes[1], gains, [way.replace(", ", ",\n") for way in own["way"][1:]], text, color=colors[1:])
     figures.legend(figure, axes, columns=4)
     return figure
 
@@ -506,6 +508,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
         sentences = tuple(Sample(**each) for each in own.get("samples", ()))
         return TranslationAnswer(**vars(stored), samples=sentences, score=own.get("score", ""))
     answer_fields = vars(judged(config, size=size, run_dir=run_dir))
+    config = record.restored(config, json.loads((run_dir / record.CONFIG).read_bytes()))  # it may be an earlier one
     answer = TranslationAnswer(**answer_fields, samples=samples(config, run_dir), score=bleu.signature())
     answer.save(run_dir)
     return answer

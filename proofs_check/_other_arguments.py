@@ -7,6 +7,7 @@ schedule, on fixed gradients that move the views as far from x_t as possible.
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Mapping
 from functools import cache
 from typing import Any
@@ -15,6 +16,7 @@ import numpy as np
 import optax
 
 from elastic_jax import compensations, compressors, deadlines, links, members, mixings, schedules, topologies
+from elastic_jax._core.arguments import ObjectiveWarning
 from elastic_jax.base import Algorithm
 from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
@@ -121,7 +123,8 @@ def _other(parameter: inspect.Parameter) -> Mapping[str, Any]:
 def build(setting: Setting) -> Algorithm:
     """Build the algorithm of a setting on fixed gradients."""
     plain = {"num_workers": KIND.num_workers, "step_size": cases.STEP_SIZE}
-    return setting.build(KIND.oracle, **{**plain, **setting.arguments})
+    with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
+        return setting.build(KIND.oracle, **{**plain, **setting.arguments})
 
 
 def pulled_apart(setting: str, algorithm: Algorithm) -> Case:

@@ -28,6 +28,10 @@ from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._io import files
 
 
+class ObjectiveWarning(UserWarning):
+    """With these arguments, a method minimises another objective than the mean of the workers' losses."""
+
+
 def integer(name: str, value: Any, *, low: int, high: float | None = None) -> int:
     """Return `value` as an int in [low, high]; raise a `TypeError` or `ValueError` if it is not.
 

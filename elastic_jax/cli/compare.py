@@ -186,9 +186,9 @@ class Plot(Look):
     """
 
     run: tyro.conf.Positional[Path]
-    """A run folder of `train`, or of run.run."""
+    """A run folder of `train` or of run.run; or the finished folder of an experiment."""
     figure: Path | None = None
-    """Path of the curves: FIGURE.png and FIGURE.pdf; default RUN/curves."""
+    """Path of the curves: FIGURE.png and FIGURE.pdf; default RUN/curves, or RUN/figure for an experiment."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {figures} to this file."""
     metric: str | None = field(default=None, kw_only=True)
@@ -198,15 +198,32 @@ class Plot(Look):
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Draw the curves; return {figures} and status 0."""
-        from elastic_jax import comparisons, figures
         from elastic_jax._io import texts
-        from elastic_jax._reports.console import counting_seconds, page
+        from elastic_jax._reports.console import page
+
+        is_experiment = any((self.run / name).exists() for name in ("answer.json", "pieces"))
+        files = self._of_experiment() if is_experiment else self._of_run()
+        page().print(f"curves: {', '.join(map(texts.visible, files))}", markup=False, soft_wrap=True)
+        return {"figures": [str(file) for file in files]}, 0
+
+    def _of_run(self) -> list[Path]:
+        from elastic_jax import comparisons, figures
+        from elastic_jax._reports.console import counting_seconds
         from elastic_jax.run import _results
 
         with counting_seconds("reading measurements"):
             run = _results.read(self.run)
         with self.drawing():
             drawn = comparisons.draw_run(run, _split(self.metric, {"": run}), x=self.x, log=self.log)
-            files = figures.save_twice(drawn, self.figure or self.run / "curves")
-        page().print(f"curves: {', '.join(map(texts.visible, files))}", markup=False, soft_wrap=True)
-        return {"figures": [str(file) for file in files]}, 0
+            return figures.save_twice(drawn, self.figure or self.run / "curves")
+
+    def _of_experiment(self) -> list[Path]:
+        from elastic_jax._core import registry
+
+        if self.metric or self.log or self.x != "steps":
+            raise ValueError(f"{self.run} holds an experiment, whose axes are fixed; leave out --metric, --x and --log")
+        with registry.bundled_package("experiments"):
+            from experiments.parts import drawing
+
+            with drawing.styled(self.style, self.font):
+                return drawing.redraw(self.run, self.figure or self.run / "figure")

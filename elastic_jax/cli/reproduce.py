@@ -46,6 +46,10 @@ class Reproduce(Engine, Distributed):
     `elastic-jax reproduce NAME --help` lists them."""
     list: bool = False
     """List the experiments of all papers, with the figures that they reproduce and what each size costs."""
+    style: Literal["column", "page", "talk"] = "page"
+    """Size of the figure: 3.5 inches wide, 7 inches, or a slide of 16:9. A finished folder is only redrawn."""
+    font: Literal["sans", "times", "latex"] = "sans"
+    """Type of the figure; latex is Computer Modern, and needs no LaTeX."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the answer; return the record, and status 0 unless a claim fails."""
@@ -82,8 +86,13 @@ class Reproduce(Engine, Distributed):
 
                 with self.spreading(mesh):
                     return dry_run.plan(module.main, config, size=size, name=name, accelerator=self.accelerator)
+            from experiments.parts import drawing
+
             default = Path("runs") / f"{name}-{size}{settings.label(changes)}"
-            with self.shared(arguments.folder("--run-dir", self.run_dir or default)) as run_dir:
+            with (
+                self.shared(arguments.folder("--run-dir", self.run_dir or default)) as run_dir,
+                drawing.styled(self.style, self.font),
+            ):
                 found = module.main(config, size=size, run_dir=run_dir)
             return found.as_json(), found.status
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -188,6 +189,8 @@ class Case:
     def adaptive_fields(self) -> tuple[str, ...]:
         """The fields of `Info` that depend on the gradients, as declared by the module."""
         declared = getattr(self.module, "ADAPTIVE", ())
+        if isinstance(declared, Mapping):
+            declared = [name for name, cause in declared.items() if self.arguments.get(cause) is not None]
         names = (declared,) if isinstance(declared, str) else tuple(declared)
         return tuple(arguments.one_of("ADAPTIVE", name, SCHEDULED) for name in names)
 
@@ -203,7 +206,8 @@ class Case:
             given.setdefault("step_size", settings.STEP_SIZE)
         elif "own_optimizers" in inspect.signature(self.module.build).parameters:
             given.setdefault("own_optimizers", True)
-        return self.module.build(oracle, **given)
+        with warnings.catch_warnings(action="ignore", category=arguments.ObjectiveWarning):
+            return self.module.build(oracle, **given)
 
     def refusal(self) -> str | None:
         """Return why `build` rejects the optional arguments of this case, or None if it accepts them.

@@ -44,15 +44,26 @@ class Answer:
 
     @classmethod
     def of_run(
-        cls, question: str, size: str, config: Any, claims: Sequence[Claim], seconds: float, table: str
+        cls,
+        question: str,
+        size: str,
+        config: Any,
+        claims: Sequence[Claim],
+        seconds: float,
+        table: str,
+        *,
+        is_earlier: bool = False,
     ) -> Answer:
-        """Make the answer of a run that was asked for with `config`, and compare it with the stored one."""
+        """Make the answer of a run that was asked for with `config`, and compare it with the stored one.
+
+        If the folder has continued with an earlier set-up, `is_earlier`, the stored answer is not its own.
+        """
         name, script = script_of(question)
         changes = changes_of(question, size, config)
         if changes:  # a paper has claimed nothing about this set-up
             claims = [replace(claim, source=OURS) for claim in claims]
         stored = catalogue.read().get(name, {}).get("verdicts", "").split()
-        is_repeated = size == "small" and not changes and len(stored) == len(claims)
+        is_repeated = size == "small" and not (changes or is_earlier) and len(stored) == len(claims)
         pairs = list(zip(stored, claims, strict=True)) if is_repeated else []
         known = tuple(place for place, (old, claim) in enumerate(pairs) if old == claim.verdict == FAILS)
         if size == SMOKE:

@@ -13,7 +13,8 @@ import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, fields, replace
+from contextvars import ContextVar
+from dataclasses import asdict, fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -32,6 +33,7 @@ FORMERLY = "formerly"
 """Key in the metadata of a field that corrects a result: the value with which folders without the field were made."""
 
 Config = TypeVar("Config")
+_is_reading: ContextVar[bool] = ContextVar("is_reading", default=False)
 
 
 def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
@@ -55,7 +57,7 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
         except ValueError as error:
             raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
         replaced = given.replaced() if hasattr(given, "replaced") else None
-        if replaced is not None and found == _described(replaced, size):
+        if replaced is not None and described != found == _described(replaced, size):
             warnings.warn(
                 f"{run_dir} was started with an earlier set-up of size {size} and continues with it, see its {CONFIG}; "
                 "for the current set-up, give another --run-dir",
@@ -108,6 +110,27 @@ def watching_inputs(run_dir: Path) -> Iterator[None]:
         files.on_input.reset(token)
 
 
+@contextmanager
+def only_reading() -> Iterator[None]:
+    """Make a missing piece a `ValueError`, instead of computing it."""
+    token = _is_reading.set(True)
+    try:
+        yield
+    finally:
+        _is_reading.reset(token)
+
+
+def restored(like: Any, stored: Any) -> Any:
+    """Return the content of config.json as a configuration with the dataclasses of `like`."""
+    if isinstance(stored, list):
+        return tuple(restored(None, each) for each in stored)
+    if not isinstance(stored, dict) or not is_dataclass(like):
+        return stored
+    kind: Any = type(like)
+    known = {each.name: each.metadata[FORMERLY] for each in fields(like) if FORMERLY in each.metadata} | stored
+    return kind(**{name: restored(value, known[name]) for name, value in vars(like).items() if name in known})
+
+
 def _described(config: Any, size: str) -> Any:
     """Return a configuration as it is read from its file."""
     return json.loads(json.dumps({"size": size, **asdict(config)}))
@@ -127,6 +150,8 @@ def kept(run_dir: Path, name: str, compute: Callable[[], Mapping[str, np.ndarray
         ValueError: if the stored file is damaged, or this process does not see it.
     """
     path = run_dir / PIECES / f"{name}.npz"
+    if _is_reading.get() and not path.exists():
+        raise ValueError(f"{path} is missing, so the figure needs training; elastic-jax reproduce does both")
     mesh = processes.get_default_mesh()
     if not processes.exchange(mesh, (path.exists(),))[0, 0]:  # several processes compute it together
         start = time.perf_counter()

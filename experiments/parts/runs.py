@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any
 
 import jax
+import numpy as np
 
 from elastic_jax import base, run
 from experiments.parts import sweeps
@@ -38,3 +40,10 @@ def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any,
         return of_seeds(algorithm, swept, config, **own)
 
     return runs
+
+
+def evaluated(problem: base.Problem, params: base.Params) -> dict[str, np.ndarray]:
+    """Return {held-out metric: float64[S]} for the parameters [S, ...] of all seeds."""
+    seeds = range(len(jax.tree.leaves(params)[0]))
+    found = [problem.evaluate(jax.tree.map(itemgetter(seed), params)) for seed in seeds]
+    return {name: np.array([float(each[name]) for each in found]) for name in found[0]}

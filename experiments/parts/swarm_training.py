@@ -28,6 +28,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, metrics, stacked
+from elastic_jax._reports.console import page
 from experiments.parts import images, record, runs, sweeps
 
 PLACES = ("x", "one node")
@@ -107,6 +108,8 @@ class Comparison:
 
     def measure(self, run_dir: Path, name: str, variant: str, **arguments: Any) -> dict[str, Any]:
         """Return the best step size, and for each seed the test accuracy of x (%) and the models sent per gradient."""
+        page().print(name)
+        name = "_".join(name.replace(",", "").split())
         shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}
         problem, tuning = (build_problem(self.network, held, **shards) for held in (0, self.num_validation))
         made = partial(build, self.network, variant=variant, arguments=arguments, epochs=self.epochs, local_steps=1)
@@ -116,7 +119,7 @@ class Comparison:
         def one(number: int) -> dict[str, np.ndarray]:
             run = train(problem, program, seed=self.seed, number=number)
             copies = run["bits"][-1] / bits_of_copy(problem) / program.num_rounds
-            return {"accuracy": 100 * run["accuracies"][1, 0], "copies": copies, "num_failures": run["num_failures"]}
+            return {"accuracy": 100 * run["accuracies"][1, 0], "copies": copies}
 
         return {"step_size": best, **record.kept_seeds(run_dir, name, self.num_seeds, one)}
 

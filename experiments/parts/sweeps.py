@@ -43,11 +43,14 @@ def with_step_size(problem: Problem, step_size: float) -> PyTree:
 
 
 def for_validation(dataset: Dataset, num_validation: int) -> Dataset:
-    """Hold out random training examples in place of the test set, which a search must not see; 0 changes nothing."""
+    """Hold out random training examples in place of the test set, which a search must not see; 0 changes nothing.
+
+    At most a fifth of them is held out, so that a smaller data set needs no other change.
+    """
     inputs, targets = dataset.train_inputs, dataset.train_targets
-    if not arguments.integer("num_validation", num_validation, low=0, high=len(inputs) - 1):
+    if not arguments.integer("num_validation", num_validation, low=0):
         return dataset
-    held, rest = np.split(np.random.default_rng(0).permutation(len(inputs)), [num_validation])
+    held, rest = np.split(np.random.default_rng(0).permutation(len(inputs)), [min(num_validation, len(inputs) // 5)])
     return dataset._replace(
         train_inputs=inputs[rest], train_targets=targets[rest], test_inputs=inputs[held], test_targets=targets[held]
     )

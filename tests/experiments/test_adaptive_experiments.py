@@ -95,25 +95,26 @@ def test_a_course_is_what_steps_one_by_one_are():
 class TestAdaSync:
     """Claims about AdaSync."""
 
-    def verdicts(self, adasync, awaited=2.0):
-        noise = np.array([[0.0], [0.01], [-0.01]])
-        losses = {1: [3.0, 1.0, 0.8], 2: [3.0, 1.4, 0.5], adasync_against_fixed.ADASYNC: adasync}
+    CONFIG = adasync_against_fixed.Config(fixed=(1, 2), first=1.0, horizon=9.0, num_times=3)
+
+    @pytest.mark.parametrize(
+        ("accuracy", "awaited", "verdicts"),
+        [
+            (0.60, 2.0, "holds holds holds"),
+            (0.55, 2.0, "holds fails holds"),
+            (0.50, 2.0, "undecided fails holds"),
+            (0.45, 1.0, "fails fails fails"),
+        ],
+    )
+    def test_it_is_compared_with_the_k_of_the_paper_and_with_all(self, accuracy, awaited, verdicts):
+        found = {1: 0.6, 2: 0.5, adasync_against_fixed.ADASYNC: accuracy + np.array([[0.0], [0.001], [-0.001]])}
         labels = {"clock": "exponential", "waiting": "k_async", "start": 1}
-        rows = [{**labels, "K": k, **course(np.array([own]) + noise, awaited)} for k, own in losses.items()]
-        config = adasync_against_fixed.Config(fixed=(1, 2))
-        return [claim.holds for claim in adasync_against_fixed.claims(Results(rows), config)]
+        rows = [{**labels, "K": k, **course(np.zeros((3, 4)) + own, awaited)} for k, own in found.items()]
+        assert [claim.verdict for claim in adasync_against_fixed.claims(Results(rows), self.CONFIG)] == verdicts.split()
 
-    def test_below_each_fixed_k_in_the_mean_and_in_the_end(self):
-        """Another K may be better for a while."""
-        assert self.verdicts([3.0, 1.3, 0.3]) == [True, True, True]
-
-    def test_above_one_fixed_k_in_the_mean(self):
-        """K = 1 is 20 % above K = 2 in the mean of logarithms, so beating K = 1 is not enough."""
-        assert self.verdicts([3.0, 1.7, 0.45]) == [False, True, True]
-
-    def test_above_the_best_in_the_end_or_k_that_stays(self):
-        assert self.verdicts([3.0, 0.6, 0.6]) == [True, False, True]
-        assert self.verdicts([3.0, 0.6, 0.4], awaited=1.0)[-1] is False
+    def test_each_second_counts_equally(self):
+        """The times are 0, 1, 3 and 9."""
+        assert adasync_against_fixed.over_time(np.array([9.0, 0, 1, 1]), self.CONFIG) == pytest.approx(100 * 7 / 8)
 
 
 def test_adasync_begins_with_the_best_k(tmp_path, monkeypatch):

@@ -16,17 +16,12 @@ from experiments.parts import record
 from experiments.parts.experiment import Results, experiment
 
 IN_CI = ("swarm_spread",)
-WARNINGS = {"translation": [pytest.mark.filterwarnings(r"ignore:\d+ messages were decoded wrongly:RuntimeWarning")]}
-"""The lattice quantiser misses a few messages at this size, and the run says so."""
 
 
 @pytest.mark.usefixtures("as_users_run")
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=[pytest.mark.ci if name in IN_CI else pytest.mark.smoke, *WARNINGS.get(name, [])])
-        for name in experiments.names()
-    ],
+    [pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.smoke) for name in experiments.names()],
 )
 def test_an_experiment_writes_its_files_resumes_and_refuses_other_folders(name, tmp_path, monkeypatch):
     """Size smoke does not need a download. Some of its figures are low, with only two methods."""

@@ -218,17 +218,16 @@ class TestSwarmAgainstOthers:
     def test_claims_hold_where_the_numbers_say_so(self):
         claims = self.judge({SWARM: 59.5})
         assert failing(claims) == []
-        assert len(claims) == 7
-        assert next(claim.measured for claim in claims if "multiple" in claim.claim) == pytest.approx(1.25)
+        assert len(claims) == 8
 
     @pytest.mark.parametrize(
         ("ends", "expected"),
         [
-            ({SWARM: 57.0, (SWARM, 1.5): 61.0}, ["swarm minus large batch", "swarm minus others"]),
-            ({SWARM: 63.0}, ["swarm minus large batch"]),
-            ({"SGP": 62.0}, ["for SGP"]),
+            ({LARGE_BATCH: 62.0}, ["equal epochs: accuracy of x, swarm minus large batch"]),
+            ({SWARM: 63.0}, []),
+            ({"SGP": 62.0}, ["minus SGP"]),
             ({"node": -3.0}, ["one node minus that of x"]),
-            ({SWARM: 59.5, (SWARM, 1.5): 59.0, (SWARM, 2.0): 58.0}, ["swarm × 2", "multiple of the epochs"]),
+            ({SWARM: 59.5, (SWARM, 1.5): 59.0, (SWARM, 2.0): 56.0}, ["swarm × 2"]),
             (dict.fromkeys(WAYS, 11.0), ["accuracy of x (%)"]),
         ],
     )
@@ -238,14 +237,6 @@ class TestSwarmAgainstOthers:
         assert len(found) == len(expected)
         for part, claim in zip(expected, found, strict=True):
             assert part in claim
-
-    def test_a_node_that_is_not_behind_half_way_is_noticed(self):
-        assert [claim for claim in failing(self.judge({}, half_ways=0.0)) if "half-way" in claim]
-
-    def test_gains_are_linear_between_multipliers(self):
-        assert swarm_against_others.reaching(np.array([-3.0, -1.0, 1.0]), multipliers=(1.0, 1.5, 2.0)) == 1.75
-        assert swarm_against_others.reaching(np.array([0.5, -1.0]), multipliers=(1.0, 2.0)) == 1.0
-        assert swarm_against_others.reaching(np.array([-0.5, -1.0]), multipliers=(1.0, 2.0)) == np.inf
 
     def test_figure_and_points_show_what_was_measured(self, tmp_path):
         results = self.results({SWARM: 59.0})

@@ -20,7 +20,7 @@ SYNC = "synchronous"
 
 
 def compressed(gains: dict[int | str, float]) -> Results:
-    """Return results of all settings in which memory lowers the loss by the given amount."""
+    """Return results of all settings in which error feedback raises the accuracy by the given amount."""
     rows = []
     for setting in error_feedback.settings(SHARED):
         delay = setting.delay or "synchronous"
@@ -28,12 +28,13 @@ def compressed(gains: dict[int | str, float]) -> Results:
         rows.append(
             {
                 "fraction": setting.fraction,
+                "problem": error_feedback.CNN,
                 "delay": delay,
                 "memory": setting.has_memory,
                 "step_size": 0.2,
                 "bits": 1e6,
                 "loss": 1.0 - gain + NOISE * (1 + setting.has_memory),
-                "test_accuracy": 0.5 + NOISE,
+                "test_accuracy": 0.5 + gain + NOISE * setting.has_memory / 10,
                 "B": np.ones(3),
                 "losses": np.linspace(2, 1, 10) + NOISE[:, None],
                 "accuracies": np.linspace(0, 1, 10) + NOISE[:, None],
@@ -49,7 +50,7 @@ def scheduled(losses: dict[float, float], times: dict[float, float]) -> Results:
         kept = {
             "losses": np.full((3, 4), losses[share]) + NOISE[:, None] * (1 + (share < 1)),
             "test_losses": 1.0 + NOISE,
-            "accuracies": 0.5 + NOISE,
+            "accuracies": 1 - losses[share] / 2 + NOISE,
             "awaited": np.full((3, 8, 2), int(2 * share)),
             "constant_sq": np.ones(3),
         }
@@ -61,19 +62,15 @@ def scheduled(losses: dict[float, float], times: dict[float, float]) -> Results:
 @pytest.mark.parametrize(
     ("gains", "verdicts"),
     [
-        ({SYNC: 0.5, 4: 0.0}, [True, True, True]),
-        ({SYNC: 0.0, 4: 0.0}, [False, True, False]),
-        ({SYNC: 0.5, 4: 0.4}, [True, False, True]),
-        ({SYNC: 0.2, 4: 0.5}, [True, False, False]),
-        ({SYNC: 0.2, 4: -0.5}, [True, True, True]),
+        ({SYNC: 0.05, 4: 0.0}, "holds holds fails"),
+        ({SYNC: 0.0, 4: 0.05}, "fails fails holds"),
+        ({SYNC: 0.05, 4: 0.01}, "undecided holds undecided"),
     ],
 )
-def test_whether_memory_helps_is_read_off_the_losses(gains, verdicts):
-    """Memory must help the control; with late reads it may help less or not at all."""
+def test_whether_error_feedback_helps_is_read_off_the_accuracies(gains, verdicts):
     claims = error_feedback.claims(compressed(gains), SHARED)
-    assert [claim.holds for claim in claims] == verdicts
-    assert claims[0].measured == pytest.approx(-np.log(1 - gains[SYNC]), abs=0.001)
-    assert claims[1].measured == pytest.approx(-np.log(1 - gains[4]), abs=0.001)
+    assert [claim.verdict for claim in claims] == verdicts.split()
+    assert claims[0].measured == pytest.approx(100 * gains[4], abs=1e-9)
 
 
 def test_the_step_size_is_that_of_the_least_cost():
@@ -97,14 +94,13 @@ FAST, LOW = {0.0: 0.5, 0.5: 0.8, 1.0: 1.5}, {0.0: 1.0, 0.5: 1.0, 1.0: 1.0}
     ("losses", "times", "failing"),
     [
         (LOW, FAST, set()),
-        (LOW | {0.0: 1.5}, FAST, {"β = 0: training loss"}),
-        (LOW, FAST | {0.0: 0.9}, {"smallest rise"}),
-        (LOW, FAST | {0.5: 1.55, 1.0: 1.6}, {"better of plain and cross-barrier"}),
+        (LOW | {0.0: 1.5}, FAST, {"β = 0: test accuracy"}),
+        (LOW, FAST | {0.5: 2.5}, {"β = 0.5: time"}),
     ],
 )
 def test_what_the_scheduler_buys_is_read_off_losses_and_times(losses, times, failing):
     claims = elastic_scheduler.claims(scheduled(losses, times), SCHEDULER)
-    assert len(claims) == 2 * (1 + 2) + 2
+    assert len(claims) == 2 * 2 * 3
     for claim in claims:
         assert claim.holds != any(part in claim.claim for part in failing), claim
 

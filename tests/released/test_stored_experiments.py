@@ -3,6 +3,7 @@
 import json
 import lzma
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import offered
@@ -100,3 +101,21 @@ def test_a_stored_translation_keeps_its_samples_and_its_exit_status(tmp_path):
     (folder / "answer.json").write_text(json.dumps(stored))
     assert exit_status("reproduce", "translation", "--run-dir", folder, "--json", tmp_path / "out.json") == 1
     assert own.items() <= json.loads((tmp_path / "out.json").read_text()).items()
+
+
+@pytest.mark.parametrize("changes", [{}, {"seed": 3}])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "adasync_against_fixed",
+        "elastic_scheduler",
+        "error_feedback_in_shared_memory",
+        "swarm_against_others",
+        "translation",
+    ],
+)
+def test_a_folder_of_a_reworked_experiment_keeps_its_set_up(name, changes, tmp_path):
+    script, stored = experiments.experiment(name), SIZES["10e4aca"][f"{name} small"] | changes
+    with pytest.warns(UserWarning, match="earlier set-up"):
+        config = record.open_folder(begun(tmp_path, stored), replace(script.SIZES["small"], **changes), size="small")
+    assert config == replace(script.EARLIER_SMALL, **changes) == record.restored(config, stored)

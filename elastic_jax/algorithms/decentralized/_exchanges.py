@@ -9,10 +9,13 @@ c max(d^i, d^j):
     d^i <- d^i + 2 ‖u^i‖                        in a local step: the other worker may have moved as far
     d^i <- max(‖r^i - y^i‖, d^i / 2)            after a meeting
 
-in the norm of the quantiser, with its margin c. Source: Davies, Gurunathan, Moshrefi, Ashkboos, Alistarh, New Bounds
-for Distributed Mean Estimation and Variance Reduction, ICLR 2021, arXiv 2002.09268 (recalled), §9, which uses c times
-the largest distance in the previous round. Departure: each worker has its own distance, which grows with its local
-steps.
+in the norm of the quantiser, with its margin c. A wrong r^i is near y^i too, so d^i cannot see that it is too small.
+With `resend`, a message therefore has a checksum of the sender's lattice point. If the receiver's differs, it asks for
+m^j in full. The simulated checksum is ideal; a real one would miss one wrong message in 2³¹.
+
+Source: Davies, Gurunathan, Moshrefi, Ashkboos, Alistarh, New Bounds for Distributed Mean Estimation and Variance
+Reduction, ICLR 2021, arXiv 2002.09268 (recalled), §9, which uses c times the largest distance in the previous round.
+Departures: each worker has its own distance, which grows with its local steps; and the second message is not quantised.
 """
 
 from __future__ import annotations
@@ -30,6 +33,9 @@ from elastic_jax._core import products
 from elastic_jax.base import Params, PyTree
 from elastic_jax.compressors import Compressor
 
+CHECK_BITS = 32
+"""A checksum of 31 bits, and one bit that answers the partner's."""
+
 
 class Received(NamedTuple):
     """The result of an exchange between k workers."""
@@ -39,7 +45,7 @@ class Received(NamedTuple):
     distances: PyTree
     """float32[k]. d^i, the running distances after the exchange; () if they are not tracked."""
     num_failures: Array
-    """int32[k]. 1 if the message was decoded wrongly."""
+    """int32[k]. 1 if the message was decoded wrongly, at the first attempt."""
 
 
 def swap(rows: PyTree, partners: Array) -> PyTree:
@@ -57,6 +63,7 @@ def exchange(
     partners: Array,
     *,
     quantizer: Compressor | None,
+    resend: bool = False,
 ) -> Received:
     """Send messages [k, ...] to the partners, which decode them near their `references` [k, ...].
 
@@ -67,6 +74,7 @@ def exchange(
         distances: d^i, float32[k]; () if they are not tracked.
         partners: int32[k], positions.
         quantizer: Q; None sends full parameters.
+        resend: whether a message that was decoded wrongly is sent again in full.
     """
     sent = swap(messages, partners)
     is_met = partners != jnp.arange(partners.shape[0], dtype=jnp.int32)
@@ -76,6 +84,8 @@ def exchange(
         received, num_failures = _of_each(
             quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, apart
         )
+    if resend:
+        received = stacked.where_rows(num_failures > 0, sent, received)
     if partners.shape[0] > 2:  # two workers always have a partner
         received = stacked.where_rows(is_met, received, references)
     if has_distances(quantizer):
@@ -97,6 +107,12 @@ def has_distances(quantizer: Compressor | None) -> bool:
 def message_bits(quantizer: Compressor | None, params: Params) -> float:
     """Return the number of bits in one message."""
     return 8.0 * stacked.num_bytes(params) if quantizer is None else float(quantizer.bits(params))
+
+
+def bits_sent(quantizer: Compressor | None, params: Params, num_resent: Array | None) -> float | Array:
+    """Return the bits of each worker in a meeting; `num_resent` is int32[k], or None if messages are not checked."""
+    bits = message_bits(quantizer, params)
+    return bits if num_resent is None else bits + CHECK_BITS + jnp.where(num_resent, message_bits(None, params), 0.0)
 
 
 def _decode(

@@ -10,6 +10,7 @@ NeurIPS 2021, arXiv 1910.12308 (recalled), the model of computation.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -20,7 +21,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import mixings, stacked, topologies
-from elastic_jax._core import descriptions
+from elastic_jax._core import arguments, descriptions
 
 DISTRIBUTIONS = ("fixed", "geometric")
 
@@ -116,6 +117,23 @@ def matchings(topology: topologies.Topology) -> Meetings:
         apart=partial(_apart_by_matchings, mixing=mixing),
         spread=partial(_spread_of_matchings, mixing=mixing),
     )
+
+
+def balancing(topology: topologies.Topology, *, balanced: bool) -> tuple[float, ...] | None:
+    """Return w_i = min degree / degree(i), with which `edges` gives all workers the same weight; None for all 1."""
+    degrees = topologies.degrees(topology)
+    if degrees.min() == degrees.max():
+        return None
+    if balanced:
+        return tuple((degrees.min() / degrees).tolist())
+    warnings.warn(
+        f"{topology.name} has degrees from {degrees.min()} to {degrees.max()}, and workers with more neighbours take "
+        "more steps: if their data differ, the run minimises Σ degree(i) f_i instead of Σ f_i. Pass balanced=True, "
+        "which shortens their steps, or parallel=True",
+        arguments.ObjectiveWarning,
+        stacklevel=3,
+    )
+    return None
 
 
 def draw_steps(key: Array, num_active: int, *, local_steps: int, distribution: str) -> Array:

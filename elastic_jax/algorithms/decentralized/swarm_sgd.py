@@ -34,6 +34,9 @@ decodes relative to the receiver's own x^i or s^i (see `exchanges`). U^i is the 
 In the non-blocking form, workers exchange the parameters that they last committed. The worker that commits ends its
 batch, the other continues, and no step is counted twice. In the lagged form, the exchanged parameters also permanently
 miss the last batch. `shift` has half of each such batch, and the errors of a quantiser, whose mean is zero.
+
+Worker i is in a drawn edge in proportion to its degree, so the method minimises Σ degree(i) f_i. With `balanced`,
+x_{t+1}^i = x_t^i + w_i u_t^i with w_i = min degree / degree(i), and it minimises Σ f_i.
 """
 
 from __future__ import annotations
@@ -53,6 +56,14 @@ from elastic_jax.algorithms.decentralized import _exchanges, _meetings
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
+
+ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
+"""A message that was decoded wrongly is sent again."""
+
+LIGHTER_BY = ("step_weights",)
+
+CORRECTED: Mapping[str, Any] = {"resend": False}
+"""Runs that were stored without this argument averaged with wrongly decoded messages."""
 
 MODES = ("blocking", "non_blocking", "lagged")
 
@@ -129,10 +140,13 @@ def step(
     mode: str,
     quantizer: compressors.Compressor | None,
     num_workers: int,
+    resend: bool = True,
+    step_weights: tuple[float, ...] | None = None,
 ) -> tuple[State, Info]:
     """One local step of each worker that meets next, and the meeting when all are done: the equations of the module."""
     keys, workers, partners = base.split_key(key), state.next_workers, state.next_partners
     is_active, is_due, upcoming = _meetings.advance(keys.schedule, state, meeting, local_steps, distribution)
+    resend = resend and _exchanges.has_distances(quantizer)
 
     # read: v^i = x^i
     own = _take(state, meeting)
@@ -141,13 +155,16 @@ def step(
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, x^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, own.opt_states, views, losses)
-    stepped = _moved(own, updates, opt_states, is_active, quantizer)
+    taken, weights = _weighted(updates, workers, step_weights, num_workers)
+    stepped = _moved(own, taken, opt_states, is_active, quantizer)
 
     # communicate, after the last local step: x^i = (x^i + Q(x^j))/2
     def meet() -> tuple[State, Array]:
         kept, sent = _offered(stepped, mode)
         sender_keys = stacked.worker_keys(keys.messages, workers)
-        received = _exchanges.exchange(sender_keys, sent, kept, stepped.distances, partners, quantizer=quantizer)
+        received = _exchanges.exchange(
+            sender_keys, sent, kept, stepped.distances, partners, quantizer=quantizer, resend=resend
+        )
         average = stacked.scale(0.5, stacked.add(kept, received.rows))
         merged = _merged(keys.schedule, stepped, average, mode)
         return merged._replace(distances=received.distances), received.num_failures
@@ -157,7 +174,8 @@ def step(
     met = met._replace(meeting_steps=jnp.where(is_met, state.num_steps + 1, own.meeting_steps))
 
     # apply
-    weights, is_conserved = jnp.full(len(workers), 1.0 / num_workers), quantizer is None and mode != "lagged"
+    bits = _exchanges.bits_sent(quantizer, stacked.first(views), num_failures[partners] if resend else None)
+    is_conserved = quantizer is None and mode != "lagged"
     change = stacked.subtract(met.local_params, stepped.local_params)
     info = base.info(
         workers=workers,
@@ -167,10 +185,10 @@ def step(
         updates=updates,
         weights=weights,
         staleness=state.num_steps - own.meeting_steps,
-        bits_sent=jnp.where(is_met, _exchanges.message_bits(quantizer, stacked.first(views)), 0.0),
+        bits_sent=jnp.where(is_met, bits, 0.0),
         elapsed=jnp.sum(is_met) / num_workers,
-        shift=None if is_conserved else stacked.weighted_sum(weights, change),
-        num_failures=num_failures,
+        shift=None if is_conserved else stacked.weighted_sum(jnp.full_like(weights, 1.0 / num_workers), change),
+        num_failures=jnp.zeros_like(partners) if resend else num_failures,
     )
     new_state = _put(state, meeting, met)._replace(num_steps=state.num_steps + 1, **upcoming)
     return new_state, info if is_active is None else options.without_idle(info, is_active, global_params(state))
@@ -216,6 +234,8 @@ def build(
     mode: str = "blocking",
     quantizer: compressors.Compressor | None = None,
     parallel: bool = False,
+    balanced: bool = False,
+    resend: bool = True,
 ) -> Algorithm:
     """SwarmSGD with n workers.
 
@@ -234,6 +254,10 @@ def build(
         parallel: whether all workers meet at once, in a random matching, instead of one pair at a time. This is faster
             on accelerators. If n is odd, or the graph does not have perfect matchings, some workers have no partner in
             a round.
+        balanced: whether steps are scaled by min degree / degree, so that all workers' data count equally. Without it
+            or `parallel`, a graph with unequal degrees gives a warning.
+        resend: whether messages of a quantiser with a running distance have a checksum, and are sent again in full if
+            they are decoded wrongly. `bits_sent` counts both. Without it, a run on a sparse graph can fail.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -257,6 +281,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
     arguments.flag("parallel", parallel)
+    arguments.flag("balanced", balanced)
     meeting = _meetings.matchings(topology) if parallel else _meetings.edges(topology)
     local_steps = arguments.integer("local_steps", local_steps, low=1)
     arguments.one_of("distribution", distribution, _meetings.DISTRIBUTIONS)
@@ -274,8 +299,10 @@ def build(
         local_steps=local_steps,
         distribution=distribution,
         mode=mode,
+        resend=arguments.flag("resend", resend),
+        step_weights=None if parallel else _meetings.balancing(topology, balanced=balanced),
         communication=base.Communication(waits=_waits, is_sent_first=mode != "blocking", is_parallel_time=True),
-        asked={"topology": topology, "parallel": parallel},
+        asked={"topology": topology, "parallel": parallel, "balanced": balanced},
         extra_cost=None if distribution == "fixed" or parallel else _OF_WAITING,
     )
 
@@ -295,6 +322,14 @@ def _put(state: State, meeting: _meetings.Meetings, own: State) -> State:
     rows = None if meeting.all_active else state.next_workers
     fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(own, name)) for name in _OF_WORKERS}
     return state._replace(**fields)
+
+
+def _weighted(updates: PyTree, workers: Array, table: tuple[float, ...] | None, n: int) -> tuple[PyTree, Array]:
+    """Return w_i u^i, and the weights w_i/n of the updates in x."""
+    if table is None:
+        return updates, jnp.full(len(workers), 1.0 / n)
+    own = jnp.asarray(table)[workers]
+    return stacked.scale_rows(own, updates), own / n
 
 
 def _moved(own: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any) -> State:

@@ -3,7 +3,9 @@
 Setting
     x_{t+1} = x_t - (α/K) Σ_k g(v_t^k), with independent gradients that are unbiased given the past and have a variance
     of at most σ² + M_G ‖∇f(v)‖²; f has L-Lipschitz gradients; χ = M_G/K + 1. G_t = E‖∇f(x_t)‖², V_t = (1/K) Σ_k
-    E‖∇f(v_t^k)‖², γ_t = (1/K) Σ_k E‖∇f(x_t) - ∇f(v_t^k)‖²/G_t, known exactly; p₀ of SG:P1.
+    E‖∇f(v_t^k)‖², γ_t = (1/K) Σ_k E‖∇f(x_t) - ∇f(v_t^k)‖²/G_t, known exactly for exponential times; p₀ of SG:P1.
+    Times need not be bounded or exponential: with shifted exponential and Pareto times, γ_t is the upper end of its
+    confidence interval over other seeds, and async rules get p₀ = 0, also in place of the 1/n of SG:T1 and SG:T2.
 
 Statement (SG:P2), for every t
     norms kept (tight), any α:
@@ -54,12 +56,12 @@ def norms_kept(levels: Levels) -> np.ndarray:
 
 def any_step(levels: Levels) -> np.ndarray:
     """Return the bound with p₀ (1 - α L χ)."""
-    return _with_gain(levels, levels.setting.fresh_share * (1 - levels.setting.share))
+    return _with_gain(levels, levels.setting.sure_share * (1 - levels.setting.share))
 
 
 def paper(levels: Levels) -> np.ndarray:
     """Return the bound with p₀/2."""
-    return _with_gain(levels, levels.setting.fresh_share / 2)
+    return _with_gain(levels, levels.setting.sure_share / 2)
 
 
 def _with_gain(levels: Levels, gain: float) -> np.ndarray:

@@ -43,7 +43,7 @@ SETTING = settings.QUADRATICS["asynchronous, from the optimum"]
 
 def tried() -> Iterator[Recording]:
     """Yield all quadratics, with exact means and in runs, and two other clocks for K = 1."""
-    yield from runs.tried()
+    yield from runs.with_exponential_times()
     for clock in (settings.HYPEREXPONENTIAL, settings.SHIFTED):
         yield runs.sampled(SETTING._replace(clock=clock)).recorded()
 

@@ -26,7 +26,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from proofs_check import cases, statistics
+from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Recording
 from proofs_check.theory.stale_gradients import planted, runs
 from proofs_check.theory.stale_gradients.runs import Levels
@@ -51,21 +51,8 @@ NONCONVEX = tuple(
 def tried() -> Iterator[Recording]:
     """Yield quadratics with exact means, and non-convex objectives in runs."""
     for setting in cases.subset([*(QUADRATICS[label] for label in LABELS), *NONCONVEX], number=2):
-        yield (_with_other_seeds(setting) if setting.rational else runs.exact(setting)).recorded()
-
-
-def _with_other_seeds(setting: Setting) -> Levels:
-    """Run a non-convex setting, with γ_t the upper end of its band: the largest numerator over the least denominator.
-
-    It is estimated from other seeds.
-    """
-    seen, others = (runs.sampled(setting, seed=seed) for seed in (0, 1))
-    gaps, slopes = others.differences_sq, others.slopes_sq[:, :-1]
-    width = statistics.band(2 * gaps.shape[1])
-    largest = gaps.mean(axis=0) + width * statistics.standard_error(gaps)
-    smallest = slopes.mean(axis=0) - width * statistics.standard_error(slopes)
-    gammas = np.where(largest > 0, np.where(smallest > 0, largest / np.abs(smallest), np.inf), 0.0)
-    return seen._replace(gammas=gammas)
+        yield (runs.with_other_seeds(setting) if setting.rational else runs.exact(setting)).recorded()
+    yield from runs.with_other_clocks([NONCONVEX[2], NONCONVEX[0], NONCONVEX[3]])
 
 
 def mean_slope_sq(levels: Levels) -> np.ndarray:
@@ -95,4 +82,4 @@ def bugs() -> Bugs:
     quiet = runs.exact(QUADRATICS["asynchronous, from the optimum"])
     believed = quiet._replace(setting=quiet.setting._replace(noise=0.5, share=0.25))
     yield Bug("half of σ", believed.recorded())
-    yield Bug("γ > 1", _with_other_seeds(NONCONVEX[-1]._replace(num_workers=8)).recorded(), expected="skipped")
+    yield Bug("γ > 1", runs.with_other_seeds(NONCONVEX[-1]._replace(num_workers=8)).recorded(), expected="skipped")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 import jax
@@ -18,11 +19,11 @@ from jax import Array
 
 from elastic_jax import algorithms
 from elastic_jax.base import Algorithm, Constants, Problem, PyTree
-from proofs_check import _stash, cases, trajectory, watched
+from proofs_check import _stash, cases, statistics, trajectory, watched
 from proofs_check.claims import Claim, Plant, Recording, Side
 from proofs_check.record import Hypothesis
 from proofs_check.theory.stale_gradients import moments
-from proofs_check.theory.stale_gradients.settings import QUADRATICS, Setting
+from proofs_check.theory.stale_gradients.settings import OTHER_CLOCKS, QUADRATICS, Setting
 from proofs_check.trajectory import Trajectory, norms_sq
 
 NUM_SEEDS = 6000
@@ -53,11 +54,11 @@ class Levels(NamedTuple):
         """γ: the largest γ_t."""
         return float(self.gammas.max())
 
-    def recorded(self) -> Recording:
+    def recorded(self, more: str = "") -> Recording:
         """Return the case to test claims in."""
         number, num_steps = self.view_slopes_sq.shape
         how = "exact means" if number == 1 else f"{number} runs"
-        return Recording(f"{self.setting}, {how}", self, number, num_steps, is_exact=number == 1)
+        return Recording(f"{self.setting}, {how}{more}", self, number, num_steps, is_exact=number == 1)
 
 
 @functools.cache
@@ -164,11 +165,37 @@ def gradients(
     return losses, (1 + np.sqrt(growth) * signs) * slopes + noise / np.sqrt(views.shape[1]) * normals
 
 
-def tried() -> Iterator[Recording]:
+def with_other_seeds(setting: Setting) -> Levels:
+    """Run a setting, with γ_t the upper end of its band: the largest numerator over the least denominator.
+
+    It is estimated from other seeds.
+    """
+    seen, others = (sampled(setting, seed=seed) for seed in (0, 1))
+    gaps, slopes = others.differences_sq, others.slopes_sq[:, :-1]
+    width = statistics.band(2 * gaps.shape[1])
+    largest = gaps.mean(axis=0) + width * statistics.standard_error(gaps)
+    smallest = slopes.mean(axis=0) - width * statistics.standard_error(slopes)
+    gammas = np.where(largest > 0, np.where(smallest > 0, largest / np.abs(smallest), np.inf), 0.0)
+    return seen._replace(gammas=gammas)
+
+
+def with_other_clocks(several: Sequence[Setting]) -> Iterator[Recording]:
+    """Yield runs of these settings with each of `OTHER_CLOCKS`."""
+    for setting, (name, clock) in cases.subset(product(several, OTHER_CLOCKS.items()), number=1):
+        yield with_other_seeds(setting._replace(clock=clock)).recorded(f" with {name} times")
+
+
+def with_exponential_times() -> Iterator[Recording]:
     """Yield all quadratics with exponential times, with exact means and in runs."""
     for setting in cases.subset(QUADRATICS.values(), number=2):
         yield exact(setting).recorded()
         yield sampled(setting).recorded()
+
+
+def tried() -> Iterator[Recording]:
+    """Yield the quadratics with exponential times, and one of each kind of server with other times."""
+    yield from with_exponential_times()
+    yield from with_other_clocks([QUADRATICS[each] for each in ("K-async", "K-sync", "asynchronous", "K-batch-async")])
 
 
 def is_near(levels: Levels) -> Hypothesis:
@@ -195,13 +222,14 @@ def with_rates(kinds: Sequence[str], left: Side, bound: Callable[[Levels, float]
 
     def paper(levels: Levels) -> np.ndarray:
         setting = levels.setting
-        return bound(levels, 1.0 if setting.is_synchronous else 1 - levels.gamma + 1 / (2 * setting.num_workers))
+        share = min(1 / setting.num_workers, setting.sure_share)
+        return bound(levels, 1.0 if setting.is_synchronous else 1 - levels.gamma + share / 2)
 
     def average(levels: Levels) -> np.ndarray:
-        return bound(levels, 1 - levels.gamma + levels.setting.fresh_share / 2)
+        return bound(levels, 1 - levels.gamma + levels.setting.sure_share / 2)
 
     def any_step(levels: Levels) -> np.ndarray:
-        return bound(levels, 1 - levels.gamma + levels.setting.fresh_share * (1 - levels.setting.share))
+        return bound(levels, 1 - levels.gamma + levels.setting.sure_share * (1 - levels.setting.share))
 
     return (
         Claim("paper, corrected limit", kinds[0], left, paper, (is_near, is_slow)),

@@ -21,6 +21,8 @@ SHIFTED = clocks.shifted_exponential(1.0, 1.0)
 HYPEREXPONENTIAL = clocks.hyperexponential((0.25, 4.0), (0.7, 0.3))
 CONSTANT = clocks.constant()
 """Clocks that are memoryless, new longer than used, new shorter than used, and constant (workers take turns)."""
+OTHER_CLOCKS = {"shifted exponential": SHIFTED, "Pareto": clocks.pareto(2.0)}
+"""Unbounded times that are not exponential; the second have no variance."""
 
 
 class Setting(NamedTuple):
@@ -77,6 +79,11 @@ class Setting(NamedTuple):
         if self.variant == "k_async_sgd":
             return self.num_awaited / self.num_workers
         return 1 - float(np.mean((1 - 1 / self.num_workers) ** np.arange(1, self.num_awaited + 1)))
+
+    @property
+    def sure_share(self) -> float:
+        """The p₀ of the theorems: with stale gradients and times that are not exponential 0, which is always valid."""
+        return self.fresh_share if self.is_synchronous or self.clock is EXPONENTIAL else 0.0
 
     @property
     def noise_floor(self) -> float:

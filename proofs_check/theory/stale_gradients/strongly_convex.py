@@ -1,7 +1,7 @@
 """SG:T1. For strongly convex f, a server that waits for K of n workers converges linearly, up to an error of O(α σ²/K).
 
 Setting
-    As in SG:P2, with a fixed α, and 2 c (f - f*) <= ‖∇f‖², c > 0. γ is the largest γ_t of the run, known exactly; the
+    As in SG:P2, with a fixed α, and 2 c (f - f*) <= ‖∇f‖², c > 0. γ is the largest γ_t of the run; the
     theorem assumes γ <= 1, and runs in which that fails are skipped. σ² and M_G are those of one gradient: the paper's,
     divided by its batch size m. χ = M_G/K + 1, E = α L σ²/(2 c γ' K).
 
@@ -60,7 +60,7 @@ def after_near(levels: Levels) -> np.ndarray:
 def step_by_step(levels: Levels) -> np.ndarray:
     """Return the bound for these steps."""
     setting = levels.setting
-    shrink = 1 - setting.step_size * setting.convexity * (1 - levels.gammas + setting.fresh_share / 2)
+    shrink = 1 - setting.step_size * setting.convexity * (1 - levels.gammas + setting.sure_share / 2)
     return (shrink * levels.values[:, :-1] + setting.noise_floor)[:, levels.gammas <= 1]
 
 

@@ -6,6 +6,7 @@ statements apply to all variants whose workers take local steps and then meet.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, topologies
+from elastic_jax._core.arguments import ObjectiveWarning
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Oracle, PyTree
 from elastic_jax.laws.quick_keys import quick_key
@@ -156,7 +158,8 @@ def recorded(
         **given: further arguments of `build`.
     """
     for name, build in settings.builds("local_steps", "topology", "mode"):
-        algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
+        with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
+            algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
         with jax.enable_x64(True):
             keys, begun = jax.random.split(quick_key(0), num_seeds), np.zeros(data.shape) if start is None else start
             roll = jax.vmap(partial(_roll, algorithm=algorithm, num_steps=num_steps), (0, None, None))

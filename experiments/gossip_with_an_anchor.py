@@ -1,0 +1,98 @@
+"""Does an anchor make gossip on a ring more accurate, and is it worth its traffic?
+
+Cooperative SGD, arXiv 1808.07576 (read), proposes to tie the n workers of a gossip matrix W to an anchor z:
+
+    x^i <- (1 - a) Σ_j W_ij x^j + a z,    z <- (1 - n a) z + a Σ_i x^i,    a = (1 + ζ)/(n + 1 + ζ)
+
+This lowers ζ = ‖W - J‖₂ to n ζ/(n + 1 + ζ), see CO:S3. On a ring it also doubles the messages of an exchange, from 2 n
+to 4 n. So it is compared with the ring at the same period, and at half the period, which has the same traffic.
+
+Workers with different data train a convolutional network (`swarm_training`). Each method has its own step size, chosen
+on a validation split. Seeds are paired: the same start and the same mini-batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from elastic_jax import bands, figures, mixings, topologies
+from experiments.parts import panels, swarm_training
+from experiments.parts.experiment import Results, experiment
+from experiments.parts.judging import PAPER, Claim, between, claim
+
+QUESTION = (__doc__ or "").splitlines()[0]
+ANSWER = ""
+ANCHORED, SAME_PERIOD, SAME_TRAFFIC = "ring with an anchor", "ring, same period", "ring, same traffic"
+
+
+@dataclass(frozen=True)
+class Config(swarm_training.Comparison):
+    """Configuration of the experiment."""
+
+    num_workers: int = 16
+    period: int = 8
+    """Local steps between two exchanges; even."""
+
+
+SIZES: Mapping[str, Config] = {
+    "smoke": Config(swarm_training.TINY, num_workers=4, num_validation=200, num_search_seeds=1, num_seeds=2),
+    "small": Config(num_seeds=12),
+    "paper": Config(swarm_training.RESIDUAL, epochs=200.0),
+}
+
+
+def with_anchor(graph: topologies.Topology) -> topologies.Topology:
+    """Return the graph with the anchor as its last row."""
+    n, zeta = topologies.num_workers(graph), topologies.zeta(graph)
+    a = (1 + zeta) / (n + 1 + zeta)
+    matrix = np.full((n + 1, n + 1), a)
+    matrix[:n, :n], matrix[n, n] = (1 - a) * graph.mixing_matrix, 1 - n * a
+    return topologies.from_matrix(matrix)
+
+
+def measure(config: Config, run_dir: Path) -> Results:
+    """Train with and without the anchor."""
+    n, period = config.num_workers, config.period
+    if period % 2:
+        raise ValueError(f"period = {period} is odd; it must be even, since the ring also runs with half of it")
+    ring, rows = topologies.ring(n), []
+    methods = {ANCHORED: (with_anchor(ring), period), SAME_PERIOD: (ring, period), SAME_TRAFFIC: (ring, period // 2)}
+    for method, (graph, own) in methods.items():
+        given = {"mixing": mixings.constant(graph), "num_auxiliary": topologies.num_workers(graph) - n, "period": own}
+        found = config.measure(run_dir, method, "cooperative_sgd", **given)
+        labels = {"method": method, "period": own, "ζ": topologies.zeta(graph)}
+        labels["messages per step"] = topologies.degrees(graph).sum() / own
+        rows.append({**labels, "step_size": found["step_size"], "accuracy": found["accuracy"]})
+    return Results(rows)
+
+
+def gains(results: Results) -> np.ndarray:
+    """Return the accuracy with the anchor minus that at the same period and at the same traffic: points [S, 2]."""
+    return np.asarray(results["accuracy"][:, :1] - results["accuracy"][:, 1:])
+
+
+def claims(results: Results, _: Config) -> list[Claim]:
+    """Judge that the anchor gains accuracy at the same period, as in the paper, and at the same traffic."""
+    period, traffic = (bands.of_mean(each, bands.simultaneous(2)) for each in gains(results).T)
+    text, is_better = "accuracy with the anchor minus that without", between(0, None).simultaneous
+    return [
+        claim(f"same period: {text}", period, is_better, source=PAPER),
+        claim(f"same traffic: {text}", traffic, is_better),
+    ]
+
+
+def plot(results: Results, _: Config) -> Figure:
+    """Draw what the anchor gains over the plain ring, at the same period and at the same traffic."""
+    figure, [[axis]] = figures.panels(1, 1, height=1.9)
+    text = "test accuracy, ring with an anchor minus the other (points)"
+    panels.differences(axis, gains(results), results["method"][1:], text, color=figures.COLORS[0])
+    figures.legend(figure, axis, columns=1)
+    return figure
+
+
+main = experiment(QUESTION, measure, claims=claims, plot=plot)

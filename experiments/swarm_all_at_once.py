@@ -1,0 +1,117 @@
+"""Does SwarmSGD converge with asynchrony, local steps, quantisation and local data all at once?
+
+One random pair of workers meets at a time, without blocking, after local steps on their own data, and sends parameters
+with 8 bits. The control has the same local steps and data, but blocks and sends exact messages. Both run on the
+complete graph and on a ring, with the same starts, meetings and samples.
+
+On a quadratic, the error floor is the mean of f(x) - f* over the second half of a run. If it falls like α, as that of
+SGD does, a smaller step size reaches a smaller error; a bias would show as an exponent near 0. A convolutional network
+is then trained (`swarm_training`), also by large-batch SGD, each method with its own step size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from elastic_jax import bands, compressors, figures, metrics, topologies
+from elastic_jax.algorithms import swarm_sgd
+from elastic_jax.problems import quadratic
+from experiments.parts import panels, record, runs, swarm_training, sweeps
+from experiments.parts.experiment import Results, experiment
+from experiments.parts.judging import PAPER, POINT, Claim, between, claim
+
+QUESTION = (__doc__ or "").splitlines()[0]
+ANSWER = ""
+ALL, CONTROL, LARGE_BATCH = "all four", "blocking, exact", "large batch"
+METHODS: Mapping[str, Mapping[str, Any]] = {
+    CONTROL: {},
+    ALL: {"mode": "non_blocking", "quantizer": compressors.lattice(256)},
+}
+GRAPHS = {"complete": topologies.complete, "ring": topologies.ring}
+LEAST_EXPONENT = 0.8
+
+
+@dataclass(frozen=True)
+class Config(swarm_training.Comparison):
+    """Configuration of the experiment."""
+
+    graphs: tuple[str, ...] = tuple(GRAPHS)
+    local_steps: int = 3
+    step_sizes: tuple[float, ...] = (0.005, 0.01, 0.02, 0.04)
+    """Step sizes on the quadratic."""
+    num_steps: int = 60_000
+    """Steps on the quadratic."""
+
+
+SIZES: Mapping[str, Config] = {
+    "smoke": Config(
+        swarm_training.TINY, 4, num_validation=200, num_search_seeds=1, num_seeds=2, graphs=("ring",), num_steps=2000
+    ),
+    "small": Config(),
+    "paper": Config(swarm_training.RESIDUAL, num_workers=16, epochs=200.0, num_steps=400_000),
+}
+
+
+def measure(config: Config, run_dir: Path) -> Results:
+    """Find the error floors and train the network; the first result is large-batch SGD."""
+    rows = [{"method": LARGE_BATCH, "graph": "", **config.measure(run_dir, LARGE_BATCH, "synchronous_sgd")}]
+    for graph, method in product(config.graphs, METHODS):
+        given = {"topology": GRAPHS[graph], "local_steps": config.local_steps, **METHODS[method]}
+        found = record.kept(run_dir, f"floors_{graph}_{method[:3]}", partial(floors, config, given))
+        trained = config.measure(run_dir, f"{graph} {method}", "swarm_sgd", **given)
+        rows.append({"method": method, "graph": graph, **trained, "alpha": np.array([config.step_sizes]), **found})
+    return Results(rows)
+
+
+def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    """Return the floor at each step size, [S, m], on a quadratic whose workers differ in minima and curvatures."""
+    problem = quadratic.build(num_workers=config.num_workers, dim=16, low_curvature=0.5, curvature_spread=0.5)
+    scaled = sweeps.sweepable(problem)
+    swarm = swarm_sgd.build(scaled.oracle, num_workers=config.num_workers, step_size=1.0, **arguments)
+    measured = {"f": metrics.objective(scaled, 20)}
+    own = runs.at_step_sizes(swarm, problem, config, num_steps=config.num_steps, metrics=measured, **runs.CHEAP)
+    values = np.stack([own(size, config.seed + 1, config.num_seeds).history["f"][1] for size in config.step_sizes], 1)
+    return {
+        "floor": values[..., values.shape[2] // 2 :].mean(axis=2, dtype=np.float64) - problem.constants.optimal_value
+    }
+
+
+def claims(results: Results, config: Config) -> list[Claim]:
+    """Judge that the floor falls with α, and that the network is as accurate as with the two other methods."""
+    judged, level = [], bands.simultaneous(len(config.graphs))
+    for row in results.where(method=ALL):
+        name, exponent = f"{row['graph']} graph, {ALL}", bands.of_slope(row["alpha"][0], row["floor"], level)
+        judged.append(
+            claim(f"{name}: exponent of α in the floor", exponent, between(LEAST_EXPONENT, None), source=PAPER)
+        )
+        for other in (results.only(method=CONTROL, graph=row["graph"]), results.only(method=LARGE_BATCH)):
+            gain = bands.of_mean(row["accuracy"] - other["accuracy"], level)
+            judged.append(claim(f"{name}: accuracy minus that of {other['method']}", gain, between(-POINT, None)))
+    return judged
+
+
+def plot(results: Results, config: Config) -> Figure:
+    """Draw the error floor against the step size, and the accuracy relative to large-batch SGD."""
+    figure, [[left, right]] = figures.panels(1, 2, height=2.6)
+    swarms = results.where(method=tuple(METHODS))
+    names = [f"{row['graph']}: {row['method']}" for row in swarms]
+    for row, name, look, marker in zip(swarms, names, figures.CURVES, figures.MARKERS, strict=False):
+        figures.draw(left, row["alpha"][0], bands.of_mean(row["floor"]), label=name, marker=marker, **look)
+    panels.logarithmic(left, config.step_sizes, xlabel="step size α", ylabel="error floor f − f*", title="quadratic")
+    gains = swarms["accuracy"] - results.only(method=LARGE_BATCH)["accuracy"][:, None]
+    text = "test accuracy minus that of large batch (points)"
+    panels.differences(right, gains, names, text, color=figures.COLORS[: len(names)])
+    right.set_title("CNN")
+    figures.legend(figure, [left, right], columns=5)
+    return figure
+
+
+main = experiment(QUESTION, measure, claims=claims, plot=plot)

@@ -1,0 +1,96 @@
+"""With local data, methods that draw edges find the minimum of the mean loss, on any graph and with a lattice."""
+
+import warnings
+
+import jax
+import jax.numpy as jnp
+import networkx
+import numpy as np
+import pytest
+
+from elastic_jax import algorithms, compressors, mixings, oracles, topologies
+from elastic_jax.algorithms import swarm_sgd
+from elastic_jax.laws import cases
+
+N = 8
+ORACLE = oracles.from_loss(lambda x, centre: jnp.sum((x - centre) ** 2) / 2)
+CENTRES = 3 * np.random.default_rng(0).normal(size=(N, 4))
+HUB = np.array([[8.0]] + [[0.0]] * (N - 1))
+GRAPHS = {
+    "ring": topologies.ring(N),
+    "star": topologies.star(N),
+    "barbell": topologies.from_networkx(networkx.barbell_graph(N // 2, 0)),
+}
+
+
+def second_half(algorithm, centres):
+    """Return x, the bits and the failures of each step."""
+
+    def step(state, key):
+        state, info = algorithm.step(key, state, jnp.asarray(centres))
+        return state, (algorithm.global_params(state), info.bits_sent, info.num_failures)
+
+    start = algorithm.init(jax.random.key(0), jnp.zeros(centres.shape[1]))
+    return [
+        np.asarray(each)[10_000:] for each in jax.lax.scan(step, start, jax.random.split(jax.random.key(1), 20_000))[1]
+    ]
+
+
+def swarm(**arguments):
+    return swarm_sgd.build(ORACLE, num_workers=N, step_size=0.005, local_steps=3, **arguments)
+
+
+@pytest.mark.parametrize(("graph", "mode"), [*zip(GRAPHS, swarm_sgd.MODES, strict=True)])
+def test_a_running_lattice_follows_exact_messages_and_counts_what_it_sends_again(graph, mode):
+    given, lattice = {"topology": GRAPHS[graph], "mode": mode, "balanced": True}, compressors.lattice(256)
+    exact, _, _ = second_half(swarm(**given), CENTRES)
+    found, bits, failures = second_half(swarm(**given, quantizer=lattice), CENTRES)
+    assert np.mean((found - exact) ** 2) < 0.1 * np.mean((exact - CENTRES.mean(axis=0)) ** 2)
+    assert not failures.any()
+    once, whole = lattice.bits(found[0]) + 32, 8 * found[0].nbytes
+    assert {0, once} <= set(np.unique(bits)) <= {0, once, once + whole}
+    assert np.mean(bits[bits > 0] > once) < 0.15
+
+
+def test_without_a_checksum_the_same_messages_are_decoded_wrongly():
+    given = {"topology": GRAPHS["ring"], "quantizer": compressors.lattice(256)}
+    _, checked, _ = second_half(swarm(**given), CENTRES)
+    _, bits, failures = second_half(swarm(**given, resend=False), CENTRES)
+    assert failures.sum() > 0.1 * np.count_nonzero(bits)
+    assert (len(np.unique(bits)), len(np.unique(checked))) == (2, 3)
+
+
+def test_unequal_degrees_weight_the_losses_and_a_warning_names_the_remedy():
+    with pytest.warns(UserWarning, match="degrees from 1 to 7.*balanced=True"):
+        algorithm = swarm(topology=topologies.star)
+    assert second_half(algorithm, HUB)[0].mean() == pytest.approx(4, abs=0.2)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("swarm_sgd", {"topology": topologies.star, "balanced": True}),
+        ("swarm_sgd", {"topology": topologies.star, "parallel": True}),
+        ("asynchronous_gossip_sgd", {"topology": topologies.star}),
+        ("gossip_sgd", {"mixing": mixings.pairs(GRAPHS["star"])}),
+        ("gossip_sgd", {"mixing": mixings.matchings(GRAPHS["star"])}),
+    ],
+)
+def test_the_hub_of_a_star_counts_as_much_as_a_leaf(name, arguments):
+    with warnings.catch_warnings(action="error"):
+        algorithm = algorithms.variant(name).build(ORACLE, num_workers=N, step_size=0.005, **arguments)
+    assert second_half(algorithm, HUB)[0].mean() == pytest.approx(1, abs=0.15)
+
+
+def test_balanced_steps_move_x_by_their_weights():
+    algorithm = swarm(topology=topologies.star, balanced=True)
+    state, info = algorithm.step(
+        jax.random.key(1), algorithm.init(jax.random.key(0), jnp.zeros(4)), jnp.asarray(CENTRES)
+    )
+    np.testing.assert_allclose(np.sort(info.weights), [1 / 56, 1 / 8], rtol=1e-6)
+    np.testing.assert_allclose(algorithm.global_params(state), info.weights @ info.updates, rtol=1e-5)
+
+
+def test_only_a_quantiser_lets_gradients_decide_the_bits():
+    assert cases.Case("plain", swarm_sgd).adaptive_fields == ()
+    assert cases.Case("lattice", swarm_sgd, {"quantizer": compressors.lattice(16)}).adaptive_fields == ("bits_sent",)
