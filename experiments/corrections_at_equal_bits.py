@@ -42,7 +42,7 @@ from experiments.parts.judging import Claim, above, claim
 from experiments.parts.splits import Splits
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "SCAFFOLD, Scaffnew, LEAD and classical error feedback if the data differ; none of them if the data are alike."
+ANSWER = "SCAFFOLD, Scaffnew, LEAD and classical error feedback if the data differ; none of them on i.i.d. data."
 
 FEW_BITS: dict[str, Any] = {"compressor": compressors.powers_of_two(4)}
 FEW_ENTRIES: dict[str, Any] = {"compressor": compressors.top_k(0.1)}

@@ -37,6 +37,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, base, compressors, figures, metrics, problems, run
 from elastic_jax._io import files
+from elastic_jax._reports import terms
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
 from experiments.parts import drawing, tables
@@ -326,7 +327,7 @@ def draw(rows: list[Row], config: Config) -> Figure:
     by_bits.set(xlabel="Mbit sent by all workers", xscale="log", title="communication")
     constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
     constants.set_xlabel("B, measured (●) and its bound (○), in units of the gradient")
-    constants.set_yticks(range(len(rows)), [row.label.replace("memory", "error feedback") for row in rows])
+    constants.set_yticks(range(len(rows)), [terms.spelled(row.label) for row in rows])
     constants.tick_params(
         axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"]
     )  # room for the samples of the curves

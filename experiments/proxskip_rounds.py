@@ -31,7 +31,7 @@ from experiments.parts.experiment import Results, experiment
 from experiments.parts.judging import PAPER, Claim, below, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "About 400 for an error of 5e-8. With the authors' coins, all 5 published values are met within 7 %."
+ANSWER = "About 400 for an error of 5e-8. With the authors' inferred seed, all 5 published values are met within 7 %."
 COMPARED = (52, 103, 206, 308, 411)
 """Rounds of the published points that are compared. That curve levels off at 7.8e-10, so later ones would mislead."""
 

@@ -19,12 +19,13 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args
 
 import tyro
 
 import elastic_jax
 from elastic_jax._io import files, texts
+from elastic_jax.cli import _help
 from elastic_jax.cli.bench import Bench
 from elastic_jax.cli.check import Check, New
 from elastic_jax.cli.compare import Compare, Plot
@@ -70,6 +71,8 @@ NAMES = ("elastic_jax", "proofs_check", "experiments")
 def main(argv: Sequence[str] | None = None) -> None:
     """Run one command and exit: 0 done, 1 a check failed, 2 bad input (one line on stderr), 130 interrupted."""
     argv = sys.argv[1:] if argv is None else argv
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode all letters
+        sys.stdout.reconfigure(errors="backslashreplace")
     if "--version" in argv[:1]:  # before parsing, which requires a command
         print(f"elastic-jax {elastic_jax.__version__}")
         sys.exit(0)
@@ -79,8 +82,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     from elastic_jax._core import compilation_cache  # imported late, so that --help stays fast
 
     warnings.formatwarning = _format_warning
-    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode all letters
-        sys.stdout.reconfigure(errors="backslashreplace")
     # Only process 0 would write to the cache, and GPU jobs are reported to hang if only some processes find a program.
     if not (isinstance(command, Distributed) and command.is_multiprocess()):
         compilation_cache.keep_by_default()
@@ -117,6 +118,8 @@ def _parse(argv: Sequence[str]) -> CommandLine:
     """Parse the command line; exit after `--help`."""
     try:
         try:
+            if {"-h", "--help"} & {*argv}:
+                _show_help(argv)
             return tyro.cli(
                 CommandLine,
                 prog="elastic-jax",
@@ -124,14 +127,20 @@ def _parse(argv: Sequence[str]) -> CommandLine:
                 args=argv,
                 config=(tyro.conf.OmitSubcommandPrefixes, tyro.conf.FlagCreatePairsOff),
             )
-        except SystemExit as end:
-            if not end.code and tuple(argv[:1]) == ("reproduce",):  # the help of an experiment ends with its fields
-                show_fields([word for word in argv[1:] if word not in ("-h", "--help")])
-            raise
         finally:
             print(end="", flush=True)  # a closed pipe raises here; a missing stdout does not
     except BrokenPipeError:  # the help was piped to `head` or a pager that has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports the error again at exit
+        sys.exit(0)
+
+
+def _show_help(argv: Sequence[str]) -> None:
+    """Print the help and exit; that of `data`, which has commands of its own, is left to the parser."""
+    commands = {kind.__name__.lower(): kind for kind, _ in map(get_args, get_args(Command)) if kind is not Data}
+    if argv[0] == "reproduce":
+        show_fields([word for word in argv[1:] if word not in ("-h", "--help")])
+    if argv[0] in (*commands, "-h", "--help"):
+        print(_help.of_command(argv[0], commands[argv[0]]) if argv[0] in commands else _help.OVERVIEW)
         sys.exit(0)
 
 

@@ -406,7 +406,9 @@ def _record(
     if flags.data is not None and not scores[0]:
         console.print(f"{texts.visible(flags.data)} has no held-out examples to evaluate the result on", markup=False)
     final |= {name: _plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
-    table = Table("after the last step", f"mean over {len(scores)} seeds [95 % band]" if len(scores) > 1 else "value")
+    table = Table(
+        "after the last step", f"mean over {len(scores)} seeds [95 % interval]" if len(scores) > 1 else "value"
+    )
     table.add_row("steps", str(result.num_steps))
     for name, value in final.items():
         band = bands.of_metric(name, np.atleast_1d(np.asarray(value, float)))
@@ -420,7 +422,7 @@ def _record(
     for remark in filter(None, remarks):
         console.print(remark, markup=False, highlight=False)
     console.print(
-        f"{result.seconds:.1f} s and {result.compile_seconds:.1f} s of compilation; all of it is in "
+        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation; all of it is in "
         f"{texts.visible(run_dir)}",
         markup=False,
     )

@@ -234,7 +234,9 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
     """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
     run_dir = Path(str(flags.run_dir))
     add_earlier_points(run_dir, lambda over: _points(replace(flags, over=tuple(over), num_seeds=1))[0])
-    return _record(flags, _start(flags, plan, problem, run_dir), run_dir)
+    is_known = flags.metric == "objective" and problem.constants.optimum is not None
+    lowest = problem.constants.optimal_value if is_known else None
+    return _record(flags, _start(flags, plan, problem, run_dir), run_dir, lowest)
 
 
 def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
@@ -260,8 +262,11 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
     )
 
 
-def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
-    """Print the table, write sweep.csv and the figure; return the machine-readable result."""
+def _record(flags: Sweep, result: run.Sweep, run_dir: Path, lowest: float | None = None) -> dict[str, Any]:
+    """Print the table, write sweep.csv and the figure; return the machine-readable result. `lowest` is f*."""
+    from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
+    from elastic_jax.comparisons._runs import GAP, gaps
+
     metric, algorithm = flags.metric, registry.short_name(flags.algorithm)
     names = list(result.points[0])
     labels = [result.texts(place) for place in range(len(result.points))]
@@ -276,22 +281,23 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path) -> dict[str, Any]:
     shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
     table = Table(*names, caption="; ".join([*shown_points, f"{num_seeds} seeds" if num_seeds > 1 else "one seed"]))
     table.add_column(result._label(metric), justify="right")
+    if lowest is not None:
+        table.add_column("f − f*", justify="right")
     for place in sorted(order[:MAX_ROWS]):
         shown = [Text(texts.visible(labels[place][name])) for name in names]
         is_best = has_best and place == order[0]
         lost = "diverged" if num_lost[place] == num_seeds else f"{num_lost[place]} of {num_seeds} seeds diverged"
         value = lost if num_lost[place] else bands.as_text(values[place])
-        table.add_row(*shown, value, style="bold green" if is_best else None)
+        gap = [] if lowest is None or num_lost[place] else [bands.of_metric(GAP, gaps(last[place], lowest))]
+        table.add_row(*shown, value, *map(bands.as_text, gap), style="bold green" if is_best else None)
     page().print(table)
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow([*names, metric, "low", "high"])
         cells = [map(texts.for_spreadsheet, point.values()) for point in labels]
         writer.writerows([*point, *map(float, value)] for point, value in zip(cells, values, strict=True))
-    from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
-
     with figures.paper():
-        files = figures.save_twice(comparisons.draw_sweep(result, metric), run_dir / "sweep")
+        files = figures.save_twice(comparisons.draw_sweep(result, metric, optimal_value=lowest), run_dir / "sweep")
     record: dict[str, Any] = {
         "config": flags.config() | {"num_steps": flags.num_steps},
         "metric": metric,
@@ -389,20 +395,23 @@ def _compare_at_best(
     """Train each variant at its best point; return what `elastic-jax compare` records, or None if all diverge."""
     _print_line("\nEach variant at its best point, with seeds that were not used for tuning:")
     folders: list[Path] = []
-    labels: list[str] = []
+    labels: dict[str, str] = {}
+    shared = set.intersection(*({*flags.set} for flags, _ in tuned))
     for number, (flags, best) in enumerate(tuned, 1):
         folder = run_dir / "best" / best["algorithm"]
         _print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
-        if _finishes(_at_best(flags, best["point"], folder), problem, flags.run_dir):
+        if _finishes(_with_grad_norm(_at_best(flags, best["point"], folder), problem), problem, flags.run_dir):
             folders.append(folder)
             chosen = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
-            labels.append(" ".join([best["algorithm"], *chosen]))  # the table has a column for step sizes
+            name = " ".join([best["algorithm"], *chosen])  # the table has a column for step sizes
+            labels[" ".join([name, *(text for text in flags.set if text not in shared)])] = name
     if not folders:
         return None
     place = run_dir / "comparison"
     files = tuple(place.with_suffix(suffix) for suffix in (".tex", ".md", ".csv"))
-    compare = Compare(tuple(folders), metric=tuned[0][0].metric, figure=place, table=files, label=tuple(labels))
-    record = compare.execute()[0]
+    metric = None if tuned[0][0].metric == "objective" else tuned[0][0].metric
+    record = Compare(tuple(folders), metric=metric, figure=place, table=files, label=tuple(labels)).execute()[0]
+    record["runs"] = [each | {"name": labels[each["name"]]} for each in record["runs"]]
     counted = {each["name"]: each["totals"]["total_gradients"] for each in record["runs"]}
     most = max(filter(None, counted.values()), default=0)
     for name, num_gradients in counted.items():  # steps were chosen as if every worker took part in each
@@ -488,6 +497,13 @@ def _at_best(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
             "measure_every": _measure_every(flags, run_dir),
         }
     )
+
+
+def _with_grad_norm(flags: Train, problem: Problem) -> Train:
+    """Also measure ‖∇f‖² of an analytic problem, unless the run has begun without it."""
+    stored = run_folder.read_config(Path(str(flags.run_dir)) / run_folder.CONFIG)
+    is_measured = problem.constants.smoothness if stored is None else "grad_norm_sq" in stored["run"]["metrics"]
+    return replace(flags, measure=("grad_norm_sq",)) if is_measured else flags
 
 
 def _measure_every(flags: Sweep, run_dir: Path) -> int:

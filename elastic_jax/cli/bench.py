@@ -36,7 +36,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class Bench:
-    """Time the step of an algorithm against a hand-written loop; exits with 1 if a promised ratio is missed."""
+    """Time the step of an algorithm against a hand-written loop; exits with 1 if their ratio misses its target."""
 
     workloads: tuple[str, ...] = ()
     """Models to time, by the beginning of their names; default: all."""

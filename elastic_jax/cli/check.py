@@ -25,7 +25,9 @@ _FRAMEWORKS = ("torch", "tensorflow", "keras", "mxnet", "paddle")
 class Check:
     """Check a variant, or a recorded run of any framework; exits with 1 if a law is broken or a statement violated.
 
-    The last line is the verdict. Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html
+    A law is a property that every variant must have, such as "no update is lost". The last line is the verdict.
+
+    Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html
     """
 
     what: tyro.conf.Positional[str]

@@ -47,7 +47,8 @@ class Compare(Look):
     runs: Annotated[tuple[Path, ...], tyro.conf.Positional, tyro.conf.arg(metavar="RUN RUN ...")]
     """Run folders of `train`, or of run.run; or a folder of such folders, for all runs in it."""
     metric: str | None = None
-    """Metrics to compare, e.g. loss or loss,consistency_distance_sq; default: the objective, or else the loss."""
+    """Metrics to compare, e.g. loss or loss,consistency_distance_sq; default: the objective, or else the loss.
+    By default, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too, where they are known."""
     figure: Path = Path("comparison")
     """Path of the curves: FIGURE.png and FIGURE.pdf; missing folders are created."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
@@ -80,6 +81,7 @@ class Compare(Look):
         from elastic_jax._io import texts
         from elastic_jax._reports.console import counting_seconds, page
         from elastic_jax.cli import _to_loss
+        from elastic_jax.comparisons import _runs
 
         if not self.runs:
             raise ValueError("no run to compare; give run folders, e.g. runs/local_sgd-cnn-digits-0")
@@ -92,12 +94,19 @@ class Compare(Look):
             goals = [_assigned("--reach", text, "a number, or METRIC=VALUE") for text in self.reach]
             reach = [(name or metrics[0], value) for name, value in goals]
             rows = comparisons.compare(runs, metrics, after=after, reach=reach)
-        page().print(tables.as_rich(comparisons.table(rows, x=self.x)))
+            more = _runs.of_convergence(runs) if self.metric is None else []
+        added = [
+            tables.Column(name, [_runs.last(run, name) for run in runs.values()], undefined="diverged") for name in more
+        ]
+        page().print(tables.as_rich(comparisons.table(rows, x=self.x) + added))
         columns = comparisons.table(rows, x=self.x, has_settings=not self.label, only=self.columns)
+        columns += [] if self.columns else added
         for line in _to_loss.warnings((row.name, remark) for row in rows for remark in row.remarks):
             page().print(line, soft_wrap=True)
         with self.drawing():
-            files = figures.save_twice(comparisons.draw(runs, metrics, x=self.x, log=self.log), self.figure)
+            shown = runs if self.label else {_with_settings(row): runs[row.name] for row in rows}
+            drawn = more if _runs.GAP in more else metrics + more
+            files = figures.save_twice(comparisons.draw(shown, drawn, x=self.x, log=self.log), self.figure)
         short = columns if self.columns else comparisons.without_equal(columns)
         written = [tables.save(short if file.suffix.lower() == ".tex" else columns, file) for file in self.table]
         for kind, paths in {"curves": files, "tables": written}.items():
@@ -126,6 +135,12 @@ class Compare(Look):
             pairs = ", ".join(f"{name} is {label!r}" for name, label in zip(runs, self.label, strict=True))
             page().print(texts.visible(f"labels: {pairs}"), markup=False, soft_wrap=True)
         return dict(zip(self.label, runs.values(), strict=True))
+
+
+def _with_settings(row: Row) -> str:
+    """Return the name of a run for the legend, with the settings in which it differs if they fit."""
+    own = " ".join(f"{name}={text}" for name, text in row.settings.items() if text and f"{text}-" not in row.name)
+    return f"{row.name}: {own}" if 0 < len(own) <= 80 else row.name
 
 
 def _split(metric: str | None, runs: Mapping[str, StoredRun]) -> list[str] | None:
@@ -212,7 +227,7 @@ class Plot(Look):
         from elastic_jax.run import _results
 
         with counting_seconds("reading measurements"):
-            run = _results.read(self.run)
+            run = comparisons._runs.with_gap(_results.read(self.run))
         with self.drawing():
             drawn = comparisons.draw_run(run, _split(self.metric, {"": run}), x=self.x, log=self.log)
             return figures.save_twice(drawn, self.figure or self.run / "curves")

@@ -62,7 +62,7 @@ class ListSets:
 
 @dataclass(frozen=True)
 class Data:
-    """Data sets on disk."""
+    """List or download data sets."""
 
     command: Annotated[ListSets, tyro.conf.subcommand("list")] | Annotated[Fetch, tyro.conf.subcommand("fetch")]
     """What to do with them."""

@@ -36,8 +36,8 @@ class DryRun:
     """Train nothing and write no run folder: estimate the memory of a device, its traffic, and the hours.
     The devices are virtual, so any machine can plan for many. Exits with 1 if the run does not fit."""
     accelerator: AcceleratorName = "h100"
-    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its rate of
-    float32 products, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
+    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its FLOP/s in
+    float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -279,7 +279,7 @@ def plain(values: Any) -> Any:
 
 
 _PROBLEM = (
-    f"The problem: {', '.join(problems.names())}. Or one of your own: ./my_problem.py or my_package.my_problem; "
+    f"What to minimise: {', '.join(problems.names())}. Or one of your own: ./my_problem.py or my_package.my_problem; "
     "`elastic-jax new my_problem --problem` writes one."
 )
 
@@ -320,7 +320,7 @@ class Flags:
     num_seeds: int = 1
     """Independent runs from the same initial parameters."""
     measure_every: int = 10
-    """Measure every so many steps; the objective on all training data ten times less often."""
+    """Steps between two measurements. The objective needs all training data, so it is part of every tenth."""
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
 

@@ -16,6 +16,8 @@ import tyro
 class Prove:
     """Check the theory's statements, or your own; exits with 1 if one is violated or a check misses its planted bug.
 
+    The checks are numerical tests, not proofs. A planted bug is a deliberate mistake that a check must notice.
+
     Examples: elastic-jax prove EC:T2.1; elastic-jax prove ./my_theorem.py --html my_theorem.html
     """
 

@@ -20,7 +20,7 @@ class Reproduce(Engine, Distributed):
     """Run an experiment, or list those of a paper; exits with 1 if a claim fails."""
 
     name: tyro.conf.Positional[str] = ""
-    """An experiment, e.g. families_on_digits; or a paper, by its title or arXiv number, e.g. SwarmSGD or 1910.12308.
+    """An experiment, e.g. families_on_digits; or a paper, by title, author or arXiv number, e.g. SwarmSGD or Dutta.
     A paper alone lists its experiments. With --size, --set or another flag of a run, it stands for its main one."""
     size: Literal["smoke", "small", "paper"] | None = None
     """smoke: a minute, to see whether it runs, and judges nothing; small, the default: for two cores; paper: for an
@@ -39,8 +39,8 @@ class Reproduce(Engine, Distributed):
     It does not need the data set. With --num-devices, which are then virtual, the memory is that of one device.
     Exits with 1 if it does not fit."""
     accelerator: AcceleratorName = "h100"
-    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its rate of
-    float32 products, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
+    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its FLOP/s in
+    float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
     set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
     """Change fields of the experiment's configuration, e.g. --set num_workers=4 dataset=mine.npz.
     `elastic-jax reproduce NAME --help` lists them."""

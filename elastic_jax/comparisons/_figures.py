@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, figures
 from elastic_jax._core import arguments
 from elastic_jax.comparisons import _runs
-from elastic_jax.comparisons._runs import COSTS
+from elastic_jax.comparisons._runs import COSTS, GAP
 from elastic_jax.run import Sweep, _doubts
 from elastic_jax.run._results import StoredRun
 
@@ -22,6 +22,9 @@ _MAX_POINTS = 2000
 """Largest number of measurements drawn in a curve, which is more than a page can resolve."""
 LOG = ("none", "x", "y", "xy")
 """Choices for the logarithmic axes."""
+_VANISHING = {GAP: "f − f*", "grad_norm_sq": "‖∇f‖²"}
+"""Labels of the metrics whose axes are logarithmic by default."""
+_LABELS = _VANISHING | {"staleness": "staleness (steps)", "consistency_distance_sq": "‖x − v‖²"}
 
 
 def draw(
@@ -47,12 +50,14 @@ def draw(
         ValueError: naming the argument, its value and the known ones, or the runs in which something is missing.
     """
     metrics = _runs.shared_metrics(runs, metric)
-    panels = []
+    panels: list[tuple[str, str, dict[str, tuple[np.ndarray, np.ndarray]], dict[str, np.ndarray]]] = []
     for name in metrics:
         curves = {label: _runs.measured(run, name, _MAX_POINTS) for label, run in runs.items()}
         for cost in _costs(runs, x):
             spent = {label: _runs.spent(runs[label], cost, steps) for label, (steps, _) in curves.items()}
             places = {label: each.mean(axis=0) / COSTS[cost].unit for label, each in spent.items() if each is not None}
+            if cost == "gradients" and x is None and len(metrics) > 1 and _is_rescaled(places, panels[-1][3]):
+                continue
             panels.append((name, COSTS[cost].title, curves, places))
     figure, axes = figures.flat_panels(len(panels), height=2.3)
     first: dict[str, Axes] = {}
@@ -61,7 +66,7 @@ def draw(
             axis.sharey(first[name])
         else:
             means = [values.mean(axis=0) for _, values in curves.values()]
-            _set_scale(axis, "y", means, _is_log_useful(means), log)
+            _set_scale(axis, "y", means, name in _VANISHING or _is_log_useful(means), log)
         ends = [each[-1] for each in places.values()]
         _set_scale(axis, "x", places.values(), min(ends) > 0 and max(ends) > 10 * min(ends), log)
         for style, (label, (_, values)) in zip(itertools.cycle(figures.CURVES), curves.items(), strict=False):
@@ -71,12 +76,17 @@ def draw(
         axis.set(xlabel=title)
         place = axis.get_subplotspec()
         if first.setdefault(name, axis) is axis or place is None or place.is_first_col():
-            axis.set(ylabel=figures.plain_text(name))
+            axis.set(ylabel=figures.plain_text(_LABELS.get(name, name)))
         else:
             axis.tick_params(labelleft=False)
     _label_decades(axes)
     figures.legend(figure, axes, columns=4)
     return figure
+
+
+def _is_rescaled(places: Mapping[str, np.ndarray], steps: Mapping[str, np.ndarray]) -> bool:
+    """Return whether all runs spend equally much in a step, so that a panel would repeat that of the steps."""
+    return len({round(own[-1] / max(1, steps[label][-1]), 6) for label, own in places.items()}) == 1
 
 
 def _costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
@@ -115,7 +125,7 @@ def draw_run(
         rows = np.moveaxis(values, 1, 0).reshape(len(steps), -1)
         spent = _runs.spent(run, cost, steps)
         assert spent is not None
-        _set_scale(axis, "y", [rows.mean(axis=1)], _is_log_useful([rows.mean(axis=1)]), log)
+        _set_scale(axis, "y", [rows.mean(axis=1)], label in _VANISHING or _is_log_useful([rows.mean(axis=1)]), log)
         _set_scale(axis, "x", [spent], False, log)
         positions = _visible(axis, spent.mean(axis=0) / COSTS[cost].unit)
         axis.fill_between(
@@ -123,19 +133,25 @@ def draw_run(
         )
         axis.plot(positions, rows.mean(axis=1), color=figures.COLORS[0])
         axis.set(title=figures.plain_text(label), xlabel=COSTS[cost].title)
+        axis.set_ylabel(figures.plain_text(_LABELS.get(label, label.removeprefix("total_"))))
     _label_decades(axes)
     return figure
 
 
-def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
+def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float | None = None) -> Figure:
     """Draw the metric after the last step against the first swept number, and its curve at the best point of each line.
 
     There is a line for each combination of the other values, with the 95 % band of the mean over seeds. A cross at the
-    upper edge marks a point at which a run has diverged.
+    upper edge marks a point at which a run has diverged. With `optimal_value`, f*, the objective is drawn as f - f*.
     """
     steps, curves = sweep.curves(metric)
     last, texts = sweep.last(metric), [sweep.texts(place) for place in range(len(sweep.points))]
+    heading = sweep._label(metric)
+    if optimal_value is not None:
+        curves, last = _runs.gaps(curves, optimal_value), _runs.gaps(last, optimal_value)
+        heading, metric = heading.replace(metric, _LABELS[GAP]), GAP
     means = last.mean(axis=1)
+    is_gap = metric == GAP and bool(np.any(np.isfinite(means) & (means > 0)))
     across = next((name for name, value in sweep.points[0].items() if isinstance(value, (int, float))), None)
     lines: dict[str, list[int]] = {}
     for place, point in enumerate(texts):
@@ -144,9 +160,9 @@ def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
     best = {label: places[int(np.argmin(means[places]))] for label, places in lines.items()}
     figure, axes = figures.flat_panels(2, height=2.5)
     ends, courses = axes
-    if _is_log_useful(means[places] for places in lines.values()):
+    if is_gap or _is_log_useful(means[places] for places in lines.values()):
         ends.set_yscale("log")
-    if _is_log_useful(curves[place].mean(axis=0) for place in best.values()):
+    if is_gap or _is_log_useful(curves[place].mean(axis=0) for place in best.values()):
         courses.set_yscale("log")
     diverged = []
     for number, (look, (label, places)) in enumerate(zip(itertools.cycle(figures.CURVES), lines.items(), strict=False)):
@@ -163,8 +179,9 @@ def draw_sweep(sweep: Sweep, metric: str = "objective") -> Figure:
         if np.isfinite(means[best[label]]):
             shown, course = _runs.subsample(steps, curves[best[label]], _MAX_POINTS)
             figures.draw(courses, shown, bands.of_metric(metric, course), **style)
-    ends.set(xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(sweep._label(metric)))
-    courses.set(xlabel="steps", ylabel=figures.plain_text(metric), title="at the best point of each line")
+    ends.set(xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(heading))
+    courses.set(xlabel="steps", ylabel=figures.plain_text(_LABELS.get(metric, metric)))
+    courses.set_title("at the best point of each line")
     if across is None:
         ends.set_xticks([])
     elif (tried := sorted({float(point[across]) for point in sweep.points}))[0] > 0 and tried[-1] >= 8 * tried[0]:

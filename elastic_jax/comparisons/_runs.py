@@ -20,6 +20,8 @@ from elastic_jax.run._storage import run_folder
 TOTALS = {"total_gradients": "gradients", "total_bits": "Mbit sent", "total_seconds": "simulated seconds"}
 """Quantities other than steps for the horizontal axis, and the labels of their axes."""
 UNITS = {"total_bits": 1e6}
+GAP = "suboptimality"
+"""The metric f - f*, which `with_gap` adds."""
 
 
 class Cost(NamedTuple):
@@ -54,6 +56,8 @@ _FLAT = 0.01
 def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
     """Read stored runs into {name: run}; a name is the shortest end of the path that no other run has.
 
+    A run whose problem knows f* gets the metric "suboptimality", f - f*.
+
     Args:
         folders: run folders, or folders that contain run folders, all of which are read.
 
@@ -73,8 +77,31 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
         length = 1
         while any(other != path and other.parts[-length:] == path.parts[-length:] for other in paths):
             length += 1
-        runs[str(Path(*path.parts[-length:]))] = run
+        runs[str(Path(*path.parts[-length:]))] = with_gap(run)
     return runs
+
+
+def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
+    """Return f - f*, but no less than the rounding error of f, so that a logarithmic axis can show it."""
+    with np.errstate(over="ignore"):
+        is_single = np.allclose(values, values.astype(np.float32), rtol=1e-8, atol=0, equal_nan=True)
+    least = float(np.finfo(np.float32 if is_single else np.float64).eps) * abs(optimal_value)
+    return np.asarray(np.maximum(values.astype(np.float64) - optimal_value, least))
+
+
+def with_gap(run: StoredRun) -> StoredRun:
+    """Return the run with the metric `GAP`, if it has measured f and knows f*."""
+    name, lowest = run.name_of("objective"), run.optimal_value
+    if name is None or lowest is None or GAP in run.history:
+        return run
+    steps, values = run.history[name]
+    final = {GAP: gaps(run.final[name], lowest)} if name in run.final else {}
+    return run._replace(history={**run.history, GAP: (steps, gaps(values, lowest))}, final={**run.final, **final})
+
+
+def of_convergence(runs: Mapping[str, StoredRun]) -> list[str]:
+    """Return those of f - f* and ‖∇f‖² that all runs have."""
+    return [name for name in (GAP, "grad_norm_sq") if all(run.name_of(name) for run in runs.values())]
 
 
 def _runs_in(folder: Path) -> list[Path]:

@@ -24,7 +24,7 @@ from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, 
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_among_kinds
-from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds
 from elastic_jax.run._execution import execute, resume
@@ -107,6 +107,17 @@ class Layout(NamedTuple):
     """The values that are equal in all lanes, under "vmap"."""
 
 
+def _optimal_value(measured: Mapping[str, Any], data: Any) -> float | None:
+    """Return f* if the run measures the objective of one problem, on that problem's data, and its minimum is known."""
+    problems = [getattr(each.measure, "keywords", {}).get("problem") for each in measured.values()]
+    known = {
+        each.constants.optimal_value if each.data is data and each.constants.optimum is not None else None
+        for each in problems
+        if isinstance(each, Problem)
+    }
+    return None if len(known) != 1 or (value := known.pop()) is None else float(value)
+
+
 def launch(
     algorithm: Algorithm,
     params: Params,
@@ -156,7 +167,7 @@ def launch(
         finally:
             record_divergence(written, loop.divergence)
         if written is not None and result.final:
-            record_final(written, result)
+            record_final(written, result, _optimal_value(keywords.get("metrics") or {}, data))
     may_diverge = options.on_divergence == "continue"
     _warn(_outcome.doubts(described or ruled, None if donated or is_short else params, result, may_diverge=may_diverge))
     return result

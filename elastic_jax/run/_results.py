@@ -250,6 +250,14 @@ class StoredRun(NamedTuple):
     """{metric: float64[S, e]} after the last step, see `Result.final`; empty if the folder does not have them."""
 
     @property
+    def optimal_value(self) -> float | None:
+        """f*, if the problem knows it; a run records it when it ends, or when it is started again after that."""
+        try:
+            return float(json.loads((self.folder / FINAL).read_bytes())["optimal_value"])
+        except (OSError, ValueError, TypeError, KeyError):
+            return None
+
+    @property
     def divergence(self) -> Divergence | None:
         """The non-finite loss that has stopped the run; None if none has, or an earlier version did not record it."""
         try:
@@ -302,12 +310,13 @@ def record_divergence(folder: Path | None, divergence: Divergence | None) -> Non
         run_folder.write_atomically(folder / run_folder.DIVERGENCE, json.dumps(divergence._asdict()) + "\n")
 
 
-def record_final(folder: Path, result: Result) -> None:
-    """Write what `StoredRun.final` holds."""
+def record_final(folder: Path, result: Result, optimal_value: float | None = None) -> None:
+    """Write what `StoredRun.final` and `StoredRun.optimal_value` hold."""
     rows = {name: (np.zeros(1), tree) for name, tree in result.final.items()}
     curves = measurements.of_history(rows, has_seeds=result.seed_strategy is not None)
     values = {name: each[:, 0].astype(float).tolist() for name, (_, each) in curves.items()}
-    run_folder.write_atomically(folder / FINAL, texts.as_json({"num_steps": result.num_steps, "values": values}))
+    record = {"num_steps": result.num_steps, "values": values, "optimal_value": optimal_value}
+    run_folder.write_atomically(folder / FINAL, texts.as_json(record))
 
 
 def _read_final(folder: Path, curves: Curves) -> dict[str, np.ndarray]:

@@ -130,7 +130,10 @@ def _counted(claims: Sequence[Claim], num_known: int) -> str:
     )
     parts = {
         HOLDS: ("holds", "hold"),
-        UNDECIDED: ("is undecided, since its band is too wide", "are undecided, since their bands are too wide"),
+        UNDECIDED: (
+            "is undecided, since its interval is too wide",
+            "are undecided, since their intervals are too wide",
+        ),
         NOT_REACHED: ("is not judged, since a run ended too early", "are not judged, since runs ended too early"),
         FAILS: (f"fails{known}", f"fail{known}"),
     }

@@ -22,7 +22,7 @@ ACCELERATOR = "h100"
 
 
 def read() -> dict[str, dict[str, Any]]:
-    """Return {name: {question, minutes, verdicts, paper: {hours, memory_bytes, is_complete, config}}}.
+    """Return {name: {question, data, minutes, verdicts, paper: {hours, memory_bytes, is_complete, config}}}.
 
     `minutes` and `verdicts` are those of the stored run of size small. `paper` is a dry run for `ACCELERATOR`.
     """
@@ -36,12 +36,21 @@ def of_answers(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, 
     return {
         name: {
             "question": experiments.experiment(name).QUESTION,
+            "data": downloads(name),
             "minutes": max(1, round(answer["seconds"] / 60)),
             "verdicts": " ".join(map(judging.verdict, answer["claims"])),
             "paper": before.get(name, {}).get("paper"),
         }
         for name, answer in answers.items()
     }
+
+
+def downloads(name: str) -> list[str]:
+    """Return the data sets that size small needs from `elastic-jax data fetch`."""
+    from elastic_jax import data
+
+    values = ascii([field.value for field in settings.of(experiments.experiment(name).SIZES["small"]).values()])
+    return [each for each in data.names() if repr(each) in values and each != "digits"]
 
 
 def write(entries: Mapping[str, Mapping[str, Any]]) -> None:

@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from matplotlib.figure import Figure
+from matplotlib.text import Text
 
 import experiments
 from elastic_jax import figures
+from elastic_jax._reports import terms
 from experiments.parts import answer, catalogue, hidden, record, settings
 
 _look: ContextVar[tuple[str, str]] = ContextVar("look", default=("page", "sans"))
@@ -43,6 +45,8 @@ def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, co
         figure = hidden.tell(plot())
         for axis in figure.axes if changes else ():
             axis.set_title(re.sub(r"(?i),? ?\(?\bfigure \d+\w?\)?[:,]? ?", "", axis.get_title()))
+        for text in figure.findobj(Text):
+            text.set_text(terms.spelled(text.get_text()))
         title = figures.plain_text(f"{answer.script_of(question)[0]}, size {size}{what}")
         figure.suptitle(f"{figure.get_suptitle()}\n{title}".strip(), fontsize="medium")
         return figures.save_twice(figure, path)

@@ -26,19 +26,19 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
         table = Table(title=f"{title}  {link}".strip(), title_justify="left", show_lines=len(chosen) == 1)
         table.add_column("experiment", no_wrap=True)
         table.add_column("reproduces" if link else "question")
-        for heading in ("small:\nminutes", "paper:\nhours", "paper:\nGB"):
+        for heading in ("small:\ndata", "small:\nminutes", "paper:\nhours", "paper:\nGB"):
             table.add_column(heading, justify="right", no_wrap=True)
         for place, (name, rows) in enumerate(figures.items()):
             shown, entry = name + "\n(the main one)" * (bool(link) and not place and len(figures) > 1), entries[name]
-            table.add_row(
-                shown, "\n".join(rows) or entry["question"], str(entry["minutes"]), *catalogue.cost_of_paper(entry)
-            )
+            costs = "\n".join(entry["data"]) or "–", str(entry["minutes"]), *catalogue.cost_of_paper(entry)
+            table.add_row(shown, "\n".join(rows) or entry["question"], *costs)
         table.caption = next((each.caveat for each in papers.PAPERS if each.title == title), "")
         page().print(table)
     first = next(iter(groups[0][2]))
     page().print(
         "Minutes were measured on two cores. Hours and memory are estimates for one NVIDIA H100, not measurements.\n"
         "Above 60 GB, an H100 needs a larger XLA_PYTHON_CLIENT_MEM_FRACTION than JAX's default of 0.75.\n"
+        "Download a data set with elastic-jax data fetch NAME.\n"
         f"  elastic-jax reproduce {first}                           runs it at size small\n"
         f"  elastic-jax reproduce {first} --help                    shows what --set can change\n"
         f"  elastic-jax reproduce {first} --size paper --dry-run    estimates it, for any --accelerator",

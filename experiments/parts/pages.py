@@ -10,7 +10,6 @@ written by hand and kept.
 from __future__ import annotations
 
 import json
-import math
 import re
 import shutil
 import sys
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import experiments
+from elastic_jax._reports import terms
 from experiments.parts import catalogue, judging, papers, settings, tables
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
@@ -72,9 +72,9 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
         _sources(name),
         f"![{described}]({name}.png)",
         caption[1] if caption else "",
-        answer["table"].strip(),
+        terms.spelled(answer["table"].strip()),
         f"{begin}\n{words}\n{end}",
-        f"## Claims\n\n{claims_table(name, answer['claims'])}",
+        f"## Claims\n\n{terms.spelled(claims_table(name, answer['claims']))}",
         f"## Repeat it\n\n```\n{command}\n```\n\n{_provenance(name, answer)}",
         _configuration(name),
     ]
@@ -88,7 +88,7 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
             _escaped(each["claim"]),
             papers.source(name, each),
             _escaped(each["expected"]),
-            _measured(each),
+            papers.measured(each),
             {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}.get(judging.verdict(each), judging.HOLDS),
         )
         for each in claims
@@ -135,11 +135,6 @@ def _escaped(text: str) -> str:
     return "\n".join(
         line if line.startswith("    ") else line.replace("*", r"\*").replace("|", r"\|") for line in text.splitlines()
     )
-
-
-def _measured(claim: dict[str, Any]) -> str:
-    middle, low, high = (math.nan if claim[end] is None else float(claim[end]) for end in ("measured", "low", "high"))
-    return f"{middle:.4g}" if low == high else f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 
 
 def _provenance(name: str, answer: dict[str, Any]) -> str:

@@ -1,15 +1,17 @@
 """Compare the figures and tables of the papers with the results of this project: docs/papers.md.
 
-Verdicts come from the answers in docs/experiments. A figure agrees in sign if its claims hold here, and in size if its
-published values could be results of ours.
+Verdicts come from the answers in docs/experiments. A figure agrees qualitatively (`sign`) if its claims hold here, and
+quantitatively (`size`) if its published values could be results of ours.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from elastic_jax._reports import terms
 from experiments.parts import judging, tables
 
 SAME = "the same"
@@ -41,6 +43,8 @@ class Paper(NamedTuple):
     rows: tuple[Row, ...]
     main: str = ""
     """The experiment with its main result; default that of the first row."""
+    authors: str = ""
+    """Those by whom the paper is cited."""
 
     @property
     def caveat(self) -> str:
@@ -131,6 +135,7 @@ PAPERS = (
             Row("Figures 13 and 14: mini-batch sizes", set_up="AlexNet on ImageNet, and the step size is not given"),
         ),
         main="error_against_time",
+        authors="Dutta Joshi",
     ),
     Paper(
         "Elastic Consistency",
@@ -155,6 +160,7 @@ PAPERS = (
             ),
         ),
         main="elastic_scheduler",
+        authors="Nadiradze Alistarh",
     ),
     Paper(
         "Cooperative SGD",
@@ -189,8 +195,10 @@ PAPERS = (
                 OWN,
                 "the paper compares two bounds, not runs",
             ),
+            Row("Theorem 4: an anchor improves gossip", "gossip_with_an_anchor", "^same period", OWN),
         ),
         main="error_runtime_trade_off",
+        authors="Wang Joshi",
     ),
     Paper(
         "SwarmSGD",
@@ -214,8 +222,10 @@ PAPERS = (
                 "As accurate as large batches after more epochs",
                 "swarm_against_others",
                 "epochs of the swarm ×",
-                TO_THE_END,
+                SMALL,
             ),
+            Row("As accurate as earlier decentralised methods", "swarm_against_others", "minus (A?D-PSGD|SGP)", SMALL),
+            Row("Converges with all four relaxations at once", "swarm_all_at_once", "exponent of α", OWN),
             Row(
                 "A transformer translates as well as with large batches",
                 "translation",
@@ -224,6 +234,7 @@ PAPERS = (
             ),
         ),
         main="swarm_against_others",
+        authors="Nadiradze Alistarh",
     ),
     Paper(
         "AdaSync",
@@ -238,6 +249,7 @@ PAPERS = (
                 is_ours=True,
             ),
         ),
+        authors="Dutta Wang Joshi",
     ),
     Paper(
         "First Analysis of Local GD on Heterogeneous Data",
@@ -253,6 +265,7 @@ PAPERS = (
             )
             for number, name in enumerate(("a5a", "mushrooms"), 1)
         ),
+        authors="Khaled",
     ),
     Paper(
         "FedBuff (in the public experiments of Ortega and Jafarkhani)",
@@ -281,6 +294,7 @@ PAPERS = (
                 "the data sets differ",
             ),
         ),
+        authors="Islamov",
     ),
     Paper(
         "ProxSkip",
@@ -295,6 +309,7 @@ PAPERS = (
                 "published",
             ),
         ),
+        authors="Mishchenko",
     ),
     Paper(
         "EF21",
@@ -309,6 +324,7 @@ PAPERS = (
                 "published",
             ),
         ),
+        authors="Richtárik Richtarik",
     ),
     Paper(
         "DiLoCo",
@@ -324,6 +340,7 @@ PAPERS = (
             Row("Figure 6: outer optimisers", "outer_momentum", "Nesterov: loss of averaging", SMALL),
             _incomplete("Figure 8: lost outer gradients", "lost", "a lost gradient counts as 0"),
         ),
+        authors="Douillard",
     ),
     Paper(
         "Streaming DiLoCo",
@@ -338,12 +355,14 @@ PAPERS = (
                 set_up=SENT,
             ),
         ),
+        authors="Douillard",
     ),
     Paper(
         "Scaling Laws for DiLoCo",
         "https://arxiv.org/abs/2503.09799",
         "read",
         (Row("Table 6: bandwidth for each method", "enough_bandwidth", sign="^Scaling", size="^Scaling", set_up=SENT),),
+        authors="Charles",
     ),
     Paper(
         "Delayed gradients in pipelines (marin, public experiments)",
@@ -367,7 +386,7 @@ def of_experiment(name: str) -> list[Paper]:
 
 
 def find(text: str) -> list[Paper]:
-    """Return the paper with this title or arXiv number; if there is none, all whose titles contain the text.
+    """Return the paper with this title or arXiv number; if there is none, all whose titles or authors contain the text.
 
     Case, blanks and punctuation do not count.
     """
@@ -376,6 +395,8 @@ def find(text: str) -> list[Paper]:
     wanted, *titles = (re.sub(r"[\W_]", "", each).lower() for each in (text, *(paper.title for paper in PAPERS)))
     if wanted in titles:
         return [PAPERS[titles.index(wanted)]]
+    if cited := [paper for paper in PAPERS if wanted in paper.authors.lower().split()]:
+        return cited
     return [paper for paper, title in zip(PAPERS, titles, strict=True) if len(wanted) > 2 and wanted in title]
 
 
@@ -383,25 +404,26 @@ def page(answers: Answers) -> str:
     """Write the page: all papers, figure by figure, and the claims of papers that fail here."""
     parts = [
         "# The papers, figure by figure",
-        "A figure agrees in sign if each of its claims holds here by its 95 % band. It agrees in size if its published "
-        "values are in our band or within the spread of single runs, up to the error of reading them off the figure.",
-        "A claim is *undecided* if it holds only because its band is wide "
-        "([the rule](verdicts.md#experiments)). `elastic-jax reproduce TITLE` lists a paper's experiments.",
+        "A figure agrees qualitatively if each of its claims holds here by its 95 % confidence interval. It agrees "
+        "quantitatively if its published values are in our interval or within the spread of single runs, up to the "
+        "error of reading them off the figure.",
+        "A claim can also be [undecided](verdicts.md#experiments). "
+        "`elastic-jax reproduce TITLE` lists a paper's experiments.",
         "The theorems and lemmas of these papers are among the [statements of the theory](statements.md). The mark "
         "after each title says [how the paper is known](sources.md).",
     ]
     for paper in PAPERS:
         lines = [line(row, answers) for row in paper.rows]
-        headings = ("figure or statement", "experiment", "set-up", "agrees in sign", "agrees in size")
+        headings = ("figure or statement", "experiment", "set-up", "agrees qualitatively", "agrees quantitatively")
         parts.append(f"## [{paper.title}]({paper.link}) ({paper.mark})\n\n{_table(headings, lines)}")
     failing = [
-        (_link(name), _plain(claim["claim"]), _plain(claim["expected"]), f"{claim['measured']:.3g}")
+        (_link(name), _plain(claim["claim"]), _plain(claim["expected"]), measured(claim))
         for name, answer in answers.items()
         for claim in answer["claims"]
         if claim.get("source") == judging.PAPER and not claim["holds"]
     ]
     parts.append(f"## Claims of papers that fail\n\n{_table(('experiment', 'claim', 'expected', 'measured'), failing)}")
-    return "\n\n".join(parts) + "\n"
+    return terms.spelled("\n\n".join(parts)) + "\n"
 
 
 def line(row: Row, answers: Answers) -> tuple[str, ...]:
@@ -414,7 +436,13 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     reason = NOT_RUN if row.size == LARGE else f"unknown: {row.size}"
     size = _verdict(size_claims, is_of_our_size) if size_claims else reason
     sign = _verdict(sign_claims, lambda claim: claim["holds"])
-    return row.name, _link(row.experiment), row.set_up, "unknown; with our expectations: " * row.is_ours + sign, size
+    return (
+        row.name,
+        _link(row.experiment),
+        row.set_up,
+        "the paper's claims are not known; of ours: " * row.is_ours + sign,
+        size,
+    )
 
 
 def source(experiment: str, claim: Mapping[str, Any]) -> str:
@@ -451,6 +479,12 @@ def _verdict(claims: Sequence[Mapping[str, Any]], agrees: Callable[[Mapping[str,
 
 def _link(name: str) -> str:
     return f"[`{name}`](experiments/{name}.md)"
+
+
+def measured(claim: Mapping[str, Any]) -> str:
+    """Return the estimate of a stored claim, with its confidence interval."""
+    middle, low, high = (math.nan if claim[end] is None else float(claim[end]) for end in ("measured", "low", "high"))
+    return f"{middle:.4g}" if low == high else f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 
 
 def _plain(text: str) -> str:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import difflib
 import functools
-import inspect
-import itertools
 import math
 import re
-import textwrap
 import typing
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from elastic_jax._io import assignments
+from elastic_jax._reports import field_docs, terms
 
 Config = TypeVar("Config")
 
@@ -46,10 +43,10 @@ USUAL = {
     "pulls": "Strengths with which the anchor pulls.",
     "delays": "Longest delays, in steps.",
     "seed": "All random numbers derive from it.",
-    "num_seeds": "Independent runs, over which bands are taken.",
+    "num_seeds": "Independent runs, over which confidence intervals are taken.",
     "num_search_seeds": "Other runs, on which step sizes are chosen.",
     "num_tuning_seeds": "Other runs, on which step sizes are chosen.",
-    "num_splits": "Random splits of the data, over which bands are taken.",
+    "num_splits": "Random splits of the data, over which confidence intervals are taken.",
     "num_tuning_splits": "Other splits, on which step sizes are chosen.",
     "num_examples": "Number of training examples.",
     "num_validation": "Training examples that are held out while step sizes are chosen.",
@@ -207,6 +204,8 @@ def _checked(name: str, text: str, field: Field) -> Any:
         value = assignments.read(text, field.kind)
     except ValueError:
         raise ValueError(f"--set {name}={text} is not valid; it must be {assignments.in_words(field.kind)}") from None
+    if field.choices:  # a name may be given as tables and figures show it
+        value = tuple({terms.spelled(own): own for own in field.choices}.get(each, each) for each in value)
     # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
     old, new = (each if isinstance(each, tuple) else (each,) for each in (field.value, value))
     if any(each in (math.inf, -math.inf) for each in new) and "alpha" not in name and math.inf not in old:
@@ -219,26 +218,14 @@ def _checked(name: str, text: str, field: Field) -> Any:
     if re.search(r"(^|\.)(num_|numbers_|batch_size)", name):
         least = 2 if name.endswith("num_seeds") and field.value != 1 else 0 if 0 in old else 1
         if any(isinstance(each, int) and each < least for each in new):
-            why = ", since claims are judged by bands over seeds" * (least == 2)
+            why = ", since claims are judged by intervals over seeds" * (least == 2)
             raise ValueError(f"--set {name}={text} is out of range; it must be at least {least}{why}")
     return value
 
 
 def _meaning(name: str, owner: type) -> str:
-    own, usual = _docstrings(owner).get(name, ""), USUAL.get(name.replace("network_", ""), "")
+    own, usual = field_docs.of(owner).get(name, ""), USUAL.get(name.replace("network_", ""), "")
     if " " in own or not usual:
         return own
     usual = usual[:-1] + ", for the neural network." if "network_" in name else usual
     return f"{own[:-1]}: {usual[0].lower()}{usual[1:]}" if own else usual
-
-
-@functools.cache
-def _docstrings(owner: type) -> dict[str, str]:
-    """Return the docstrings of the fields of a dataclass and of its bases, which Python keeps only in the source."""
-    found = {}
-    for each in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):
-        source: Any = ast.parse(textwrap.dedent(inspect.getsource(each))).body[0]
-        for line, after in itertools.pairwise(source.body):
-            if isinstance(line, ast.AnnAssign) and isinstance(after, ast.Expr):
-                found[ast.unparse(line.target)] = " ".join(ast.literal_eval(after.value).split())
-    return found

@@ -14,7 +14,7 @@ import optax
 import pytest
 from commands import exit_status
 
-from elastic_jax import algorithms, compressors, data, delays, problems
+from elastic_jax import algorithms, cli, compressors, data, delays, problems
 from elastic_jax._core import by_name, descriptions
 from elastic_jax._reports import provenance
 from elastic_jax.cli.flags import Distributed
@@ -45,9 +45,20 @@ def test_help_may_be_cut_off(monkeypatch):
 
 def test_the_help_of_train_lists_every_problem(capsys):
     assert exit_status("train", "--help") == 0
-    shown = re.search(r"--problem STR (.*?)\(required\)", capsys.readouterr().out, re.DOTALL)[1]
+    shown = re.search(r"--problem STR\s(.*?)\(required\)", capsys.readouterr().out, re.DOTALL)[1]
     listed = re.sub(r"[│\s]", "", shown).partition(":")[2].partition(".")[0].split(",")
     assert listed == list(problems.problems())
+
+
+@pytest.mark.parametrize("kind", [each.__origin__ for each in cli.Command.__args__])
+def test_the_help_has_every_command_and_flag_once(kind, capsys):
+    name = kind.__name__.lower()
+    assert exit_status("--help") == exit_status(name, "--help") == 0
+    shown = capsys.readouterr().out
+    assert f"\n  {name} " in shown
+    if name != "data":
+        assert len(re.findall(r"^  \S.*\n      \S", shown, re.MULTILINE)) == len(kind.__dataclass_fields__)
+        assert not re.search(r"\{None\}|default: \)", shown)
 
 
 def test_list_writes_every_registered_variant(tmp_path):

@@ -1,0 +1,96 @@
+"""`--help`: the commands by their use, and the flags of a command in groups, which the parser cannot make."""
+
+from __future__ import annotations
+
+import inspect
+import shutil
+import textwrap
+from dataclasses import MISSING, Field, fields
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+import tyro
+
+from elastic_jax._reports import field_docs
+from elastic_jax.cli.flags import Distributed
+
+OVERVIEW = """usage: elastic-jax COMMAND ...; elastic-jax COMMAND --help; elastic-jax --version
+
+Reproduce a paper:  elastic-jax reproduce SwarmSGD
+  reproduce  run a paper's experiments, or list them
+  data       list and download data sets
+
+Verify the theory:  elastic-jax prove EC:E2
+  prove      test inequalities numerically, the library's or yours
+  tighten    search for the worst case of an inequality
+
+Extend the library:  elastic-jax new my_sgd; elastic-jax check ./my_sgd.py
+  new        write a method, problem or inequality to start from
+  check      test your method's code, or a run of another framework
+
+Train and compare:  elastic-jax train --algorithm local_sgd --problem mlp
+  list       list the methods
+  train      train with one method; --prove tests the theory on this run
+  sweep      tune methods, and compare them at their best
+  plot       draw a stored run or experiment
+  compare    compare stored runs in a figure and a table
+  plan       predict the run time on your cluster, without training
+  bench      time steps against hand-written loops"""
+GROUPS = {
+    "measurements": ("measure", "measure_every", "details", "no_engine"),
+    "simulated time": ("clock", "link", "latency", "calibrate", "bits_per_number", "buffer_bytes"),
+    "files and figures": (
+        "run_dir",
+        "checkpoint_every",
+        "root",
+        "regression",
+        "figure",
+        "log",
+        "style",
+        "font",
+        "json",
+    ),
+    "devices and clusters": (*(each.name for each in fields(Distributed)), "dry_run", "accelerator"),
+}
+"""The flags that come after the usual ones."""
+
+
+def of_command(name: str, command: type) -> str:
+    """Return the help of a command, which is a dataclass of its flags."""
+    kinds, docs = get_type_hints(command, include_extras=True), field_docs.of(command)
+    entries = {each.name: _entry(each, kinds[each.name], docs.get(each.name, "")) for each in fields(command)}
+    usual = sorted(
+        (flag for flag in entries if flag not in sum(GROUPS.values(), ())), key=lambda f: entries[f][2] == "-"
+    )
+    parts = [f"usage: elastic-jax {name} ...", *map(_wrapped, inspect.cleandoc(command.__doc__ or "").split("\n\n"))]
+    for title, flags in {"usual arguments": usual, **GROUPS}.items():
+        if own := [entries[flag] for flag in flags if flag in entries]:
+            parts.append("\n".join([f"{title}:", *own]))
+    return "\n\n".join(parts)
+
+
+def _entry(field: Field[Any], kind: Any, text: str) -> str:
+    notes = getattr(kind, "__metadata__", ())
+    given = {key: value for note in notes for key in ("metavar", "help") if (value := getattr(note, key, None))}
+    kind = kind.__origin__ if notes else kind
+    first = next((each for each in get_args(kind) if not isinstance(each, str)), kind)
+    value = "|".join(get_args(first)) if get_origin(first) is Literal else first.__name__.upper()
+    flag, more = f"--{field.name.replace('_', '-')}", " ..." * (get_origin(kind) is tuple)
+    head = flag if kind is bool else f"{flag} {given.get('metavar', value + more)}"
+    if kind is bool and field.default:
+        head = f"--no-{flag[2:]}"
+    if tyro.conf.Positional in notes:
+        head = given.get("metavar", field.name.upper() + more)
+    default = " ".join(map(str, field.default)) if isinstance(field.default, tuple) else field.default
+    end = (
+        " (required)"
+        if default is MISSING
+        else ""
+        if kind is bool or default in (None, "")
+        else f" (default: {default})"
+    )
+    return f"  {head}\n{_wrapped(given.get('help', text) + end, ' ' * 6)}"
+
+
+def _wrapped(text: str, indent: str = "") -> str:
+    width = max(40, min(shutil.get_terminal_size().columns, 120) - len(indent))
+    return textwrap.indent(textwrap.fill(text, width, break_on_hyphens=False, break_long_words=False), indent)
