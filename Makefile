@@ -114,7 +114,7 @@ test-pytorch: install-peers  ## the examples for users of PyTorch
 test-peers: install-peers  ## real PyTorch, in several processes, and Flower give the same parameters as the presets
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)
 
-peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/from_pytorch.md
+peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/variants.md
 	$(WITH_PEERS) $(BIN)/python tests/peers/side_by_side.py
 
 # Without a GPU, its plugin logs an error at each start of JAX, and it changes dry runs: so it is kept apart as well.
@@ -170,6 +170,7 @@ docs: install  ## write the generated tables of README.md and docs/ anew
 	$(BIN)/python docs/_site/rates.py
 
 site: install-docs  ## the documentation as a web site, in site/html/: all pages, notebooks and the reference
+	@echo "Checking all statements, then executing the pages: about a quarter of an hour, unless nothing has changed."
 	$(QUICK) $(KEPT) PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python docs/_site/proofs.py
 	$(QUICK) $(KEPT) $(BIN)/python -m sphinx -j 2 -q -W --keep-going docs site/html
 

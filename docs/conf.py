@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent / "_site"))
+sys.path.append(str(Path(__file__).parents[1]))  # for `tools`, which is not installed
 
 import curves
 import docstrings
@@ -84,6 +85,11 @@ def _link(app: Any, name: str, text: list[str]) -> None:
     page = Path(app.env.doc2path(name))
     if page.suffix == ".md" and page.parent.name != "reference":
         text[0] = links.rewritten(text[0], page, page)
+    if name == "index":
+        readme = links.ROOT / "README.md"
+        text[0] = links.rewritten(readme.read_text(encoding="utf-8"), readme, page) + "\n" + text[0]
+    if "```{code-cell}" in text[0]:
+        print(f"executing {name}", flush=True)
     if name in links.BELOW:
         text[0] += f"\n```{{toctree}}\n:hidden:\n:glob:\n\n{links.BELOW[name]}\n```\n"
 
@@ -91,6 +97,7 @@ def _link(app: Any, name: str, text: list[str]) -> None:
 def _link_proofs(app: Any, error: Exception | None) -> None:
     if error is None and app.builder.format == "html":
         proofs.link_to_site(Path(app.outdir))
+        links.write_redirects(Path(app.outdir))
 
 
 def setup(app: Any) -> None:

@@ -95,7 +95,7 @@ Leaf = TypeVar("Leaf")
 
 # Marks for the fields of a `State`. The first two say along which axis a field is split over devices. The others say
 # why views differ from x_t, which decides the statements and live checks for a variant; an empty field, `()`, is
-# ignored. docs/marks.md says which checks use them, and lists the declarations of a module.
+# ignored. docs/variants.md says which checks use them, and lists the declarations of a module.
 
 Stacked = Annotated[Leaf, "workers"]
 """All leaves have a leading worker axis, along which `devices.place` splits them."""
@@ -289,10 +289,10 @@ class Algorithm(NamedTuple):
     """The messages that workers wait for."""
     extra_traffic: str | None = None
     """Why the devices of a mesh exchange more than the method sends, and more than one dense average, if they must. The
-    law of traffic then asks that they do; see docs/cost.md."""
+    law of traffic then asks that they do; see docs/variants.md."""
     extra_cost: str | None = None
     """Why the work of a step grows with the number of workers, or with the longest delay, times the size of the model,
-    if it must. The law of cost then asks that it does; see docs/cost.md."""
+    if it must. The law of cost then asks that it does; see docs/variants.md."""
     variant: str | None = None
     """The full name of the module that defines it. `bind` sets this field and the next two, so that an algorithm stays
     known if you wrap its functions, as in `algorithm._replace(step=jax.jit(algorithm.step))`."""

@@ -2,17 +2,28 @@
 
     seconds = latency + bits/bandwidth
 
-Every worker has its own link, which sends and receives at the same time, and all links are alike. With L the latency, B
+Every worker has its own link, which sends and receives at the same time, and all links are equal. With ℓ the latency, b
 the bandwidth and S the bits of one worker's message, m workers need for
 
-    an all-reduce       ring                2 (m - 1) L + 2 (m - 1)/m S/B
-                        halving_doubling    2 ⌈log₂ m⌉ L + 2 (m - 1)/m S/B
-                        tree                2 ⌈log₂ m⌉ L + 2 S/B
-    an all-gather                           (m - 1) (L + S/B)
-    a server whose link they share          2 (L + m S/B)
+    an all-reduce       ring                2 (m - 1) ℓ + 2 (m - 1)/m S/b
+                        halving_doubling    2 ⌈log₂ m⌉ ℓ + 2 (m - 1)/m S/b
+                        tree                2 ⌈log₂ m⌉ ℓ + 2 S/b
+    an all-gather                           (m - 1) (ℓ + S/b)
+    a server whose link they share          2 (ℓ + m S/b)
 
 Source: the α-β model; Thakur, Rabenseifner, Gropp, Optimization of Collective Communication Operations in MPICH, 2005
 (recalled).
+
+Sending to d neighbours takes ℓ + d S/b, with twice the second part if `is_half_duplex`. Compressed messages cannot be
+added up on their way, so they take an all-gather.
+
+`links.groups(inner, outer, g)` puts g consecutive workers into each machine:
+
+- An all-reduce runs inside each machine, and then between the machines that take part.
+- An all-gather takes the outer link, unless all its workers are in one machine.
+- A message to a neighbour in the same machine takes the inner link. All messages that leave a machine share its outer
+  link.
+- Messages of servers and of variants with their own clock take the outer link.
 """
 
 from __future__ import annotations

@@ -8,6 +8,24 @@ mixing declares how fast it contracts: E‖W_{k+b-1} ... W_k X - X̄‖² <= (1 
 
 Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read); Koloskova, Loizou, Boreiri, Jaggi, Stich, A
 Unified Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422 (recalled), for p.
+
+# Cost of mixing
+
+With n workers and d parameters, one mixing costs:
+
+-------------------------------------------------------------------------  ----------------------------------  ---------
+graph                                                                      method                              cost
+-------------------------------------------------------------------------  ----------------------------------  ---------
+rings, tori and others in which all workers have the same few relative     shifted copies                      edges × d
+  neighbours
+any other in which less than one entry of W in 16 is not zero: random      each worker reads its neighbours    edges × d
+  graphs, stars, MATCHA, shares of push-sum
+random pairs, matchings and peers; groups of consecutive workers that      each worker reads its partner, or   n × d
+  average                                                                  the mean of its group
+dense graphs, and those of up to 32 workers                                a matrix product                    n² × d
+
+The results agree up to rounding. A NaN reaches all workers in one product, but otherwise travels along the edges. On
+sparse graphs, simulated seconds also look only at the edges.
 """
 
 from __future__ import annotations

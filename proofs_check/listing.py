@@ -10,6 +10,7 @@ from rich.table import Table
 
 import proofs_check
 from elastic_jax._core.usual_names import MARK
+from elastic_jax._reports import terms
 
 _OF_THE_PAPER = {"recalled": "paper as recalled", "second hand": "paper at second hand"}
 
@@ -41,6 +42,7 @@ def form(id: str, name: str) -> str:
 
     Forms whose names have the word `OWN_CONSTANTS` of their statement say "paper" only in records, whose values stay.
     """
+    name = terms.spelled(name) if ":" in id else name  # the id of a user's statement is the name of its file
     module = proofs_check.statements().get(id) if "paper" in name else None
     if (word := getattr(module, "OWN_CONSTANTS", "")) and word in name:
         return name.replace("paper", "our constants")

@@ -25,7 +25,7 @@ import proofs_check
 from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._io import texts
-from elastic_jax._reports import provenance
+from elastic_jax._reports import provenance, terms
 from proofs_check import cases, listing, record, settings
 from proofs_check.function_families import Family, Member
 from proofs_check.record import Check
@@ -38,9 +38,9 @@ _RATIOS = (
 )
 CAPTION = (
     f"closest call: how near the worst step of all settings came to a violation. {_RATIOS}"
-    '"0.4 of its band": two means differ by this fraction of what statistical error explains. A setting is skipped '
+    '"0.4 of its interval": two means differ by this fraction of what statistical error explains. A setting is skipped '
     "where a hypothesis of the statement fails, and vacuous where the comparison could not fail. --json has every "
-    "hypothesis, both sides and the reasons. The library's statements compare means over seeds within Gaussian bands, "
+    "hypothesis, both sides and the reasons. The library's statements compare means over seeds by Gaussian intervals, "
     "which are approximate: an event too rare for the seeds can make a verdict wrong."
 )
 RECORDED_CAPTION = f"closest call: how near the worst step came to a violation. {_RATIOS}--html has every statement."
@@ -275,7 +275,7 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)
     for (id, name, kind, _), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
-        output.add_row(listing.named(id), listing.form(id, name), KINDS[kind], *_row(members))
+        output.add_row(listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.spelled, _row(members)))
     return output
 
 
@@ -290,6 +290,13 @@ def _row(members: Sequence[Check]) -> tuple[str, ...]:
         "" if tightest is None else "; ".join(filter(None, (tightest.setting, tightest.where))),
         "not tried" if noticed == {None} else "noticed" if noticed == {True} else "MISSED",
     )
+
+
+def summary(checks: Sequence[Check]) -> str:
+    """Return the most frequent reasons for skipping a setting, and then the verdicts of all comparisons."""
+    failed = Counter(each.name for check in checks for each in check.hypotheses if not each.holds)
+    reasons = "; ".join(f"{name} ({count})" for name, count in failed.most_common(3))
+    return f"Skipped where a hypothesis fails, most often: {reasons}.\n" * bool(failed) + f"Verdict: {counts(checks)}."
 
 
 def counts(checks: Sequence[Check]) -> str:
@@ -361,7 +368,7 @@ def closest_call_of(check: Check) -> str:
 def closeness(check: Check) -> str:
     """Return the ratio of a record as text, with the quantity that it is a fraction of."""
     if check.kind == "equality" and check.slack is not None:
-        return f"{ratio_of(check):.2g} of its band"
+        return f"{ratio_of(check):.2g} of its interval"
     if check.kind == "equality":
         return f"{ratio_of(check):.0e} of rounding"
     if check.verdict != "violated" and check.is_exact and math.isclose(ratio_of(check), 1, rel_tol=1e-9):

@@ -1,4 +1,4 @@
-"""The script and the table of docs/large_models.md."""
+"""The script and the table on large models in docs/devices.md."""
 
 import os
 import re
@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-PAGE = (Path(__file__).parents[1] / "docs/large_models.md").read_text(encoding="utf-8")
-[SCRIPT] = [code for code in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL) if "argparse" in code]
+PAGE = (Path(__file__).parents[1] / "docs/devices.md").read_text(encoding="utf-8")
+SCRIPT = (Path(__file__).parents[1] / "docs/examples/diloco.py").read_text(encoding="utf-8")
 ROWS = re.findall(r"^\| `(--size .*?)` \|.*?\| (.*) \|$", PAGE, re.MULTILINE)
 
 

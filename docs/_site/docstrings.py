@@ -7,12 +7,25 @@ from collections.abc import Iterator
 
 SECTIONS = re.compile(r"^(Args|Returns|Raises|Yields|Example|Examples):$")
 LABELS = re.compile(r"^(View|Global parameters|Optimiser|Limit|Time|Source|Departures?|Options): ")
+TABLE = re.compile(r"^(-{3,}(?:  -+)+(?:\n.+)+)", re.MULTILINE)
+"""Aligned columns whose headings stand between two rules; an indented line continues its row."""
 CODE = re.compile(r"`[^`]+`")
 
 
 def converted(lines: list[str]) -> list[str]:
     """Return the lines as reStructuredText, with literal blocks for equations, and labels like 'View:' on new lines."""
-    return list(_blocks(lines))
+    parts = TABLE.split("\n".join(lines))
+    return [line for place, part in enumerate(parts) for line in (_table if place % 2 else _blocks)(part.split("\n"))]
+
+
+def _table(lines: list[str]) -> Iterator[str]:
+    starts = [rule.start() for rule in re.finditer("-+", lines[0])]
+    text = "\n".join(line for line in lines if line != lines[0])
+    yield from (".. list-table::", "   :header-rows: 1", "")
+    for row in re.split(r"\n(?=\S)", text):
+        for start, end in zip(starts, [*starts[1:], None], strict=True):
+            cell = " ".join(word for line in row.splitlines() for word in line[start:end].split())
+            yield f"   {' ' if start else '*'} - {_escaped(cell)}"
 
 
 def _blocks(lines: list[str]) -> Iterator[str]:
@@ -42,6 +55,8 @@ def _blocks(lines: list[str]) -> Iterator[str]:
         is_code = text.startswith(">>>") or (text.startswith("...") and previous.startswith((">>>", "...")))
         if literal is not None or is_code:
             yield line
+        elif line.startswith("# "):
+            yield f".. rubric:: {_escaped(text[2:])}"
         elif SECTIONS.match(text):
             section = indent
             yield line

@@ -16,10 +16,33 @@ COPIES = {
     "CONTRIBUTING.md": "reference/contributing.md",
     "CHANGELOG.md": "reference/changelog.md",
     "README.md": "index.md",
+    "docs/notebooks": "notebooks/consistency.md",
 }
 """{file outside docs/: its page}."""
 BELOW = {"reference/experiments": "../experiments/*", "statements": "statements/*"}
 """{page: the pages below it in the navigation}."""
+MOVED = {
+    "own_problem": "own_variant#your-own-problem",
+    "presets": "from_pytorch#presets",
+    "marks": "variants#annotations-of-a-variant",
+    "cost": "variants#the-cost-of-a-step",
+    "declared_bounds": "proof_page#worst-cases-of-declared-bounds",
+    "replay": "recorded_runs#replay-your-asynchronous-job",
+    "stalls": "notebooks/stalls",
+    "own_server_variant": "notebooks/server_variant",
+    "own_experiment": "new_results#add-an-experiment",
+    "theory_statement": "new_results#add-a-statement-to-the-library",
+    "compressors": "relaxations#compressors",
+    "delays": "relaxations#delays-drops-and-crashes",
+    "members": "relaxations#volunteers-and-other-machines-that-leave",
+    "graphs": "relaxations#graphs-and-mixings",
+    "sweeps": "results#sweeps",
+    "diagnostics": "results#diagnostics",
+    "large_models": "devices#large-models",
+    "accelerators": "devices#gpus-and-tpus",
+    "rates": "statements/tightness",
+}
+"""{former page: the page and section that replace it}."""
 LINK = re.compile(r"\]\(([^)#:\s]+)(#[^)]*)?\)")
 
 
@@ -49,3 +72,12 @@ def write_copies() -> None:
         if page.startswith("reference/"):
             text = rewritten((ROOT / name).read_text(encoding="utf-8"), ROOT / name, DOCS / page)
             reference.write_page(DOCS / page, text)
+
+
+def write_redirects(site: Path) -> None:
+    """Write a page at each former address, which leads to the new one and keeps the reader's anchor."""
+    for old, target in MOVED.items():
+        page, _, anchor = target.partition("#")
+        script = f'<script>location.replace("{page}.html" + (location.hash || "#{anchor}"))</script>'
+        text = f'<!doctype html><title>Moved</title>{script}<a href="{page}.html#{anchor}">This page has moved.</a>\n'
+        (site / f"{old}.html").write_text(text, encoding="utf-8")

@@ -42,7 +42,30 @@ TOPICS: dict[str, tuple[str, ...]] = {
     "Laws and live checks": ("laws", "proofs_check.live"),
 }
 """{topic: modules}, without the prefix `elastic_jax.`."""
-
+DETAILS = {
+    "elastic_jax._core.compilation_cache": "The compilation cache",
+    "elastic_jax._engine": "The engine",
+    "elastic_jax._engine.packing": "Shards without padding",
+    "elastic_jax._io.csv_tables": "Reading tables",
+    "elastic_jax._io.texts": "Text in the output",
+    "elastic_jax._methods.layers": "The order of layers",
+    "elastic_jax.cli": "Commands and their JSON",
+    "elastic_jax.cli.sweep": "Folders of sweeps",
+    "elastic_jax.laws.cost": "The law of cost",
+    "elastic_jax.laws.dependence": "The law of dependence",
+    "elastic_jax.laws.traffic": "The law of traffic",
+    "elastic_jax.run._footprint": "Memory and traffic",
+    "elastic_jax.run._seeds": "Seeds",
+    "elastic_jax.run._storage.changes": "Changes in a resumed run",
+    "elastic_jax.run._storage.run_records": "Records of runs",
+    "proofs_check.evidence": "Evidence for verdicts",
+    "proofs_check.own": "Your own statements",
+    "proofs_check.recorded": "Recorded runs",
+    "proofs_check.worst_cases.bounds": "Worst cases of bounds",
+    "proofs_check.worst_cases.stalls": "Stalls",
+    "tools.accelerator": "Checks on an accelerator",
+}
+"""{module: title}: only their docstrings are shown, and their names are not offered to programs."""
 
 FOLDER = Path(__file__).parents[1] / "reference"
 
@@ -51,7 +74,8 @@ def write() -> None:
     """Write all pages into `reference/`."""
     topics = {_slug(topic): _topic(topic, modules) for topic, modules in TOPICS.items()}
     variants = {name: _variant(name, module) for name, module in algorithms.variants().items()}
-    pages = topics | variants | {"index": _index(list(topics))}
+    details = {_slug(title): f"{_titled(title, '=')}\n.. automodule:: {name}\n" for name, title in DETAILS.items()}
+    pages = details | topics | variants | {"index": _index(list(topics))}
     for name, text in pages.items():
         write_page(FOLDER / f"{name}.rst", text)
 
@@ -67,6 +91,8 @@ def page_of(file: str) -> Path | None:
     """Return the page that documents a file of the repository, e.g. 'elastic_jax/delays.py', or None."""
     module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     name = module.rpartition(".")[2]
+    if module in DETAILS:
+        return FOLDER / f"{_slug(DETAILS[module])}.rst"
     if name in algorithms.variants():
         return FOLDER / f"{name}.rst"
     topics = [topic for topic, modules in TOPICS.items() if module.removeprefix("elastic_jax.") in modules]
@@ -77,7 +103,7 @@ def _index(topics: list[str]) -> str:
     families = {f"{family.capitalize()} variants": list(names) for family, names in algorithms.families().items()}
     lists = [
         f".. toctree::\n   :maxdepth: 1\n   :caption: {caption}\n\n" + "".join(f"   {name}\n" for name in names)
-        for caption, names in {"Modules": topics, **families}.items()
+        for caption, names in {"Modules": topics, "Details": list(map(_slug, DETAILS.values())), **families}.items()
     ]
     return "\n".join([_titled("Reference", "="), *lists])
 

@@ -16,6 +16,8 @@ from proofs_check.page import articles
 from proofs_check.page.words import file_of
 
 PAGE = Path(__file__).parents[1] / "statements.md"
+TIGHTNESS = PAGE.with_suffix("") / "tightness.md"
+"""The page that `rates` writes."""
 FOLDER = PAGE.with_suffix("")
 ID = re.compile(r"(?<![\[\w])[A-Z]{2}:[A-Z]+\d+(?:\.\d)?'?(?!\])")
 INTRODUCTION = """# Statements of the theory
@@ -59,7 +61,7 @@ LABEL = re.compile(
 def write() -> None:
     """Write the pages, and delete those of families that no longer exist."""
     FOLDER.mkdir(exist_ok=True)
-    for path in FOLDER.glob("*.md"):
+    for path in {*FOLDER.glob("*.md")} - {TIGHTNESS}:
         path.unlink()
     for path, text in pages().items():
         path.write_text(text, encoding="utf-8")

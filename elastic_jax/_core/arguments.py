@@ -405,7 +405,7 @@ def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
             is_random = "rng" in where.lower() or jnp.issubdtype(_dtype(leaf), jax.dtypes.prng_key)
             hint = (
                 ". Keep the state of random numbers out of the parameters, and pass takes_key=True for a loss with "
-                "dropout: see 'Dropout and batch normalisation' in docs/start.md"
+                "dropout: see 'Dropout and batch normalisation' in docs/notebooks/models.md"
             )
             raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array{hint * is_random}")
     params = jax.tree.map(native, params)

@@ -22,11 +22,12 @@ from elastic_jax.base import Params, PyTree
 
 DROPOUT = (
     "Pass takes_key=True and use the key of loss(params, batch, key): rngs={'dropout': key} in flax linen, "
-    "nnx.reseed(model, default=key, dropout=key) in nnx. See 'Dropout and batch normalisation' in docs/start.md"
+    "nnx.reseed(model, default=key, dropout=key) in nnx. "
+    "See 'Dropout and batch normalisation' in docs/notebooks/models.md"
 )
 STATISTICS = (
     "Keep batch_stats (nnx.BatchStat) out of the parameters, and compute them for evaluation with prepare= of "
-    "supervised.build. See 'Dropout and batch normalisation' in docs/start.md"
+    "supervised.build. See 'Dropout and batch normalisation' in docs/notebooks/models.md"
 )
 _RUNNING = re.compile(r"\bbatch_stats\b|\b(running|moving)_(mean|var|variance)\b")
 """Names of running statistics in flax linen, PyTorch and Keras."""

@@ -6,6 +6,36 @@
 padded on demand. Its leaves are the stored arrays, so `jax.tree.map` can convert examples, but cannot select workers.
 
 Gain: 5 times, for the objective of 60,000 examples in 1,000 Dirichlet(0.1) shards.
+
+`Shards.examples` has the shape `[n, longest, ...]`. For a Dirichlet split over hundreds of workers, that is 3 to 13
+times the examples, and `problem.objective` takes as much longer. Within `with data.without_padding():`, `data.shard`
+and the problems store the examples one after the other if padding would add more than a third. `train` and `sweep` do
+so for the library's own problems and variants. Shards of up to 16 workers stay padded as long as the padding takes at
+most 64 MiB. Batches and run folders are the same in both forms.
+
+----------------------------------------------------  ------------------------------------------------------------------
+with shards that are stored without padding
+----------------------------------------------------  ------------------------------------------------------------------
+the library's oracles, `problem.objective` and its    read only the real examples
+  derivatives
+`shards.examples`, `examples, sizes = shards`         pads them on first use, and keeps the result
+`jax.tree.map`, `jax.tree.leaves`                     see the stored arrays, `[m, ...]` for m examples. To select or
+                                                      change single workers, map over `base.Shards(*shards)`, which has
+                                                      the padded leaves
+`run.run` with your own oracle, step or metric that   pads them once, before the first step
+  reads the padded examples
+a mesh                                                has them padded, so that each device holds its own workers'
+                                                      examples; the objective evaluates the padding
+
+A batch of `data.batches` has a row for each of the n workers. With more than 8 workers, of which a step and its metrics
+read at most half, `run.run` works out who is active in the next steps, and sends only their rows, for up to 64 steps at
+once. The results are those of whole batches.
+
+- The host still generates 4 random bytes for each example of a whole batch, since a worker's draws follow those of the
+  workers before it. That takes about a tenth of a millisecond for 1,000 workers with batches of 32.
+- If the active workers depend on the data, rows are sent step by step.
+- Whole batches are sent if any step may read all rows, as AdaSync does to measure the loss; in runs of several
+  processes; and from all other iterators.
 """
 
 from __future__ import annotations

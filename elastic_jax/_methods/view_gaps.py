@@ -54,7 +54,7 @@ def unmarked(reasons: frozenset[str]) -> str | None:
         return None
     return (
         f"views may differ from x_t because of {', '.join(sorted(names))} in State: mark each field that makes them "
-        "differ with the reason, for example Late[...], or one as NotInViews[...] if none does (docs/marks.md)"
+        "differ with the reason, for example Late[...], or one as NotInViews[...] if none does (docs/variants.md)"
     )
 
 

@@ -3,6 +3,92 @@
 Each command is a frozen dataclass of its flags. Its `execute()` prints the result for people and returns what
 `--json FILE` writes. JAX and the modules that do the work are imported in `execute()`, not at the top of the files, so
 that `--help` and mistyped flags are answered at once.
+
+# Values in JSON files
+
+------------------------------------  ----------------------------------------------------------------------------------
+key                                   values
+------------------------------------  ----------------------------------------------------------------------------------
+`id` of a statement                   its source and label, such as "EC:I1" for the global step, or the name of your own
+                                      file
+`memory_bytes`, `fits` of             the most that one device needs, and whether the accelerator has that much; `flops`
+  `--dry-run`                         are those of all devices
+`compiler` of `--dry-run`             whose figures the memory of runs is: "gpu", "cpu", or null for an estimate from
+                                      traced programs
+`on_mesh` of `--dry-run`              bytes of one device in the largest run of this name that has a mesh, or null. It
+                                      holds the sum of `state_bytes` (all seeds and points), `start_bytes` (initial
+                                      parameters, unless they are donated) and `loop_bytes`; the other four are what it
+                                      receives in a step
+`kind`                                "equality", "upper", "lower" or "tight"
+`verdict` of `prove`                  "holds", "violated", "undecided", "vacuous" or "skipped"; the last one means that
+                                      a hypothesis does not hold, see `hypotheses`
+`covers` of `prove`                   for your own statement the sizes that were tried, such as "T = 8, n = 1, d = 4";
+                                      otherwise ""
+`step_size` of `check`                the largest stable step size on x²/2 with default arguments, and its ratio to that
+                                      of synchronous SGD; null with a `reason` if it is not defined
+`noise` of `check run.npz`            estimates of σ² and ζ² with intervals of 95 %, from `num_pairs` pairs of steps;
+                                      null with a `reason` if the run does not allow them
+`warnings` of `check run.npz`         a list of sentences, each with a likely cause of a misleading result and its
+                                      remedy, such as gradients that were recorded after they were averaged; they do not
+                                      change the exit status
+`bounds`                              the right sides of theorems for this run (`claimed`), and the left sides
+                                      (`measured`), null if an array is missing. `conditions` are assumptions that a
+                                      single run cannot show. If `claimed` is null, `reason` says why. `train --prove`
+                                      needs `--measure curvature grad_variance` for them
+`verdict` of                          "exceeded", "undecided", "attained", "not refuted" or "skipped"
+  `tighten ./my_theorem.py`
+`is_exact` of                         true if no function of the class has a larger ratio, up to the precision of the
+  `tighten ./my_theorem.py`           solver
+`is_estimate` of                      true if `ratio` is from a sample of runs
+  `tighten ./my_theorem.py`
+`limit` of `tighten ./my_theorem.py`  a checked upper limit of the ratio for all problems that `covers` describes, or
+                                      null
+`covers` of                           T, n, the dimensions, the smallest and the largest value of `scaled` that were
+  `tighten ./my_theorem.py`           tried (or null), and the schedules in words; null if nothing was searched
+`not_exact` of                        a list of all reasons why `ratio` is not known to be the largest
+  `tighten ./my_theorem.py`
+`remarks` of                          a list of sentences, such as that a compressor's fraction means something else in
+  `tighten ./my_theorem.py`           this dimension
+`beside` of                           for a file without `DIMENSION`, a counterexample in another dimension, with the
+  `tighten ./my_theorem.py`           keys of a method and its own `file`; or null. It does not change the exit status
+`file` of `tighten ./my_theorem.py`   the saved worst case of the method, or null
+`not_applicable` of                   `{WAY: REASON}` for each way of searching that could not be used
+  `tighten ./my_theorem.py`
+`grad_norm_sq`, `value` of `stalls`   ‖∇f‖² and f (f − f* without an `objective`) at `point`; all keys but `method`,
+                                      `reason` and `seconds` are null if no stall was found
+`radius`, `num_runs` of `stalls`      starts up to this distance from `start` stall as well; the number of starts that
+                                      were run
+`num_repeats` of `stalls`             how often a new run from `start` repeats the cycle, at most 50, if it starts in
+                                      the cycle
+`verdict` of `check`                  "holds", "broken" or "does not apply"
+`verdict` of                          "stalls", "undecided", "not found" or "skipped"
+  `tighten ./my_theorem.py --stalls`
+`is_tight` of `tighten`               true if the verdict is "attained"
+`largest_tree_distance`,              the number of gradients that x_t has and a view misses, or the reverse if that is
+  `mean_tree_distance` of `tighten`   more; over the steps of the instance's schedule. Null if a step has several
+                                      gradients, or if gradients have different weights
+`statement` in `proofs`               the `id` of the statement that is checked. It is the `id` of the check, except for
+                                      the bound of the variant, whose check EC:P4 is about EC:X1 (declared bound)
+`worst` in `proofs`                   the largest ratio over the `num_steps` steps checked: of a residual to the
+                                      possible rounding error, or of the measured to the claimed value
+`worst_step` in `proofs`              the step with this ratio
+`first_violated` in `proofs`          the first step with a ratio above 1, or null
+`value` in `after` of `compare`       the metric after the amount; null if the run ended before, diverged, or did not
+                                      measure it
+`is_rough` in `reach` and `after` of  true if the goal was reached, or the amount spent, between measurements that are
+  `compare`                           far apart, so that the numbers are interpolated roughly
+`between` of `compare`, and in        the steps of these two measurements; null if the numbers are not rough
+  `to_loss` of `plan`
+`remarks` of `compare`, and in        a list of warnings, each to follow the run's name, such as "has measured only 100
+  `to_loss` of `plan`                 of its 500 steps"
+`reason` in `to_loss` of `plan`       why `steps` is null, such as "diverged at step 12"; otherwise null
+`band` in `to_loss` of `plan`         the ends of the 95 % confidence interval of `steps` over seeds; null with one
+                                      seed, and for rough numbers
+`num_seeds`, `num_diverged` of        the number of runs at a point, and of those whose last value is not finite
+  `sweep`
+`ties` of `sweep`                     the points that are not known to be worse than the best one
+`bits` etc. in `reach` of `compare`   `{value, low, high}` until the goal was reached; `value` is null if the run did
+                                      not reach it, and the whole entry if it was not measured
 """
 
 from __future__ import annotations

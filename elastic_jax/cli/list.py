@@ -33,7 +33,7 @@ class List:
     """Write {"variants": [{name, family, module, usual_name, paper, mark}], "presets": [{name, usual_name, variant,
     paper, equals, mark}]} to this file. The mark says how the paper is known: read, second hand or recalled."""
     write_tables: bool = False
-    """Update the tables in docs/variants.md, docs/presets.md and docs/cost.md of this directory."""
+    """Update the tables in docs/variants.md of this directory."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return {"variants": [...], "presets": [...]} and status 0."""
@@ -55,10 +55,8 @@ class List:
             of_presets.add_row(*preset[:3], _cited(preset))
         page().print(table, of_presets)
         if self.write_tables:
-            for name, updated in {"variants": with_table, "presets": with_presets, "cost": with_traffic}.items():
-                file = Path(f"docs/{name}.md")
-                if updated is with_table or file.exists():
-                    file.write_text(updated(file.read_text(encoding="utf-8")), encoding="utf-8")
+            text = with_table((file := Path("docs/variants.md")).read_text(encoding="utf-8"))
+            file.write_text(with_traffic(with_presets(text)) if "<!-- presets:" in text else text, encoding="utf-8")
         keys = ("name", "family", "module", "usual_name", "paper", "mark")
         rows = [{name: getattr(variant, name) for name in keys} for variant in listed]
         rows += [
@@ -148,7 +146,7 @@ def variants_table() -> str:
         needs, copes_with = (", ".join(labels) or "–" for labels in properties(variant.name))
         limit = "–" if variant.limit is None else _quoted(variant.limit) or "its defaults"
         known_as = f"{variant.usual_name}<br>{_linked(_cited(variant))}"
-        known_as += f"<br>[presets](presets.md): {', '.join(variant.presets)}" if variant.presets else ""
+        known_as += f"<br>[presets](#all-presets): {', '.join(variant.presets)}" if variant.presets else ""
         cells = f"[`{variant.name}`]({path})<br>{known_as}", idea, variant.family, needs, copes_with, limit
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows)

@@ -93,6 +93,7 @@ class Prove:
             _statements.show(console, others, checks)
         if registered_checks:
             console.print(report.table(registered_checks))
+            console.print(report.summary(registered_checks), markup=False)
         elif chosen:
             console.print(f"None of these statements is about {self.algorithm}.", markup=False)
         for check in registered_checks:

@@ -94,7 +94,7 @@ def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array,
         raise TypeError(
             f"loss(params, batch) = {arguments.describe(result)}; it must be a floating-point array of shape (), or "
             "oracles.Weighted(mean, weight) for a mean over unmasked tokens. It cannot return a new state, such as "
-            "batch_stats: see 'Dropout and batch normalisation' in docs/start.md"
+            "batch_stats: see 'Dropout and batch normalisation' in docs/notebooks/models.md"
         )
     return arguments.floats("loss(params, batch)", result, ()), None
 

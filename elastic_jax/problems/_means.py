@@ -32,7 +32,7 @@ LOOSE = 0.05
 
 WEIGHTS = (
     "If it is a mean over unmasked tokens or has class weights, return oracles.Weighted(mean, sum of the weights) "
-    "from the loss, and from measure= if there is one. See 'Masks and class weights' in docs/start.md"
+    "from the loss, and from measure= if there is one. See 'Masks and class weights' in docs/notebooks/models.md"
 )
 
 

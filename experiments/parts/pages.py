@@ -22,11 +22,10 @@ from elastic_jax._reports import terms
 from experiments.parts import catalogue, judging, papers, settings, tables
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
-TABLE = "<!-- experiments: begin (made by `make docs`) -->", "<!-- experiments: end -->"
 
 
 def write(root: Path) -> None:
-    """Write all pages, and the table in experiments/README.md, of the checkout at `root`."""
+    """Write all pages of the checkout at `root`."""
     folder = root / "docs" / "experiments"
     answers = {name: _read(folder, name) for name in experiments.names()}
     catalogue.write(catalogue.of_answers(answers))
@@ -35,8 +34,6 @@ def write(root: Path) -> None:
         before = path.read_text(encoding="utf-8") if path.exists() else ""
         path.write_text(page(name, answers[name], before), encoding="utf-8")
     (root / "docs" / "papers.md").write_text(papers.page(answers), encoding="utf-8")
-    overview = root / "experiments" / "README.md"
-    overview.write_text(with_table(overview.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 def take(root: Path, name: str, run_dir: Path) -> None:
@@ -95,17 +92,6 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
     ]
     headings = ("claim", "[source](../sources.md)", "expected", "measured", "")
     return tables.as_markdown(headings, lines, numbers=False).strip()
-
-
-def with_table(text: str) -> str:
-    """Return `text` with a new table of all experiments between its marks."""
-    begin, end = TABLE
-    lines = [
-        (f"[{script.QUESTION}](../docs/experiments/{name}.md)", script.ANSWER)
-        for name, script in ((name, experiments.experiment(name)) for name in experiments.names())
-    ]
-    rows = tables.as_markdown(("question", "answer"), lines, numbers=False)
-    return text.partition(begin)[0] + f"{begin}\n{rows}{end}" + text.partition(end)[2]
 
 
 def _sources(name: str) -> str:

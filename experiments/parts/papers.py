@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import experiments
 from elastic_jax._reports import terms
 from experiments.parts import judging, tables
 
@@ -423,6 +424,9 @@ def page(answers: Answers) -> str:
         if claim.get("source") == judging.PAPER and not claim["holds"]
     ]
     parts.append(f"## Claims of papers that fail\n\n{_table(('experiment', 'claim', 'expected', 'measured'), failing)}")
+    scripts = {name: experiments.experiment(name) for name in answers}
+    asked = [(f"[{each.QUESTION}](experiments/{name}.md)", each.ANSWER) for name, each in scripts.items()]
+    parts.append(f"## All experiments\n\n{_table(('question', 'answer'), asked)}")
     return terms.spelled("\n\n".join(parts)) + "\n"
 
 

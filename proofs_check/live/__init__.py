@@ -17,6 +17,35 @@ the reason. For statements that need many runs, or ∇f on all data at every vie
 Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
 
 Cost: a few passes over the active rows, less than one additional gradient of a CNN.
+
+# Many workers or long delays
+
+A table of the state, such as a server's snapshots or a ring of past parameters, is "large" if it has more than 8 rows
+and more than two for each active worker. Small tables are compared whole in every step. Of a large one with r rows, a
+step with k active workers reads only a few, so that the checks do not cost more as it grows:
+
+----------------------------------------------  ------------------------------------------------------  ----------------
+what                                            is checked                                              a violation is
+                                                                                                        reported
+----------------------------------------------  ------------------------------------------------------  ----------------
+rows that the step writes                       in that step, up to rounding                            at once
+views that come from a table                    in that step: bit for bit against a 32-bit fingerprint  at once
+                                                of the row as it was written, or up to rounding if
+                                                they are a worker's own parameters
+idle rows of snapshots, rings and error         against their fingerprints: one row per step in turn,   within r steps
+  memories                                      and all after the last step
+sums over all rows: x in a swarm, in            every ⌈r/k⌉ steps and after the last step, for all      within ⌈r/k⌉
+  asynchronous gossip and EASGD, and in a       steps since the time before                             steps
+  shared memory with error feedback; the mean
+  of SCAFFOLD's controls and of ADSAGA's
+  tables
+
+The reported step is that in which the damage was found. Where x is such a sum, the other checks use the last computed x
+plus the updates since. Two kinds of damage can go unnoticed: to a row that is overwritten before its turn without
+having been used, as for a worker that is stopped; and errors that cancel between two computations of a sum.
+
+Checkpoints include the fingerprints, so that damage just before one is found when the run resumes. If a checkpoint has
+none, the first step after it takes them, and does not compare the large tables with earlier ones.
 """
 
 from __future__ import annotations

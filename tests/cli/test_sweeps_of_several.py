@@ -95,7 +95,7 @@ def test_variants_are_tuned_with_equal_gradients_and_compared_with_other_seeds(t
 
 def test_the_documented_comparison_runs(tmp_path, monkeypatch):
     """With fewer steps."""
-    page = (Path(__file__).parents[2] / "docs/sweeps.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/results.md").read_text(encoding="utf-8")
     (line,) = (line for line in page.splitlines() if line.startswith("elastic-jax sweep") and "--widen" in line)
     monkeypatch.chdir(tmp_path)
     assert exit_status(*shlex.split(line)[1:], "--num-steps", "50", "--json", "s.json") == 0

@@ -17,7 +17,7 @@ from elastic_jax.algorithms import adasync_sgd, k_sync_sgd, local_sgd
 from elastic_jax.clocks import exponential
 
 N, T = 4, 21
-PAGES = [Path(__file__).parents[2] / f"docs/{name}.md" for name in ("results", "sweeps", "diagnostics")]
+PAGE = Path(__file__).parents[2] / "docs/results.md"
 
 
 @functools.cache
@@ -306,14 +306,12 @@ def test_the_examples_in_the_documentation_run(tmp_path, monkeypatch, capsys):
     logged = []
     service = types.SimpleNamespace(init=dict, define_metric=lambda _, **__: None, log=logged.append)
     monkeypatch.setitem(sys.modules, "wandb", service)
-    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    text = PAGE.read_text(encoding="utf-8")
     codes = re.findall(r"<!-- example: begin -->\n```python\n(.*?)```", text, re.DOTALL)
-    assert len(codes) == 5
+    assert len(codes) == 3
     for code in codes:
         exec(compile(code, "example", "exec"), {"__name__": "example"})
     assert "| adam | optimizer=adam | 0.01 | 500 |" in Path("results.md").read_text()
     printed = capsys.readouterr().out
     assert "point={'rate': " in printed
-    assert re.search(r"^batch after 200 steps: \d\S*\ncosine after 200 steps: 0\.", printed, re.MULTILINE)
-    assert re.search(r"^ζ² = \d\S*, between .*\nL >= \d", printed, re.MULTILINE)
     assert [each["t"] for each in logged if "objective" in each] == [*range(0, 1000, 100), 999]

@@ -24,8 +24,6 @@ def test_pages_are_those_of_the_answers():
         text = (FOLDER / f"{name}.md").read_text(encoding="utf-8")
         assert pages.page(name, found, text) == text, "run `make docs`"
     assert papers.page(ANSWERS) == (ROOT / "docs/papers.md").read_text(encoding="utf-8"), "run `make docs`"
-    overview = (ROOT / "experiments/README.md").read_text(encoding="utf-8")
-    assert pages.with_table(overview) == overview, "run `make docs`"
 
 
 def test_every_row_has_a_verdict_and_claims_of_the_paper():

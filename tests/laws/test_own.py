@@ -85,7 +85,7 @@ def test_a_file_trains_like_a_registered_variant(tmp_path):
 )
 def test_memories_of_local_steps_are_checked_during_training(scale, verdict, tmp_path):
     """The mean of the workers' parameters and memories is x. The variant is that of the documentation."""
-    page = (Path(__file__).parents[2] / "docs/own_server_variant.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/notebooks/server_variant.md").read_text(encoding="utf-8")
     code = re.search(r"%%writefile triggered_sgd.py\n(.*?)```", page, re.DOTALL)[1]
     right = "return stacked.worker_mean(stacked.add(state.memories, state.local_params))"
     assert right in code

@@ -115,5 +115,5 @@ def test_each_declaration_of_the_library_is_needed():
 
 
 def test_the_page_lists_the_declared_variants():
-    page = (Path(__file__).parents[2] / "docs/cost.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/variants.md").read_text(encoding="utf-8")
     assert list_command.with_traffic(page) == page, "run `make docs`"

@@ -2,7 +2,7 @@
 
     make peers-table
 
-runs this file, which writes the tables of docs/from_pytorch.md.
+runs this file, which writes the tables of docs/variants.md.
 
 Compared are the parameters of every worker before every step. Nothing of theirs enters our run but the first Q of
 PowerSGD, which is random. Nothing of ours enters theirs but the random samples of Flower's clients.
@@ -29,7 +29,7 @@ from elastic_jax import algorithms, base, compressors, oracles, presets
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-PAGE = ROOT / "docs/from_pytorch.md"
+PAGE = ROOT / "docs/variants.md"
 CASES = calls.PYTORCH | calls.FLOWER
 WIDTHS = (8, 12, 10, 3)
 """Layer widths. They differ, so the shape of a Q tells its matrix. The last matrix is left whole by default."""

@@ -14,7 +14,7 @@ from elastic_jax import cli
 pytest.importorskip("torch")
 
 PAGE = Path(__file__).parents[2] / "docs/recorded_runs.md"
-CODE = re.search(r"hogwild: begin -->\n```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1]
+CODE = (PAGE.parent / "examples/hogwild.py").read_text(encoding="utf-8")
 
 
 def recording(code, folder):

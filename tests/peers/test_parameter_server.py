@@ -1,4 +1,4 @@
-"""A real parameter server of PyTorch processes is replayed to rounding, by the code of docs/replay.md."""
+"""A real parameter server of PyTorch processes is replayed to rounding, by the code in docs/examples."""
 
 import os
 import re
@@ -12,8 +12,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-PAGE = Path(__file__).parents[2] / "docs/replay.md"
-JOB, REPLAY, CHANGE = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
+PAGE = Path(__file__).parents[2] / "docs/examples/replay.py"
+JOB = PAGE.with_name("job.py").read_text(encoding="utf-8")
+REPLAY, CHANGE = PAGE.read_text(encoding="utf-8").split("# Change the method.")
 OPTIMIZERS = {
     "the page's momentum": None,
     "plain SGD": ("torch.optim.SGD(params, lr=0.1)", "optax.sgd(0.1)"),

@@ -281,7 +281,7 @@ def test_the_list_shows_usual_names_and_papers(tmp_path, capsys):
 
 
 def test_the_table_of_presets_is_up_to_date(request):
-    page = (request.config.rootpath / "docs/presets.md").read_text(encoding="utf-8")
+    page = (request.config.rootpath / "docs/variants.md").read_text(encoding="utf-8")
     assert list_command.with_presets(page) == page, "run `make docs`"
 
 

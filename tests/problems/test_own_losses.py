@@ -219,7 +219,7 @@ NOISY = {"takes_key": True, "measure": lambda _, batch: {"loss": batch[:, 0]}}
 
 @pytest.mark.ci
 def test_the_recipes_of_the_page_draw_new_masks_and_find_the_statistics():
-    page = (Path(__file__).parents[2] / "docs" / "start.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "notebooks/models.md").read_text(encoding="utf-8")
     cells = re.findall(r"```\{code-cell\}\n(.*?)```", page, re.DOTALL)
     names = {"nn": nn, "nnx": nnx, "supervised": supervised, "local_sgd": local_sgd, "run": run}
     exec(cells[0], names)

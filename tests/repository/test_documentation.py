@@ -50,9 +50,12 @@ def example_of(page: str) -> list[str]:
     return re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
 
 
-def test_the_landing_page_has_the_introduction_and_the_example_of_the_readme():
-    assert (ROOT / "docs/index.md").read_text(encoding="utf-8").startswith(README.partition("\n## ")[0])
-    assert example_of("docs/index.md") == example_of("README.md")
+def test_the_manual_stays_short():
+    """Generated pages, notebooks, and the pages of experiments and statements do not count."""
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), ROOT / "experiments/README.md"]
+    pages = [page for page in pages if page.stem not in ("variants", "papers", "statements", "benchmark_tables")]
+    assert len(pages) <= 28
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 34_000
 
 
 @pytest.mark.parametrize(
@@ -100,7 +103,7 @@ def rows_about_marks(text: str) -> dict[str, Path]:
 
 def test_every_mark_is_documented_and_used_where_its_row_says():
     """Marks are the annotations of `base`; declarations are the constants that the code looks up in a module."""
-    rows = rows_about_marks((ROOT / "docs/marks.md").read_text(encoding="utf-8"))
+    rows = rows_about_marks(VARIANTS.partition("## Annotations of a variant")[2])
     marks = {name for name, value in vars(base).items() if hasattr(value, "__metadata__")}
     code = "".join(path.read_text() for folder in (elastic_jax, proofs_check) for path in sources(folder))
     looked_up = set(re.findall(r'(?:get|has)attr\([^"]*"([A-Z_]{3,})"', code))

@@ -14,10 +14,12 @@ from elastic_jax import algorithms
 from elastic_jax.cli._properties import Properties, properties
 
 sys.path.append(str(Path(__file__).parents[2] / "docs/_site"))
+import docstrings
 import equations
 import executed
 import formulas
 import latex
+import links
 import proofs
 
 
@@ -153,3 +155,16 @@ def test_links_of_the_proof_page_lead_to_the_code_on_the_site(tmp_path):
     )
     proofs.link_to_site(tmp_path)
     assert page.read_text() == '<a class="x" href="../_modules/a/b.html"><code>b</code></a> c <a href="#d">d</a>'
+
+
+def test_former_addresses_lead_to_sections_that_exist(tmp_path):
+    links.write_redirects(tmp_path)
+    for old in links.MOVED:
+        page, anchor = re.search(r'href="(.*).html#(.*)"', (tmp_path / f"{old}.html").read_text("utf-8")).groups()
+        headings = re.findall(r"^#+ (.*)", (links.DOCS / f"{page}.md").read_text("utf-8"), re.MULTILINE)
+        assert anchor in {"", *(each.lower().replace(",", "").replace(" ", "-") for each in headings)}
+
+
+def test_the_rows_of_a_table_in_a_docstring_may_take_several_lines():
+    lines = docstrings.converted(["---  ---", "a    b", "---  ---", "c    d", "  e  f*", "", "Text."])
+    assert [line.strip() for line in lines if line][2:] == ["* - a", "- b", "* - c e", r"- d f\*", "Text."]

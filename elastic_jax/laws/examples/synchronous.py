@@ -19,7 +19,7 @@ class State(NamedTuple):
     """The state between steps. Bytes: P.
 
     If views are not x_t, annotate the field that they are read from with the reason, for example `snapshots:
-    Late[Stacked[Params]]`; docs/marks.md lists the reasons.
+    Late[Stacked[Params]]`; docs/variants.md lists the reasons.
     """
 
     params: base.Params

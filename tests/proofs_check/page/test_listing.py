@@ -32,6 +32,7 @@ def page(pages):
 
 def test_the_pages_of_statements_are_up_to_date(pages):
     stored = {path: path.read_text(encoding="utf-8") for path in (statements.PAGE, *statements.FOLDER.glob("*.md"))}
+    del stored[statements.TIGHTNESS]
     assert pages == stored, "run `make docs`"
 
 
