@@ -208,7 +208,7 @@ def regression(config: Config, setting: Setting) -> dict[str, np.ndarray]:
 
     def gaps(result: run.Result) -> np.ndarray:
         values = jax.vmap(problem.objective, (0, None))(result.state.params, problem.data)
-        return np.asarray(values, np.float64) - problem.constants.optimal_value
+        return np.asarray(values, np.float64) - np.asarray(problem.constants.optimal_value)
 
     best = sweeps.best(sweeps.search(lambda size: gaps(own(size, config.seed + 1, 4)).mean(), 0.1))
     result = own(best, config.seed + 2, config.num_convex_seeds)

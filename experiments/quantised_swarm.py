@@ -182,7 +182,7 @@ def clocked(config: Config, bits: np.ndarray) -> np.ndarray:
     return np.asarray(computed + link.seconds(bits, meetings(bits)))
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that a lattice costs nothing, decodes correctly and saves seconds, and that QSGD loses."""
     exact, *quantised = results
     near = [row for row in quantised if KINDS[row["kind"]].is_near]
@@ -197,7 +197,8 @@ def claims(results: Results, _: Config) -> list[Claim]:
             judged.append(claim(text, band, at_least(-ALLOWED).simultaneous, source=whose))
         text = f"{kind}: messages decoded wrongly, of {row['messages'].sum():.0f}"
         ends = failures.sum(), failures.min(), failures.max()
-        judged.append(Claim.of_band(text, "0", ends, holds=not failures.any()))
+        if failures.any() or not config.resend:  # otherwise the claim could not fail; resent messages show in the bits
+            judged.append(Claim.of_band(text, "0", ends, holds=not failures.any()))
         text = f"{kind}: seconds to the loss that exact messages reach half-way / seconds with exact messages"
         judged.append(claim(text, time_band(row, exact, level), below(1).simultaneous))
     for row in quantised:

@@ -250,7 +250,7 @@ class TestSwarmAgainstOthers:
 class TestQuantisedSwarm:
     """Claims about results with known numbers, and the time model."""
 
-    CONFIG = quantised_swarm.Config(num_points=20)
+    CONFIG = quantised_swarm.Config(num_points=20, resend=False)
 
     def results(self, **changed):
         """Kinds that cost nothing but QSGD, whose losses fall alike; `changed` are those of some kinds."""
