@@ -26,7 +26,7 @@ from experiments.parts.experiment import Results, experiment
 from experiments.parts.judging import PAPER, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = ""
+ANSWER = "It gains 0.2 points at the same period, but is 0.5 points behind a plain ring with the same traffic."
 ANCHORED, SAME_PERIOD, SAME_TRAFFIC = "ring with an anchor", "ring, same period", "ring, same traffic"
 
 

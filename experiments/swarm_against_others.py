@@ -33,7 +33,10 @@ from experiments.parts.settings import carried_over
 from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, Network, Program
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "With 8 workers after as many epochs; with 32 nearly, after 1.4 times as many."
+ANSWER = (
+    "With 8 workers, within a point. With 32, it is 1.3 points behind large batches after 1.4 times the epochs, "
+    "and undecided against AD-PSGD and SGP."
+)
 
 LARGE_BATCH, SWARM = "large batch", "swarm"
 ALLOWED = 1.0

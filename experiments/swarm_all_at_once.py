@@ -29,7 +29,10 @@ from experiments.parts.experiment import Results, experiment
 from experiments.parts.judging import PAPER, POINT, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = ""
+ANSWER = (
+    "Its error floor falls with the step size, and a CNN ends 2 points behind large batches. "
+    "Whether the floor falls at least like α^0.8 on a ring is undecided."
+)
 ALL, CONTROL, LARGE_BATCH = "all four", "blocking, exact", "large batch"
 METHODS: Mapping[str, Mapping[str, Any]] = {
     CONTROL: {},
