@@ -304,7 +304,8 @@ def best_step_sizes(config: Config, problem: base.Problem, run_dir: Path) -> dic
         ends = (follow(short, problem, program, config.num_seeds + each) for each in range(config.num_search_seeds))
         if config.num_validation:
             return float(np.mean([problem.evaluate(end.params)["test_loss"] for end in ends]))
-        return float(np.mean([end.history["losses"][1][-program.num_steps // 10 :] for end in ends]))
+        losses = np.array([end.history["losses"][1] for end in ends])
+        return float(losses[:, -losses.shape[1] // 10 :].mean())
 
     for name in config.ways:
         if WAYS[name].rate_of not in config.ways:

@@ -67,8 +67,10 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
     best = start
     for factor in (2.0, 0.5):
         while best * factor not in costs:
-            costs[best * factor] = _finite(cost(best * factor))
-            if costs[best * factor] >= costs[best]:
+            new = costs[best * factor] = _finite(cost(best * factor))
+            # The smaller step size wins a tie, so it needs a neighbour too; a plateau ends the search.
+            wins_tie = factor < 1 and new == costs[best] and list(costs.values()).count(new) == 2
+            if new >= costs[best] and not wins_tie:
                 break
             best *= factor
     return dict(sorted(costs.items()))
