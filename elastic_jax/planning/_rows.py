@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import algorithms, clocks, links
+from elastic_jax import algorithms, base, clocks, links
 from elastic_jax._core import arguments
 from elastic_jax._metrics import timing
 from elastic_jax.base import Algorithm, Params
@@ -152,6 +152,9 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
         if small is not None:
             _horizon.check_workers(method.name, small, method.num_workers)
     algorithm = method.make(cluster)
+    resends = all(map(base.hyper_parameters(algorithm).get, ("resend", "has_distances")))
+    if resends:  # which messages are sent again depends on gradients, and a plan computes none
+        method = method._replace(bound={**method.bound, "resend": False})
     period, n = _methods.period_of(algorithm), algorithm.num_workers
     shapes, remarks = _methods.as_vectors(algorithm, shapes) if is_vector else (shapes, ())
     num_active = _simulation.num_active(algorithm, shapes)
@@ -166,6 +169,8 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
         steps_per_gradient=gradients / num_active,
     )
     how = algorithm.communication
+    if resends:
+        remarks += ("Checksums, and messages that are sent again after a decoding error, are not counted.",)
     if method.takes("leaf_order") and method.takes("deadline") and len(jax.tree.leaves(shapes)) > 1:
         remarks += ("Its layers were taken in the order of their names, which decides what a late worker sends.",)
     if cluster.link.takes_time and how.collective == "none" and how.waits is None:

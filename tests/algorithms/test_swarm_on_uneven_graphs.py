@@ -8,7 +8,7 @@ import networkx
 import numpy as np
 import pytest
 
-from elastic_jax import algorithms, compressors, mixings, oracles, topologies
+from elastic_jax import algorithms, clocks, compressors, links, mixings, oracles, planning, topologies
 from elastic_jax.algorithms import swarm_sgd
 from elastic_jax.laws import cases
 
@@ -94,3 +94,13 @@ def test_balanced_steps_move_x_by_their_weights():
 def test_only_a_quantiser_lets_gradients_decide_the_bits():
     assert cases.Case("plain", swarm_sgd).adaptive_fields == ()
     assert cases.Case("lattice", swarm_sgd, {"quantizer": compressors.lattice(16)}).adaptive_fields == ("bits_sent",)
+
+
+def test_a_plan_leaves_out_resent_messages_and_says_so():
+    cluster = {"num_workers": 4, "num_parameters": 1000, "clock": clocks.constant(0.01), "link": links.over_tcp(1e6)}
+    [default], [unchecked] = (
+        planning.plan("swarm_sgd", **cluster, bound={"quantizer": compressors.lattice(256), **more}, has_shares=False)
+        for more in ({}, {"resend": False})
+    )
+    assert default._replace(remarks=()) == unchecked
+    assert "sent again" in default.remarks[0]
