@@ -57,6 +57,14 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
         except ValueError as error:
             raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
         replaced = given.replaced() if hasattr(given, "replaced") else None
+        old = {name: value for name, value in former.items() if found.get(name) == value != described[name]}
+        if (
+            replaced
+            and old
+            and described | old != found
+            and _is_of_either(found, described, _described(replaced, size))
+        ):
+            replaced = restored(given, found)  # a value of --set has since become the size's own
         if replaced is not None and described != found == _described(replaced, size):
             warnings.warn(
                 f"{run_dir} was started with an earlier set-up of size {size} and continues with it, see its {CONFIG}; "
@@ -64,7 +72,6 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
                 stacklevel=2,
             )
             return open_folder(run_dir, replaced, size=size)
-        old = {name: value for name, value in former.items() if found.get(name) == value != described[name]}
         described |= old
         names = sorted(name for name in {*found, *described} if found.get(name) != described.get(name))
         if names:
@@ -134,6 +141,13 @@ def restored(like: Any, stored: Any) -> Any:
 def _described(config: Any, size: str) -> Any:
     """Return a configuration as it is read from its file."""
     return json.loads(json.dumps({"size": size, **asdict(config)}))
+
+
+def _is_of_either(found: Any, first: Any, second: Any) -> bool:
+    """Return whether each field has the value of one of two configurations."""
+    if all(isinstance(each, dict) for each in (found, first, second)):
+        return all(_is_of_either(value, first.get(name), second.get(name)) for name, value in found.items())
+    return found in (first, second)
 
 
 def _filled(found: Any, defaults: Any) -> Any:

@@ -103,7 +103,7 @@ def test_a_stored_translation_keeps_its_samples_and_its_exit_status(tmp_path):
     assert own.items() <= json.loads((tmp_path / "out.json").read_text()).items()
 
 
-@pytest.mark.parametrize("changes", [{}, {"seed": 3}])
+@pytest.mark.parametrize("changes", [{}, {"seed": 3}, {"num_seeds": 8}])
 @pytest.mark.parametrize(
     "name",
     [
