@@ -43,7 +43,7 @@ extensions = [
 ]
 exclude_patterns = ["_site", "_build", "**.ipynb_checkpoints"]
 myst_enable_extensions = ["dollarmath", "amsmath", "colon_fence"]
-myst_heading_anchors = 3
+myst_heading_anchors = 4
 nb_execution_mode = "cache"
 nb_execution_cache_path = str(executed.folder())
 nb_execution_raise_on_error = True

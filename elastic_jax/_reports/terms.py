@@ -5,18 +5,18 @@ from __future__ import annotations
 import re
 
 TERMS = {
-    r"95 % band": "95 % confidence interval",
-    r"\bband(?=s?\b)": "interval",
-    r"\b(with|without) memory\b": r"\1 error feedback",
-    r"\bour coins\b": "our seeds",
-    r"\bcoins\b": "seed",
-    r"(?<!modes )(?<!all )\balike\b": "i.i.d.",
-    r"\ball heard\b": "full participation",
+    r"95 % band(s?)": r"95 % confidence interval\1",
+    r"band(s?)": r"interval\1",
+    r"(with|without) memory": r"\1 error feedback",
+    r"our coins": "our seeds",
+    r"coins": "seed",
+    r"(?<!modes )(?<!all )alike": "i.i.d.",
+    r"all heard": "full participation",
 }
 
 
 def spelled(text: str) -> str:
-    """Return one of the library's own labels as people see it; users' text must not be passed."""
+    """Return one of the library's own labels as people see it; parts of paths, such as coins.npz, stay."""
     for old, new in TERMS.items():
-        text = re.sub(old, new, text)
+        text = re.sub(rf"(?<![\w/\\.-]){old}(?![\w/\\-]|\.\w)", new, text)
     return text

@@ -47,7 +47,7 @@ class Reproduce(Engine, Distributed):
     list: bool = False
     """List the experiments of all papers, with the figures that they reproduce and what each size costs."""
     style: Literal["column", "page", "talk"] = "page"
-    """Size of the figure: 3.5 inches wide, 7 inches, or a slide of 16:9. A finished folder is only redrawn."""
+    """Size of the figure: 3.5 inches wide, 7 inches, or a slide of 16:9. `plot FOLDER` redraws it, too."""
     font: Literal["sans", "times", "latex"] = "sans"
     """Type of the figure; latex is Computer Modern, and needs no LaTeX."""
 

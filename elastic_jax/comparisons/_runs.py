@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -83,7 +84,10 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
 
 def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
     """Return f - f*, but no less than the rounding error of f, so that a logarithmic axis can show it."""
-    with np.errstate(over="ignore"):
+    if np.any(values < optimal_value - 0.01 * abs(optimal_value) - 1e-6):
+        lowest = f"the objective falls to {np.nanmin(values):g}, below the problem's optimal_value = {optimal_value:g}"
+        warnings.warn(f"{lowest}, so f − f* is wrong", stacklevel=2)
+    with np.errstate(over="ignore"):  # metrics.csv does not record the precision
         is_single = np.allclose(values, values.astype(np.float32), rtol=1e-8, atol=0, equal_nan=True)
     least = float(np.finfo(np.float32 if is_single else np.float64).eps) * abs(optimal_value)
     return np.asarray(np.maximum(values.astype(np.float64) - optimal_value, least))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -63,11 +62,14 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
     try:
         found, stored = (json.loads((run_dir / name).read_bytes()) for name in ("answer.json", record.CONFIG))
         size, names = stored["size"], {each["question"]: name for name, each in catalogue.read().items()}
-        [question] = difflib.get_close_matches(found["question"], names, n=1)  # some have been reworded
+        question = found["question"]
         script = experiments.experiment(names[question])
         config = record.restored(script.SIZES.get(size, script.Config()), stored)
     except (ValueError, LookupError, TypeError) as error:
-        raise ValueError(f"answer.json and {record.CONFIG} in {run_dir} name no known experiment ({error})") from error
+        raise ValueError(
+            f"answer.json and {record.CONFIG} in {run_dir} name no experiment of this version ({error}); "
+            "elastic-jax reproduce NAME opens older folders, with --run-dir"
+        ) from error
     if hasattr(script, "draw_folder"):  # it keeps no pieces
         return save(lambda: script.draw_folder(config, run_dir), path, question=question, size=size, config=config)
     with record.only_reading():

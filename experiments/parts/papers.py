@@ -45,7 +45,7 @@ class Paper(NamedTuple):
     main: str = ""
     """The experiment with its main result; default that of the first row."""
     authors: str = ""
-    """Those by whom the paper is cited."""
+    """Surnames by which `find` knows the paper, separated by blanks."""
 
     @property
     def caveat(self) -> str:
@@ -196,7 +196,9 @@ PAPERS = (
                 OWN,
                 "the paper compares two bounds, not runs",
             ),
-            Row("Theorem 4: an anchor improves gossip", "gossip_with_an_anchor", "^same period", OWN),
+            Row(
+                "An anchor improves gossip (Theorem 4 proves this for ζ)", "gossip_with_an_anchor", "^same period", OWN
+            ),
         ),
         main="error_runtime_trade_off",
         authors="Wang Joshi",
@@ -226,7 +228,12 @@ PAPERS = (
                 SMALL,
             ),
             Row("As accurate as earlier decentralised methods", "swarm_against_others", "minus (A?D-PSGD|SGP)", SMALL),
-            Row("Converges with all four relaxations at once", "swarm_all_at_once", "exponent of α", OWN),
+            Row(
+                "Converges with all four relaxations at once",
+                "swarm_all_at_once",
+                "exponent of α",
+                f"{OWN}, and so is the limit of 0.8 for the exponent",
+            ),
             Row(
                 "A transformer translates as well as with large batches",
                 "translation",

@@ -28,6 +28,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, metrics, stacked
+from elastic_jax._core.arguments import integer
 from elastic_jax._reports.console import page
 from experiments.parts import images, record, runs, sweeps
 
@@ -102,12 +103,14 @@ class Comparison:
     alpha: float = 0.3
     """Concentration of the Dirichlet distribution by which each class is split among the workers."""
     num_validation: int = 5000
+    """Training images that are held out to judge step sizes."""
     num_search_seeds: int = 2
     num_seeds: int = 8
     seed: int = 0
 
     def measure(self, run_dir: Path, name: str, variant: str, **arguments: Any) -> dict[str, Any]:
         """Return the best step size, and for each seed the test accuracy of x (%) and the models sent per gradient."""
+        integer("num_validation", self.num_validation, low=1)
         page().print(name)
         name = "_".join(name.replace(",", "").split())
         shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}

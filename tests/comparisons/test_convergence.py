@@ -44,3 +44,8 @@ def test_gaps_and_their_intervals_stay_positive():
     assert _runs.gaps(np.float32([1, 2]), 1 + 1e-9) == pytest.approx([2**-23, 1])
     band = bands.of_metric("suboptimality", np.array([0.1, 1.0]))
     assert band.low == 0 < bands.of_logarithm(band).low
+
+
+def test_a_wrong_minimum_is_not_shown_as_convergence():
+    with pytest.warns(UserWarning, match=r"falls to 0\.5, below the problem's optimal_value = 1"):
+        _runs.gaps(np.float32([2, 0.5]), 1.0)

@@ -468,6 +468,12 @@ def test_a_search_ends_with_higher_costs_on_both_sides(start):
     assert list(found) == sorted(found)
 
 
+def test_the_winner_of_a_tie_is_not_at_the_edge_and_a_plateau_ends_the_search():
+    assert list(sweeps.search(lambda size: abs(math.log2(size) + 0.5), 1.0)) == [0.25, 0.5, 1.0, 2.0]
+    assert list(sweeps.search(lambda size: max(size, 1.0), 1.0)) == [0.25, 0.5, 1.0, 2.0]
+    assert list(sweeps.search(lambda _: 1.0, 1.0)) == [0.5, 1.0, 2.0]
+
+
 def test_a_search_starts_below_diverging_step_sizes():
     found = sweeps.search(lambda size: math.nan if size >= 4 else -size, 4.0)
     assert min(found, key=found.__getitem__) == 2

@@ -10,6 +10,7 @@ from commands import exit_status
 
 import experiments
 from elastic_jax import data, figures, topologies
+from elastic_jax._reports import terms
 from elastic_jax.bands import Band
 from experiments import (
     adasync_against_fixed,
@@ -116,3 +117,8 @@ def test_a_changed_run_is_not_titled_as_a_figure_of_the_paper(given, title, tmp_
     assert figure.get_suptitle() == ", ".join(
         ["how_many_to_wait_for, size small, dataset=mnist, num_workers=8", *given]
     )
+
+
+def test_the_names_of_files_are_not_respelled():
+    files = "coins.npz, data/band/look-alike.csv"
+    assert terms.spelled(f"{files}; alike; 95 % bands.") == f"{files}; i.i.d.; 95 % confidence intervals."

@@ -172,15 +172,15 @@ def told(capsys, size, config, change=lambda claims: claims):
 
 def test_the_output_ends_with_the_answer_and_names_known_failures(capsys):
     answer, text = told(capsys, "small", SMALL)
-    assert text.endswith(f"3 fail (as known at this size). {swarm_against_others.ANSWER}")
-    assert (text.count("known to fail at size small"), text.count("FAILS"), answer.status) == (3, 3, 1)
+    assert text.endswith(f"2 fail (as known at this size). {swarm_against_others.ANSWER}")
+    assert (text.count("known to fail at size small"), text.count("FAILS"), answer.status) == (2, 2, 1)
     assert PAPER in {claim.source for claim in answer.claims}
 
 
 def test_a_new_failure_is_not_called_known_and_does_not_get_the_stored_answer(capsys):
     _, text = told(capsys, "small", SMALL, lambda claims: [dataclasses.replace(claims[0], holds=False), *claims[1:]])
-    assert (text.count("known to fail"), text.count("FAILS")) == (3, 4)
-    assert "4 fail (3 known). For comparison, the stored run" in text
+    assert (text.count("known to fail"), text.count("FAILS")) == (2, 3)
+    assert "3 fail (2 known). For comparison, the stored run" in text
 
 
 def test_a_changed_run_is_not_charged_to_the_paper(capsys):

@@ -38,7 +38,7 @@ def test_the_table_from_the_source_files_agrees_with_the_modules():
 
 
 def test_an_outdated_table_is_noticed():
-    stale = VARIANTS.replace("| [`local_sgd`]", "| [`remote_sgd`]")
+    stale = VARIANTS.replace("\n| [`local_sgd`]", "\n| [`remote_sgd`]")
     assert stale != VARIANTS
     assert list_command.with_table(stale) == VARIANTS
 
