@@ -215,14 +215,14 @@ def plain_ticks(axis: Axes, positions: Any) -> None:
 
 
 def plain_decades(axis: Axes, *, which: Literal["x", "y"] = "y") -> None:
-    """Label a logarithmic axis, "x" or "y", at powers of ten, and in between if fewer than two are visible."""
+    """Label a logarithmic axis, "x" or "y", at powers of ten, and in between if fewer than three are visible."""
     _fit_bands(axis.figure)
     scale = axis.xaxis if which == "x" else axis.yaxis
     low, high = sorted(scale.get_view_interval())
     decades = 10.0 ** np.arange(np.ceil(np.log10(low)), np.floor(np.log10(high)) + 1)
     ticks = decades
     for steps in ((1, 3), (1, 2, 5), (1, 1.5, 2, 3, 4, 5, 6, 8)):
-        if len(ticks) >= 2:
+        if len(ticks) >= 3:
             break
         every = np.outer(10.0 ** np.arange(np.floor(np.log10(low)), np.log10(high) + 1), steps).ravel()
         ticks = every[(every >= low) & (every <= high)]

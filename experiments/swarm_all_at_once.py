@@ -40,6 +40,8 @@ METHODS: Mapping[str, Mapping[str, Any]] = {
 }
 GRAPHS = {"complete": topologies.complete, "ring": topologies.ring}
 LEAST_EXPONENT = 0.8
+NUM_REPEATS = 8
+"""Runs on the quadratic for each seed of the network; a seed's floor is their mean."""
 
 
 @dataclass(frozen=True)
@@ -81,10 +83,10 @@ def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray
     swarm = swarm_sgd.build(scaled.oracle, num_workers=config.num_workers, step_size=1.0, **arguments)
     measured = {"f": metrics.objective(scaled, 20)}
     own = runs.at_step_sizes(swarm, problem, config, num_steps=config.num_steps, metrics=measured, **runs.CHEAP)
-    values = np.stack([own(size, config.seed + 1, config.num_seeds).history["f"][1] for size in config.step_sizes], 1)
-    return {
-        "floor": values[..., values.shape[2] // 2 :].mean(axis=2, dtype=np.float64) - problem.constants.optimal_value
-    }
+    num_seeds = NUM_REPEATS * config.num_seeds
+    values = np.stack([own(size, config.seed + 2, num_seeds).history["f"][1] for size in config.step_sizes], 1)
+    late = values[..., values.shape[2] // 2 :].mean(axis=2, dtype=np.float64)
+    return {"floor": late.reshape(config.num_seeds, NUM_REPEATS, -1).mean(axis=1) - problem.constants.optimal_value}
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
