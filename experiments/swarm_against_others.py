@@ -34,8 +34,8 @@ from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, 
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "With 8 workers, within a point. With 32, it is 1.3 points behind large batches after 1.4 times the epochs, "
-    "and undecided against AD-PSGD and SGP."
+    "With 8 workers, within a point. With 32, it is 1.3 points behind large batches after 1.4 times the epochs; "
+    "against AD-PSGD and SGP it is undecided, which would take about two more processor hours."
 )
 
 LARGE_BATCH, SWARM = "large batch", "swarm"

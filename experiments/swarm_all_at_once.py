@@ -30,8 +30,8 @@ from experiments.parts.judging import PAPER, POINT, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "Its error floor falls with the step size, and a CNN ends 2 points behind large batches. "
-    "Whether the floor falls at least like α^0.8 on a ring is undecided."
+    "Its error floor falls with the step size: like α^0.83 on the complete graph, and like α^0.74 on a ring, where we"
+    " expected at least α^0.8. A CNN ends 2 points behind large batches."
 )
 ALL, CONTROL, LARGE_BATCH = "all four", "blocking, exact", "large batch"
 METHODS: Mapping[str, Mapping[str, Any]] = {

@@ -430,7 +430,8 @@ def page(answers: Answers) -> str:
         for claim in answer["claims"]
         if claim.get("source") == judging.PAPER and not claim["holds"]
     ]
-    parts.append(f"## Claims of papers that fail\n\n{_table(('experiment', 'claim', 'expected', 'measured'), failing)}")
+    parts += ["## Claims of papers that fail", "Margins and limits are ours; each page says how its set-up differs."]
+    parts.append(_table(("experiment", "claim", "expected", "measured"), failing))
     scripts = {name: experiments.experiment(name) for name in answers}
     asked = [(f"[{each.QUESTION}](experiments/{name}.md)", each.ANSWER) for name, each in scripts.items()]
     parts.append(f"## All experiments\n\n{_table(('question', 'answer'), asked)}")
