@@ -252,10 +252,10 @@ def plot(results: Results, config: Config) -> Figure:
     """Draw losses against time at the best step size of each method: a panel for each clock."""
     figure, axes = figures.panels(1, len(config.clocks), height=3.2, sharey=True)
     for axis, (clock, own) in zip(axes[0], results.by("clock").items(), strict=True):
-        for row, color in zip(own, figures.COLORS, strict=False):
-            figures.draw(axis, row["seconds"][0], bands.of_mean(row["loss"]), color=color, label=row["method"])
-        axis.axhline(config.goal, color=figures.GREY, linewidth=0.8, linestyle=":")
-        axis.set(yscale="log", title=clock, xlabel="simulated seconds")
+        for row, look in zip(own, figures.CURVES, strict=False):
+            figures.draw(axis, row["seconds"][0, 1:], bands.of_mean(row["loss"][:, 1:]), label=row["method"], **look)
+        axis.axhline(config.goal, color=figures.GREY, linewidth=0.8, label="target loss")
+        axis.set(xscale="log", yscale="log", title=f"compute times: {clock}", xlabel="simulated seconds")
     axes[0, 0].set_ylabel("training loss")
     figures.plain_decades(axes[0, 0])
     figures.legend(figure, axes, columns=4)

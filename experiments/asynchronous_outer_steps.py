@@ -287,14 +287,14 @@ def plot(results: Results, _: Config) -> Figure:
     left, right = axes[0]
     plain = results.where(by_speed=False, is_constant=False, rate_factor=1.0)
     panels.lines(left, plain, "outer_step", "loss", by="method")
-    left.set(xlabel="outer step ε", ylabel="held-out loss", xscale="log")
+    left.set(xlabel="outer step size ε", ylabel="held-out loss", xscale="log")
     figures.plain_ticks(left, sorted({row["outer_step"] for row in plain}))
     left.legend()
     shown = compared(results)
     gains = bands.of_mean(np.stack([each.gain(results) for each in shown], axis=1))
     panels.bars(right, gains, [each.text for each in shown])
     right.axvline(0, color=figures.GREY, linewidth=0.8)
-    right.set_xlabel("decrease of the loss")
+    right.set_xlabel("decrease of the held-out loss")
     right.locator_params(axis="x", nbins=4)
     return figure
 

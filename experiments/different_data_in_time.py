@@ -344,7 +344,7 @@ def plot(results: Results, config: Config) -> Figure:
     for number, own in enumerate(results.where(what=STABLE).by("method").values()):
         look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number]}
         axes[0, 0].plot(own["slowdown"], own["step_size"], **look)
-    panels.logarithmic(axes[0, 0], config.slowdowns, xlabel="times slower", ylabel="largest stable step size")
+    panels.logarithmic(axes[0, 0], config.slowdowns, xlabel="slowdown (factor)", ylabel="largest stable step size")
     axes[0, 0].set_title("quadratics")
     for axis, contrast in zip(axes[0, 1:], config.contrasts, strict=True):
         own = results.where(what=CURVE, slowdown=config.trained[-1], contrast=contrast)

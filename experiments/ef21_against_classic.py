@@ -141,7 +141,7 @@ def plot(results: Results, config: Config) -> Figure:
         )
         lines[0].set(label=f"{label}, {config.num_seeds} starts", alpha=1)
     regressions.draw(axes[0, 0], [regressions.points("ef21", config.dataset, name) for name in METHODS])
-    axes[0, 0].set(yscale="log", xlabel="bits of a worker", ylabel="‖∇f‖²", title=Path(config.dataset).name)
+    axes[0, 0].set(yscale="log", xlabel="bits sent per worker", ylabel="‖∇f‖²", title=Path(config.dataset).name)
     figures.legend(figure, axes, columns=3)
     return figure
 

@@ -267,22 +267,17 @@ def plot(results: Results, _: Config) -> Figure:
             if np.isfinite(squares).all():
                 band = bands.of_root_mean(squares)
                 figures.draw(axis, row["step"][0], band, color=color, linestyle=style, label=label)
-    for axis, title in ((axes[0, 0], "B_t / declared"), (axes[0, 1], "B_t / B of the second quarter")):
+    for axis, title in ((axes[0, 0], "B_t / declared bound"), (axes[0, 1], "B_t / B of the second quarter")):
         axis.axhline(1.0, color="black", linewidth=0.6)
-        axis.set(title=title, xlabel="step", yscale="log")
+        axis.set(ylabel=title, xlabel="steps", yscale="log")
         figures.plain_decades(axis)
     figures.legend(figure, axes[:1], columns=4)
     goal = bands.of_mean(curves.last_quarter(synchronous["loss"]))
     below.axvspan(float(goal.low), float(goal.high), color="black", alpha=0.12, linewidth=0)
     below.axvline(float(goal.middle), color="black", linestyle="--")
     losses = bands.of_mean(np.stack([curves.last_quarter(row["loss"]) for row in relaxed], axis=1))
-    colors = [figures.COLORS[int(row["grows"])] for row in relaxed]
-    panels.bars(below, losses, [row["relaxation"] for row in relaxed], color=colors)
-    for name, color in zip(below.get_yticklabels(), colors, strict=True):
-        name.set(ha="left", color=color, fontsize=6.5)
-    low, high = below.get_xlim()
-    below.tick_params(axis="y", pad=-6)  # names inside, where no band is
-    below.set_xlim(low - 0.32 * (high - low), high)
+    panels.bars(below, losses, [row["relaxation"] for row in relaxed])
+    below.set_xlim(left=max(0.0, below.get_xlim()[0]))
     below.set_xlabel("training loss in the last quarter of the run; dashed and shaded: synchronous SGD")
     return figure
 

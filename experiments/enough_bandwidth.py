@@ -203,7 +203,7 @@ def plot(results: Results, _: Config) -> Figure:
         axis.set(yscale="log", title=f"{model} parameters" if model == "10B" else model)
         figures.plain_decades(axis)
         axis.set(xlabel="fraction of the time spent computing")
-    axes[0, 0].set(ylabel="Gbit/s")
+    axes[0, 0].set(ylabel="bandwidth needed (Gbit/s)")
     axes[0, 0].plot([], [], "o", color=figures.GREY, fillstyle="none", label="published")
     figures.legend(figure, axes, columns=3)
     return figure

@@ -289,7 +289,7 @@ def plot(results: Results, config: Config) -> Figure:
         for way in PUBLISHED[8]:
             band = bands.of_mean(factor * at(results, (way,), name, times)[0])
             figures.draw(axis, times, band, label=way, color=COLORS[way])
-        panels.logarithmic(axis, xlabel="simulated seconds", ylabel=label)
+        panels.logarithmic(axis, xlabel="simulated seconds", ylabel=label, title="the whole run")
     for axis, (number, ways) in zip(axes[1], PUBLISHED.items(), strict=True):
         for way in ways:
             draw_log(axis, results.only(way=way), config, number)

@@ -44,6 +44,7 @@ QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "About linearly in τ, n and f if all gradients are equal, and with the square root if they are noise."
 
 PROBLEMS = ("equal gradients", "noise", "logistic")
+AXES = {"τ": "delay τ (steps)", "1 − γ": "share that the compressor keeps, 1 − γ"}
 STEP_SIZE_SWEEPS = ("messages", "shared_memory", "memory")
 """Sweeps that also run with several step sizes. The figure shows only these; the table shows all sweeps."""
 STEP_SIZE = "α"
@@ -234,9 +235,6 @@ def plot(results: Results, config: Config) -> Figure:
         draw_sweep(axis, sweep, of_sweeps(results).where(relaxation=sweep.name))
     figures.legend(figure, axes, columns=5)
     draw_step_sizes(last, results.where(parameter=STEP_SIZE))
-    for row in axes:
-        row[0].set_ylabel("B / M")
-    last.set_ylabel("E‖x − v‖²")
     for axis in shown:
         axis.set_visible(axis.has_data())
     return figure
@@ -252,11 +250,11 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
         figures.draw(axis, own["value"], bands.of_root_mean(own["B_over_M_sq"]), **look)
         is_same = np.allclose(own["declared"], first["declared"])
         if number == 0 or not is_same:
-            color, label = ("black", "declared") if is_same else (look["color"], None)
+            color, label = ("black", "declared bound") if is_same else (look["color"], None)
             axis.plot(own["value"], own["declared"], color=color, linestyle="--", label=label)
     if sweep.paper is not None:
         axis.plot(first["value"], first["paper"], color=figures.GREY, linestyle=":", label="paper as recalled")
-    panels.logarithmic(axis, first["value"], xlabel=sweep.symbol, title=sweep.title)
+    panels.logarithmic(axis, first["value"], xlabel=AXES[sweep.symbol], ylabel="B / M", title=sweep.title)
 
 
 def draw_step_sizes(axis: Axes, results: Results) -> None:
@@ -265,7 +263,7 @@ def draw_step_sizes(axis: Axes, results: Results) -> None:
     for number, (name, own) in enumerate(results.by("relaxation").items(), start=len(PROBLEMS)):
         look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number], "label": titles[name]}
         figures.draw(axis, own["value"], bands.of_mean(own["distance_sq"]), **look)
-    panels.logarithmic(axis, results["value"], xlabel="α", title="step size, logistic")
+    panels.logarithmic(axis, results["value"], xlabel="step size α", ylabel="E‖x − v‖²", title="logistic regression")
     axis.legend(loc="upper left")
 
 

@@ -242,7 +242,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw the perplexity relative to the unchanged run against each changed value; crosses are published values."""
     figure, axes = figures.panels(1, 3, height=2.6, sharey=True)
-    labels = {PRUNED: "share pruned", LOST: "probability of a loss", PRETRAINED: "share of pretraining"}
+    labels = {PRUNED: "share pruned", LOST: "drop probability", PRETRAINED: "share of pretraining"}
     for axis, (changed, label) in zip(axes[0], labels.items(), strict=True):
         own = results.where(changed=("", changed))
         unchanged = config.usual if changed == PRETRAINED else 0.0

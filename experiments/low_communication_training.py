@@ -365,16 +365,14 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw perplexity against tokens, bits, and seconds on the first and the last network."""
-    labels: dict[Budget, str] = {TOKENS: "gradients of a worker", BITS: "copies sent by a worker"}
-    labels |= dict.fromkeys((config.budgets[2], config.budgets[-1]), "seconds")
+    labels: dict[Budget, str] = {TOKENS: "gradients per worker", BITS: "data sent per worker (model sizes)"}
+    labels |= dict.fromkeys((config.budgets[2], config.budgets[-1]), "simulated seconds")
     figure, axes = figures.panels(2, 2, height=4.8)
     for axis, (budget, label) in zip(axes.flat, labels.items(), strict=False):
         draw(axis, results, config, budget)
-        axis.set_xlabel(label)
+        axis.set(xlabel=label, ylabel="perplexity")
     for axis in axes.flat:
         axis.set_visible(axis.has_data())
-    for axis in axes[:, 0]:
-        axis.set_ylabel("perplexity")
     figures.legend(figure, axes, columns=4)
     return figure
 
@@ -383,13 +381,14 @@ def draw(axis: Axes, results: Results, config: Config, budget: Budget) -> None:
     """Draw means over seeds, up to the budget that DiLoCo needs."""
     name = in_words(budget)
     limit = float(of(results, config, DILOCO, budget)[name][:, -1].mean())
-    for way, color in zip(config.ways, figures.COLORS, strict=False):
+    for way, look in zip(config.ways, figures.CURVES, strict=False):
         row = of(results, config, way, budget)
         spent = row[name].mean(axis=0)
         is_in = (spent > 0) & (spent <= 1.5 * limit)
-        figures.draw(axis, spent[is_in], ratios.geometric(row["loss"][:, is_in]), color=color, label=way)
-    axis.axvline(limit, color="black", linestyle="--", linewidth=0.7)
-    axis.set(xscale="log", yscale="log", title=name)
+        is_in[:-1] &= spent[1:] > spent[:-1]  # of several losses at the same cost, the last
+        figures.draw(axis, spent[is_in], ratios.geometric(row["loss"][:, is_in]), label=way, **look)
+    axis.axvline(limit, color=figures.GREY, linewidth=0.7, label="budget: what DiLoCo spends")
+    axis.set(xscale="log", yscale="log", title={TOKENS: "computation", BITS: "communication"}.get(name, name))
     figures.plain_decades(axis, which="y")
 
 

@@ -308,7 +308,7 @@ def plot(results: Results, config: Config) -> Figure:
         draw_periods(row[0], own, config)
         row[0].set_title(f"{split(alpha)}: loss after {config.num_steps} steps")
         draw_closed(row[1], own, config)
-    for axis, label in zip(axes[-1], ("H", "of the gap closed"), strict=True):
+    for axis, label in zip(axes[-1], ("period H (steps)", "share of the gap closed"), strict=True):
         axis.set_xlabel(label)
     figures.legend(figure, axes, columns=5)
     return figure

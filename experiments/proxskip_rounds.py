@@ -5,8 +5,8 @@ Logistic regression on w8a with the l2 term λ/2 ‖x‖², where λ = L/10⁴ a
 examples are sorted by label, and 20 workers have consecutive parts. They take full-gradient steps of size 1/L from 0,
 and average after each with probability 1/100.
 
-These are the settings of the authors' notebook. Inferred from code that builds on it: the seed of their coins. One
-run has those coins, and the others have ours.
+These are the settings of the authors' notebook. Inferred from code that builds on it: their random seed. One run
+has that seed, and the others have ours. The baseline is gradient descent, with one step of size 1/L in each round.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ class Config:
     num_steps: int = 48_000
     """Steps of a run. Curves end at the last round that every seed has reached."""
     num_seeds: int = 7
-    """Runs with our own coins. On a CPU, eight runs in all take half as long as nine."""
+    """Runs with our own seeds. On a CPU, eight runs in all take half as long as nine."""
     seed: int = 0
-    """Seed of those coins."""
+    """Seed of those runs."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -66,12 +66,13 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Measure f - f* after each averaging."""
     with platforms.float64_on_cpu():
-        gap = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))["gap"]
-    return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:]}])
+        kept = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))
+    gap = kept.pop("gap")
+    return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:], **kept}])
 
 
 def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
-    """Return {gap [1 + S, R + 1]}, at the start and after R rounds; all runs are one program."""
+    """Return {gap [1 + S, R + 1], gradient_descent [1, R + 1]}: f - f* at the start and after R rounds."""
     order, n, key = np.argsort(examples[1], kind="stable"), config.num_workers, jax.random.key(config.seed)
     smoothness = finite_sum.gram_eigenvalue(examples[0]) / 4
     reg = smoothness / arguments.real("condition_number", config.condition_number, above=0.0)
@@ -99,7 +100,14 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
     (*_, rounds, averages), _ = regressions.repeat(advance, runs, (keys, sparse.data), length=num_steps)
     objective = jax.jit(jax.vmap(problem.objective, (0, None)))
     values = np.stack([objective(averages[:, r], problem.data) for r in range(min(most, int(rounds.min())) + 1)], 1)
-    return {"gap": regressions.positive(values - problem.constants.optimal_value)}
+
+    def descend(x: jax.Array, data: PyTree) -> tuple[jax.Array, jax.Array]:
+        value, grad = jax.value_and_grad(problem.objective)(x, data)
+        return x - grad / smoothness, value
+
+    _, baseline = regressions.repeat(descend, problem.init(key)[None], problem.data, length=values.shape[1])
+    lowest = problem.constants.optimal_value
+    return {"gap": regressions.positive(values - lowest), "gradient_descent": regressions.positive(baseline - lowest)}
 
 
 def compared(results: Results, config: Config) -> list[tuple[int, float, float, np.ndarray]]:
@@ -133,14 +141,16 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw f − f* against the rounds, with their coins and with ours, and the published points."""
+    """Draw f − f* against the rounds, with their seed and with ours, and the published points."""
     figure, axes = figures.panels(1, 1, height=3.6)
     row, rounds = results.only(), results.only()["rounds"][0]
-    axes[0, 0].plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="with our coins")
-    axes[0, 0].plot(rounds, row["their_coins"][0], color=regressions.color(0), label="with their coins")
+    axes[0, 0].plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="ProxSkip, our seeds")
+    axes[0, 0].plot(rounds, row["their_coins"][0], color=regressions.color(0), label="ProxSkip, their seed")
+    for gaps in row.get("gradient_descent", ()):  # older folders lack it
+        axes[0, 0].plot(rounds, gaps, "--", color=regressions.color(1), label="gradient descent")
     regressions.draw(axes[0, 0], [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
-    axes[0, 0].set(yscale="log", xlabel="rounds", ylabel="f − f*", title=Path(config.dataset).name)
-    figures.legend(figure, axes, columns=3)
+    axes[0, 0].set(yscale="log", xlabel="communication rounds", ylabel="f − f*", title=Path(config.dataset).name)
+    figures.legend(figure, axes, columns=4)
     return figure
 
 

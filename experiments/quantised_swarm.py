@@ -253,14 +253,16 @@ def plot(results: Results, _: Config) -> Figure:
     """Draw loss against epochs and against simulated seconds, and final accuracies."""
     figure, (axes,) = figures.panels(1, 3, height=2.5)
     colors = figures.COLORS[: len(results)]
-    for row, color in zip(results, colors, strict=True):
+    for row, style in zip(results, figures.CURVES, strict=False):
+        mean, low, high = bands.of_mean(row["loss"])
+        band = bands.Band(mean, np.where(low > 0, low, np.nan), high)  # no interval while a run diverges
         for axis, name, label in ((axes[0], "epochs", row["kind"]), (axes[1], "seconds", "")):
-            figures.draw(axis, row[name].mean(axis=0), bands.of_mean(row["loss"]), color=color, label=label)
+            figures.draw(axis, row[name].mean(axis=0), band, label=label, **style)
     for axis, name in zip(axes, ("epochs", "simulated seconds"), strict=False):
-        axis.set(xlabel=name, title="training loss of workers", ylim=(0, 1.1 * results.rows[0]["loss"].max()))
+        axis.set(xlabel=name, ylabel="training loss of workers", ylim=(0, 1.1 * results.rows[0]["loss"].max()))
     for name, shift, look in (("accuracy", -0.1, {}), ("accuracy_of_node", 0.1, {"markerfacecolor": "white"})):
         panels.bars(axes[2], bands.of_accuracy(results[name]), results["kind"], color=colors, shift=shift, **look)
-    axes[2].set(xlabel="accuracy (%)", title="held-out images: x full, one node hollow")
+    axes[2].set(xlabel="test accuracy (%)", title="● mean model, ○ one worker")
     figures.legend(figure, axes, columns=6)
     return figure
 

@@ -403,7 +403,7 @@ def plot(results: Results, config: Config) -> Figure:
     for row, color in zip(results.where(figure=7), figures.COLORS, strict=False):
         axes[0, 1].plot(row["when"][0], row["bound"][0], color=color, label=row["line"])
         axes[0, 1].axhline(row["floor"], color=color, linestyle=":", linewidth=0.8)
-    axes[0, 1].set(yscale="log", xlabel="seconds", ylabel="bound on E f(x) − f*")
+    axes[0, 1].set(yscale="log", xlabel="simulated seconds", ylabel="bound on E f(x) − f*")
     axes[0, 1].set_title("figure 7, exp(1); dotted: floors")
     figures.plain_decades(axes[0, 1])
     axes[0, 1].legend(loc="upper right")
@@ -437,7 +437,7 @@ def draw_total(axis: Axes, results: Results, config: Config) -> None:
         marks(axis, own["x"], bands.of_mean(own["seconds"]), number, way)
         if is_papers(config):
             published.draw(axis, published.curve(6, f"{times}, {way}"), color=color)
-    axis.set(xlabel="K", ylim=(0, None))
+    axis.set(xlabel="gradients awaited, K", ylim=(0, None))
     axis.xaxis.set_major_locator(MaxNLocator(integer=True))
     axis.legend(loc="upper left")
 

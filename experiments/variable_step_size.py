@@ -222,7 +222,7 @@ def plot(results: Results, config: Config) -> Figure:
         figures.draw(axes[1], own["step_size"], ratios.of_means(own["later"]), color=color, marker=marker)
     axes[0].set(xlabel="updates", ylabel="ln f, one seed", title=f"figure 9, α = {config.step_size:g}")
     axes[1].axhline(1.0, color=figures.GREY, linestyle=":", linewidth=0.8)
-    panels.logarithmic(axes[1], own["step_size"], xlabel="α", ylabel="f / f(x_0), second half")
+    panels.logarithmic(axes[1], own["step_size"], xlabel="step size α", ylabel="f / f(x_0), second half")
     figures.legend(figure, axes, columns=4)
     return figure
 

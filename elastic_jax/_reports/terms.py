@@ -7,9 +7,10 @@ import re
 TERMS = {
     r"95 % band(s?)": r"95 % confidence interval\1",
     r"band(s?)": r"interval\1",
-    r"(with|without) memory": r"\1 error feedback",
+    r"(with|without|no) memory": r"\1 error feedback",
     r"our coins": "our seeds",
     r"coins": "seed",
+    r"alike(?=, [\d.]+ [MG]bit)": "equal workers",
     r"(?<!modes )(?<!all )alike": "i.i.d.",
     r"all heard": "full participation",
 }

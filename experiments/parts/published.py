@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -100,14 +100,7 @@ def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: C
 
 def draw(axis: Axes, theirs: Curve, *, color: str, marker: str = "o") -> None:
     """Draw hollow marks, with a single entry in the legend for all."""
-    is_first = "published" not in axis.get_legend_handles_labels()[1]
-    axis.plot(
-        theirs.x,
-        theirs.y,
-        linestyle="",
-        marker=marker,
-        markersize=4,
-        markerfacecolor="none",
-        markeredgecolor=color,
-        label="published" if is_first else None,
-    )
+    hollow = partial(axis.plot, linestyle="", marker=marker, markersize=4, markerfacecolor="none")
+    hollow(theirs.x, theirs.y, markeredgecolor=color)
+    if "published" not in axis.get_legend_handles_labels()[1]:
+        hollow([], [], markeredgecolor="grey", label="published")

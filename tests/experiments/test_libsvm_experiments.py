@@ -70,6 +70,12 @@ def test_proxskip_must_be_within_11_percent_with_their_coins_and_within_the_spre
     assert verdicts(proxskip_rounds, [row]) == np.repeat(holds, 5).tolist()
 
 
+def test_the_baseline_of_proxskip_is_proxskip_without_skipping():
+    config = proxskip_rounds.Config(num_workers=2, condition_number=10, mean_period=1, num_steps=4, num_seeds=2)
+    found = proxskip_rounds.train(config, (FEATURES, LABELS))
+    np.testing.assert_allclose(found["gradient_descent"], found["gap"][:1], atol=1e-6)
+
+
 def test_the_rounds_of_proxskip_are_those_of_its_algorithm_1():
     config = proxskip_rounds.Config(num_workers=2, condition_number=10, mean_period=3, num_steps=53, num_seeds=2)
     found = proxskip_rounds.train(config, (FEATURES, LABELS))["gap"]
