@@ -38,7 +38,10 @@ from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim
 from experiments.parts.settings import carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "Yes, if much is left out, and until the end of training: at top 1 % and 5 %, but not at 30 %."
+ANSWER = (
+    "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %. Whether it gains less than a point at top "
+    "30 % is undecided, which would take about one more processor hour."
+)
 CNN, CONVEX = "CNN", "softmax regression"
 
 

@@ -150,7 +150,7 @@ PAPERS = (
                 "Error feedback need not help asynchronous SGD (version 1)",
                 "error_feedback_in_shared_memory",
                 "smallest advantage",
-                TO_THE_END,
+                SMALL,
             ),
             Row(
                 "Whether the elastic scheduler saves time at the same accuracy",
