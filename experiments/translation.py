@@ -42,7 +42,8 @@ from experiments.parts.settings import CHOICES, carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "1.7 BLEU points worse than with large-batch Adam; whether 1.5 times as many gradients make up for it is undecided."
+    "1.2 BLEU points worse than with large-batch Adam, and 1.0 better with 1.5 times as many gradients. Whether the "
+    "gap exceeds one point is undecided, which would take about seven more processor hours."
 )
 
 LARGE_BATCH = "large-batch Adam"
