@@ -40,7 +40,10 @@ from experiments.parts.layered_time import Layers
 from experiments.parts.settings import carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "Up to 28 % compared with waiting for everything, and 15 % compared with a good sending order."
+ANSWER = (
+    "Up to 31 % of the simulated time of synchronous SGD, at the same accuracy within a point; 19 % compared with a "
+    "good sending order."
+)
 
 KINDS = ("norm-bounded", "variance-bounded")
 PLAIN, CROSSED = "plain", "cross-barrier, needed first"

@@ -62,7 +62,6 @@ class Paper(NamedTuple):
 
 OWN = "our own"
 SMALL = "much smaller models, trained for a short time"
-TO_THE_END = "a much smaller model and data set, trained to the end"
 
 
 def _diloco(name: str, compared: str) -> Row:
@@ -153,11 +152,10 @@ PAPERS = (
                 SMALL,
             ),
             Row(
-                "Whether the elastic scheduler saves time at the same accuracy",
+                "The elastic scheduler saves time at the same accuracy",
                 "elastic_scheduler",
-                "time of an iteration at|minus that of the control",
-                f"{TO_THE_END}; simulated seconds",
-                is_ours=True,
+                "that of (plain|the control)",
+                f"{SMALL}; simulated seconds",
             ),
         ),
         main="elastic_scheduler",
