@@ -34,7 +34,10 @@ from experiments.parts.settings import carried_over
 from experiments.parts.training_at_times import Course
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "No: averaged over time it is about as good, but it waits for too many gradients at the end."
+ANSWER = (
+    "About as good, and 8 to 10 points more accurate than synchronous SGD. Whether it beats K = 2 is undecided; for "
+    "K-async that would take about two more processor hours."
+)
 CLOCKS: Mapping[str, clocks.Clock] = {
     "exponential": clocks.exponential(),
     "shifted": clocks.shifted_exponential(),

@@ -32,7 +32,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, clocks, dry_run, figures
 from elastic_jax._reports.console import page
 from elastic_jax.bands import Band
-from experiments.parts import curves, language_training, ratios, record, round_times, sweeps, tables
+from experiments.parts import curves, language_training, panels, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim
 from experiments.parts.language_training import (
@@ -388,8 +388,7 @@ def draw(axis: Axes, results: Results, config: Config, budget: Budget) -> None:
         is_in[:-1] &= spent[1:] > spent[:-1]  # of several losses at the same cost, the last
         figures.draw(axis, spent[is_in], ratios.geometric(row["loss"][:, is_in]), label=way, **look)
     axis.axvline(limit, color=figures.GREY, linewidth=0.7, label="budget: what DiLoCo spends")
-    axis.set(xscale="log", yscale="log", title={TOKENS: "computation", BITS: "communication"}.get(name, name))
-    figures.plain_decades(axis, which="y")
+    panels.logarithmic(axis, title={TOKENS: "computation", BITS: "communication"}.get(name, name))
 
 
 main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)

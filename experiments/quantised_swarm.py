@@ -256,8 +256,8 @@ def plot(results: Results, _: Config) -> Figure:
     for row, style in zip(results, figures.CURVES, strict=False):
         mean, low, high = bands.of_mean(row["loss"])
         band = bands.Band(mean, np.where(low > 0, low, np.nan), high)  # no interval while a run diverges
-        for axis, name, label in ((axes[0], "epochs", row["kind"]), (axes[1], "seconds", "")):
-            figures.draw(axis, row[name].mean(axis=0), band, label=label, **style)
+        for axis, name in ((axes[0], "epochs"), (axes[1], "seconds")):
+            figures.draw(axis, row[name].mean(axis=0), band, label=row["kind"], **style)
     for axis, name in zip(axes, ("epochs", "simulated seconds"), strict=False):
         axis.set(xlabel=name, ylabel="training loss of workers", ylim=(0, 1.1 * results.rows[0]["loss"].max()))
     for name, shift, look in (("accuracy", -0.1, {}), ("accuracy_of_node", 0.1, {"markerfacecolor": "white"})):

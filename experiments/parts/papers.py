@@ -30,8 +30,6 @@ class Row(NamedTuple):
     """Differences from the paper; without an experiment, why the row is not reproduced."""
     size: str = "the paper's values are not available"
     """The same as `sign` for the claims that compare values; if there are none, the reason."""
-    is_ours: bool = False
-    """True if the claims are our own expectations, because the paper's are not known."""
 
 
 class Paper(NamedTuple):
@@ -250,9 +248,8 @@ PAPERS = (
             Row(
                 "The best trade-off between error and run time",
                 "adasync_against_fixed",
-                "mean over times",
-                "the workers, mini-batches and step size that a reader reports; a smaller network and data set",
-                is_ours=True,
+                "mean over times; the best of",
+                "the workers, mini-batches and step size that a reader reports; a small network, for four epochs",
             ),
         ),
         authors="Dutta Wang Joshi",
@@ -311,7 +308,7 @@ PAPERS = (
                 "Figure 1c: Scaffnew on w8a, by rounds",
                 "proxskip_rounds",
                 "^f − f",
-                "the same, with their coins (inferred) and with ours; without the other methods",
+                "the same, with their coins (inferred) and with ours; of the other methods only gradient descent",
                 "published",
             ),
         ),
@@ -446,13 +443,7 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     reason = NOT_RUN if row.size == LARGE else f"unknown: {row.size}"
     size = _verdict(size_claims, is_of_our_size) if size_claims else reason
     sign = _verdict(sign_claims, lambda claim: claim["holds"])
-    return (
-        row.name,
-        _link(row.experiment),
-        row.set_up,
-        "the paper's claims are not known; of ours: " * row.is_ours + sign,
-        size,
-    )
+    return row.name, _link(row.experiment), row.set_up, sign, size
 
 
 def source(experiment: str, claim: Mapping[str, Any]) -> str:

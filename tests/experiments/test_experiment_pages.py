@@ -34,14 +34,14 @@ def test_every_row_has_a_verdict_and_claims_of_the_paper():
             assert sign
             own = papers.matching(ANSWERS[row.experiment]["claims"], row.sign)
             assert own, row
-            assert {each["source"] for each in own} == {judging.OURS if row.is_ours else judging.PAPER}, row
+            assert {each["source"] for each in own} == {judging.PAPER}, row
 
 
 def test_a_claim_of_a_paper_is_shown_with_the_mark_of_that_paper():
     shown = {name: {papers.source(name, each) for each in found["claims"]} for name, found in ANSWERS.items()}
     assert set().union(*shown.values()) == {"ours", "paper (read)", "paper (second hand)", "paper (recalled)"}
     assert shown["how_b_scales"] == {"ours", "paper (recalled)"}
-    assert shown["adasync_against_fixed"] == {"ours"}
+    assert shown["adasync_against_fixed"] == {"ours", "paper (second hand)"}
 
 
 def test_cooperative_sgd_claims_only_when_gossip_is_ahead():
