@@ -153,7 +153,8 @@ def test_a_claim_that_holds_only_by_a_wide_band_is_undecided(rule, band, verdict
 def test_the_rule_of_every_stored_claim_with_a_band_is_understood():
     """Else a wide band would go unnoticed. The two other forms require the whole band."""
     held = (each for answer in STORED.values() for each in answer["claims"] if each["holds"])
-    rules = {each["expected"] for each in held if each["low"] != each["high"]}
+    by_text = (each for each in held if (each.get("least"), each.get("most")) == judging.NO_LIMITS)
+    rules = {each["expected"] for each in by_text if each["low"] != each["high"]}
     known = (judging.LIMIT, judging.VALUE, re.compile(r"within ± .*with the band|before the end"))
     assert [rule for rule in rules if not any(form.match(rule) for form in known)] == []
 
