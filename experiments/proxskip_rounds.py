@@ -146,7 +146,7 @@ def plot(results: Results, config: Config) -> Figure:
     row, rounds = results.only(), results.only()["rounds"][0]
     axes[0, 0].plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="ProxSkip, our seeds")
     axes[0, 0].plot(rounds, row["their_coins"][0], color=regressions.color(0), label="ProxSkip, their seed")
-    for gaps in row.get("gradient_descent", ()):  # older folders lack it
+    for gaps in row.get("gradient_descent", ()):  # missing in older folders
         axes[0, 0].plot(rounds, gaps, "--", color=regressions.color(1), label="gradient descent")
     regressions.draw(axes[0, 0], [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
     axes[0, 0].set(yscale="log", xlabel="communication rounds", ylabel="f − f*", title=Path(config.dataset).name)
