@@ -176,5 +176,5 @@ site: install-docs  ## the documentation as a web site, in site/html/: all pages
 
 clean:  ## remove what was made
 	rm -rf docs/reference docs/_site/static/proofs.html
-	find docs -maxdepth 1 -name '*.py' ! -name conf.py -delete
+	find docs docs/notebooks -maxdepth 1 -name '*.py' ! -name conf.py -delete
 	rm -rf $(VENV) .peers runs site dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis
