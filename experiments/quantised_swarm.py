@@ -34,7 +34,7 @@ from experiments.parts.judging import OURS, PAPER, Claim, at_least, below, claim
 from experiments.parts.swarm_training import ACCURACIES, PLACES, RESIDUAL, TINY, Network, Program
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "8 bits cost nothing, 4 bits cost 0.7 points of accuracy."
+ANSWER = "Less than a point with a lattice of 8 or 4 bits; 10 points with QSGD of 8 bits."
 
 EXACT = "exact"
 ALLOWED = 1.0
