@@ -30,6 +30,8 @@ class Row(NamedTuple):
     """Differences from the paper; without an experiment, why the row is not reproduced."""
     size: str = "the paper's values are not available"
     """The same as `sign` for the claims that compare values; if there are none, the reason."""
+    is_ours: bool = False
+    """True if the claims are our own expectations, because the paper's are not known."""
 
 
 class Paper(NamedTuple):
@@ -60,6 +62,7 @@ class Paper(NamedTuple):
 
 OWN = "our own"
 SMALL = "much smaller models, trained for a short time"
+TO_THE_END = "a much smaller model and data set, trained to the end"
 
 
 def _diloco(name: str, compared: str) -> Row:
@@ -443,7 +446,8 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     reason = NOT_RUN if row.size == LARGE else f"unknown: {row.size}"
     size = _verdict(size_claims, is_of_our_size) if size_claims else reason
     sign = _verdict(sign_claims, lambda claim: claim["holds"])
-    return row.name, _link(row.experiment), row.set_up, sign, size
+    whose = "the paper's claims are not known; of ours: " * row.is_ours
+    return row.name, _link(row.experiment), row.set_up, whose + sign, size
 
 
 def source(experiment: str, claim: Mapping[str, Any]) -> str:
