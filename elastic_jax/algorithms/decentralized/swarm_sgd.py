@@ -36,7 +36,8 @@ batch, the other continues, and no step is counted twice. In the lagged form, th
 miss the last batch. `shift` has half of each such batch, and the errors of a quantiser, whose mean is zero.
 
 Worker i is in a drawn edge in proportion to its degree, so the method minimises Σ degree(i) f_i. With `balanced`,
-x_{t+1}^i = x_t^i + w_i u_t^i with w_i = min degree / degree(i), and it minimises Σ f_i.
+x_{t+1}^i = x_t^i + w_i u_t^i with w_i = min degree / degree(i), and it minimises Σ f_i if α is constant. A schedule
+counts a worker's own steps, so it decays sooner for a high degree, and the balance is lost.
 """
 
 from __future__ import annotations
