@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import networkx
 import numpy as np
+import optax
 import pytest
 
 from elastic_jax import algorithms, clocks, compressors, links, mixings, oracles, planning, topologies
@@ -80,6 +81,15 @@ def test_the_hub_of_a_star_counts_as_much_as_a_leaf(name, arguments):
     with warnings.catch_warnings(action="error"):
         algorithm = algorithms.variant(name).build(ORACLE, num_workers=N, step_size=0.005, **arguments)
     assert second_half(algorithm, HUB)[0].mean() == pytest.approx(1, abs=0.15)
+
+
+@pytest.mark.parametrize(("distribution", "own_steps"), [("fixed", 5000), ("geometric", 3571)])
+def test_a_schedule_keeps_the_balance_and_ends_when_that_of_an_average_worker_does(distribution, own_steps):
+    schedule = optax.linear_schedule(0.01, 0.0, int(0.9 * own_steps))
+    given = {"topology": topologies.star, "local_steps": 3, "distribution": distribution, "balanced": True}
+    x = second_half(swarm_sgd.build(ORACLE, num_workers=N, step_size=schedule, **given), HUB)[0]
+    assert x[-1] == pytest.approx(1, abs=0.05)
+    assert np.ptp(x[-1900:]) < 1e-5 < np.ptp(x[-2500:])
 
 
 def test_balanced_steps_move_x_by_their_weights():

@@ -136,6 +136,13 @@ def balancing(topology: topologies.Topology, *, balanced: bool) -> tuple[float, 
     return None
 
 
+def steps_per_worker(num_steps: Array, num_workers: int, local_steps: int, distribution: str) -> Array:
+    """Return int32[]: how many local steps a worker takes on average in `num_steps` steps with `edges`."""
+    # A meeting waits for the larger of two geometric numbers, whose mean is H (3H - 2)/(2H - 1).
+    busy = 1 if distribution == "fixed" else (2 * local_steps - 1) / (3 * local_steps - 2)
+    return (num_steps.astype(jnp.float32) * (2 * busy / num_workers)).astype(jnp.int32)
+
+
 def draw_steps(key: Array, num_active: int, *, local_steps: int, distribution: str) -> Array:
     """Return int32[k]: the number of steps that each worker takes before it meets another.
 

@@ -36,8 +36,8 @@ batch, the other continues, and no step is counted twice. In the lagged form, th
 miss the last batch. `shift` has half of each such batch, and the errors of a quantiser, whose mean is zero.
 
 Worker i is in a drawn edge in proportion to its degree, so the method minimises Σ degree(i) f_i. With `balanced`,
-x_{t+1}^i = x_t^i + w_i u_t^i with w_i = min degree / degree(i), and it minimises Σ f_i if α is constant. A schedule
-counts a worker's own steps, so it decays sooner for a high degree, and the balance is lost.
+x_{t+1}^i = x_t^i + w_i u_t^i with w_i = min degree / degree(i), and it minimises Σ f_i. If degrees differ, all
+schedules then count the steps of an average worker: with its own count, a hub's would decay first.
 """
 
 from __future__ import annotations
@@ -152,6 +152,9 @@ def step(
     # read: v^i = x^i
     own = _take(state, meeting)
     views = own.local_params
+    if step_weights is not None:
+        count = _meetings.steps_per_worker(state.num_steps, num_workers, local_steps, distribution)
+        own = own._replace(opt_states=stacked.at_step(own.opt_states, count, optimizer, stacked.first(views)))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, x^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
