@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from types import FrameType
@@ -14,7 +15,7 @@ from typing import Any
 
 import rich.console
 from rich.live import Live
-from rich.progress import BarColumn, Progress, TextColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
 from elastic_jax._io import texts
@@ -68,6 +69,15 @@ def counting_seconds(text: str, *, is_shown: bool = True) -> Iterator[None]:
         timer.cancel()
         timer.join()
         live.stop()
+
+
+@contextmanager
+def counting_jobs(console: Console, total: int) -> Iterator[Callable[[str], None]]:
+    """Show a bar for `total` jobs; yield a function to call before each, with the text to show."""
+    columns = TextColumn("{task.description:<12}", markup=False), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
+    with Progress(*columns, console=console, transient=True) as progress:
+        task, done = progress.add_task("", total=total), itertools.count()
+        yield lambda text: progress.update(task, description=texts.visible(text), completed=next(done))
 
 
 class Bar:

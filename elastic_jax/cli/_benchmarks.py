@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import jax
-from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
 from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._reports import provenance
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import Console, page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
 from elastic_jax.cli.flags import check_layout
@@ -28,6 +27,11 @@ PART = re.compile(r"\n<!-- ([^:\n]+): begin .*?<!-- \1: end -->\n", re.DOTALL)
 BEGIN, END = "<!-- peers: begin (made by `make bench-peers`) -->", "<!-- peers: end -->"
 FOLDER = Path(".peers")
 COLUMNS = ("work", "compared with", "elastic_jax (ms)", "the other (ms)", "times as fast")
+_SECTIONS = {
+    "cliffs": ("Performance cliffs", "elastic-jax bench --cliffs"),
+    "peers": ("Beside other libraries", "make bench-peers"),
+    "first result": ("The first result", "elastic-jax bench --first-result"),
+}
 _WAIT_COLUMNS = ("what", "seconds", "relative to the import")
 _CLIFF_COLUMNS = ("what is run", "against", "measured", "ratio", "limit", "met")
 
@@ -42,7 +46,7 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     console, failures = page(), list[Failure]()
     record, is_missed = measure(flags, rounds, console, failures)
     for failure in failures:
-        console.print(f"not measured: {failure.case}: {failure.error}", style="red", markup=False)
+        console.print(f"not measured: {failure.case}: {failure.error}", style="red")
     record |= {
         "failures": [asdict(failure) for failure in failures],
         "machine": provenance.machine(),
@@ -96,7 +100,7 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
     title = "one step of all workers, compared with the best hand-written loop"
     console.print(_table(title, GRID_COLUMNS, map(_grid_cells, rows), missed))
     if busy := [f"{row.algorithm} on {row.problem}" for row in rows if grid.is_disturbed(row, rows)]:
-        console.print(f"the machine was busy, so these ratios may be too high: {'; '.join(busy)}", markup=False)
+        console.print(f"the machine was busy, so these ratios may be too high: {'; '.join(busy)}")
     if flat_rates:
         missed += (missed_rates := [not rate.is_met for rate in flat_rates])
         console.print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, flat_rates), missed_rates))
@@ -117,15 +121,12 @@ def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Fa
     cells, missed = [_cliff_cells(row) for row in rows], [not row.is_met for row in rows]
     if rows:
         console.print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
-    if rows and flags.markdown is not None:
         command = shlex.join(["elastic-jax", "bench", "--cliffs", *(flags.cliffs or ())])
         about = (
             f"Made by `{command} --markdown FILE`: both sides are measured in turn; medians of {rounds}, "
-            f"or of {min(rounds, _cliffs.MOST_PROCESSES)} for compiling and `plan`. Machine: {provenance.machine()}, "
-            f"{provenance.cores()}. Commit {provenance.commit()}."
+            f"or of {min(rounds, _cliffs.MOST_PROCESSES)} for compiling and `plan`."
         )
-        lines = ["## Performance cliffs", "", about, "", *markdown_table(_CLIFF_COLUMNS, cells)]
-        write_part(flags.markdown, "cliffs", "elastic-jax bench --cliffs", lines)
+        _write_section(flags, "cliffs", about, markdown_table(_CLIFF_COLUMNS, cells))
     return {"cliffs": [row._asdict() for row in rows]}, any(missed)
 
 
@@ -139,13 +140,8 @@ def _peers(flags: Bench, rounds: int, console: Console, failures: list[Failure])
             failures.append(Failure(f"{comparison.work}, compared with {comparison.peer.name}", str(error)))
     cells = [_peer_cells(row) for row in rows]
     console.print(_table("rounds or steps of the same work", COLUMNS, cells))
-    if flags.markdown is not None:
-        about = (
-            "Made by `make bench-peers`: each side is a program in its own environment, and they compute in turn; "
-            f"medians. Machine: {provenance.machine()}, {provenance.cores()}. Commit {provenance.commit()}."
-        )
-        lines = ["## Beside other libraries", "", about, "", *markdown_table(COLUMNS, cells)]
-        write_part(flags.markdown, "peers", "make bench-peers", lines)
+    about = "each side is a program in its own environment, and they compute in turn; medians."
+    _write_section(flags, "peers", f"Made by `make bench-peers`: {about}", markdown_table(COLUMNS, cells))
     return {"peers": [row._asdict() for row in rows]}, False
 
 
@@ -159,15 +155,17 @@ def _first_result(flags: Bench, rounds: int, console: Console, failures: list[Fa
     cells = [(wait.what, f"{wait.seconds:.1f}", f"{wait.ratio:.1f}") for wait in waits]
     if waits:
         console.print(_table("from the start of a command to its end", _WAIT_COLUMNS, cells))
-    if waits and flags.markdown is not None:
-        about = (
-            "Made by `elastic-jax bench --first-result --markdown FILE`: whole commands, from start to "
-            f"end; medians of {rounds}. Machine: {provenance.machine()}, {provenance.cores()}. "
-            f"Commit {provenance.commit()}."
-        )
-        lines = ["## The first result", "", about, "", *markdown_table(_WAIT_COLUMNS, cells)]
-        write_part(flags.markdown, "first result", "elastic-jax bench --first-result", lines)
+        about = "Made by `elastic-jax bench --first-result --markdown FILE`: whole commands, from start to end"
+        _write_section(flags, "first result", f"{about}; medians of {rounds}.", markdown_table(_WAIT_COLUMNS, cells))
     return {"first_result": [wait._asdict() for wait in waits]}, False
+
+
+def _write_section(flags: Bench, name: str, about: str, table: Sequence[str]) -> None:
+    """Write a table with its method, machine and commit to the page of `--markdown`, if there is one."""
+    if flags.markdown is not None:
+        title, command = _SECTIONS[name]
+        about += f" Machine: {provenance.machine()}, {provenance.cores()}. Commit {provenance.commit()}."
+        write_part(flags.markdown, name, command, [f"## {title}", "", about, "", *table])
 
 
 def _device_counts(flags: Bench) -> Sequence[int]:

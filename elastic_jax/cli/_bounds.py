@@ -4,22 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from elastic_jax._io import texts
+from rich.table import Table
+from rich.text import Text
 
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
-
-    from proofs_check.worst_cases.bounds.verdicts import Judged
+from elastic_jax._reports.console import Console, counting_jobs, page
+from elastic_jax.cli import _statements
+from proofs_check import settings
+from proofs_check.evidence import TIGHT
+from proofs_check.worst_cases.bounds import instances, kinds, search, verdicts
+from proofs_check.worst_cases.bounds.verdicts import Judged
 
 
 def tighten(words: Sequence[str], *, folder: Path, seed: int, algorithm: str | None) -> tuple[dict[str, Any], int]:
     """Print the ratios of the settings with all `words` in their name; return {"instances": [...]} and the status."""
-    from elastic_jax._reports.console import page
-    from proofs_check import settings
-
     console = page()
     with settings.only(algorithm):
         found, left_out = _find(words, console, folder=folder, seed=seed, algorithm=algorithm)
@@ -27,9 +26,9 @@ def tighten(words: Sequence[str], *, folder: Path, seed: int, algorithm: str | N
     if found:
         console.print(_table(found))
         for line in (*_notes(found), f"Instances are in {folder}"):
-            console.print(texts.visible(line), markup=False)
+            console.print(line)
     for what, reason in left_out.items():
-        console.print(f"Left out: {texts.visible(what)}: {reason}.", markup=False)
+        console.print(f"Left out: {what}: {reason}.")
     return {"instances": list(map(_row, found))}, int(any(each.verdict == "exceeded" for each in found))
 
 
@@ -40,8 +39,6 @@ def _row(found: Judged) -> dict[str, Any]:
 
 
 def _table(found: Sequence[Judged]) -> Table:
-    from rich.table import Table
-    from rich.text import Text
 
     headings = "setting", "instance", "ratio to the bound", "where", "verdict", "covers", "tree distance"
     table = Table(*headings, title="How near the bounds can be approached")
@@ -61,8 +58,6 @@ def _table(found: Sequence[Judged]) -> Table:
 
 def _notes(found: Sequence[Judged]) -> Iterator[str]:
     """Say what keeps a row from a stronger verdict."""
-    from proofs_check.evidence import TIGHT
-
     for each in found:
         what = f"{each.instance.setting}, {each.instance.kind}"
         if each.reason:
@@ -76,10 +71,6 @@ def _find(
     words: Sequence[str], console: Console, *, folder: Path, seed: int, algorithm: str | None
 ) -> tuple[list[Judged], dict[str, str]]:
     """Run or search one instance for each setting and kind; return them, and why others are left out."""
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-    from proofs_check.worst_cases.bounds import instances, kinds, search, verdicts
-
     stored = {
         (instance.kind, instance.setting): instance for instance in map(instances.load, sorted(folder.glob("*.npz")))
     }
@@ -92,17 +83,13 @@ def _find(
     if not wanted and algorithm is not None and not words:
         raise ValueError(f"algorithm = {algorithm!r} has no bound above 0 to approach")
     if not wanted:
-        from elastic_jax.cli import _statements
-
         asked = " ".join(words)
         hint = _statements.file_for(asked) or "; try shared_memory_sgd"
         raise ValueError(f"settings = {asked!r} matches no setting{hint}")
     tightest, left_out = [], {}
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=console, transient=True) as progress:
-        task = progress.add_task("", total=len(wanted))
+    with counting_jobs(console, len(wanted)) as begin:
         for kind, setting in wanted:
-            progress.update(task, description=f"{setting}, {kind}")
+            begin(f"{setting}, {kind}")
             known = stored.get((kind, setting))
             if known is not None:
                 tightest.append(verdicts.judged(known))
@@ -111,5 +98,4 @@ def _find(
             else:
                 best.save(folder)
                 tightest.append(verdicts.judged(best))
-            progress.advance(task)
     return tightest, left_out

@@ -38,12 +38,12 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
     covered = shown.coverage(steps, checks, checks[len(checks) - len(own) :])
     constants = [*shown.lines(run, measured), *shown.noise_lines(noise, bounds)]
     for line in [*covered, *constants, *shown.warning_lines(warnings)]:
-        console.print(texts.visible(line), markup=False)
+        console.print(line)
     if flags.html is not None:
         lead = shown.lead(run, measured, name, noise, bounds, warnings, covered)
         pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(own))
     verdict = _verdict(name, checks, len(warnings))
-    console.print(texts.visible(verdict), markup=False, highlight=False, soft_wrap=True, style="bold")
+    console.print(verdict, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
     status = report.exit_status(checks, is_one_variant=True)
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status

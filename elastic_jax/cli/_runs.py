@@ -35,7 +35,7 @@ from elastic_jax import (
 from elastic_jax._core import arguments, by_name, descriptions, layouts, limits, registry
 from elastic_jax._engine import packing
 from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax._io import assignments, files, texts, units
+from elastic_jax._io import assignments, files, units
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS
@@ -404,7 +404,7 @@ def _record(
         scores = [problem.evaluate(seed_params) for seed_params in params]
     console = Console(soft_wrap=True)
     if flags.data is not None and not scores[0]:
-        console.print(f"{texts.visible(flags.data)} has no held-out examples to evaluate the result on", markup=False)
+        console.print(f"{flags.data} has no held-out examples to evaluate the result on")
     final |= {name: _plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
     table = Table(
         "after the last step", f"mean over {len(scores)} seeds [95 % interval]" if len(scores) > 1 else "value"
@@ -420,11 +420,10 @@ def _record(
         table.add_row(label, "–" if is_missing else f"{band.middle:.6g}" if is_exact else bands.as_text(band))
     console.print(table)
     for remark in filter(None, remarks):
-        console.print(remark, markup=False, highlight=False)
+        console.print(remark, highlight=False)
     console.print(
         f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation; all of it is in "
-        f"{texts.visible(run_dir)}",
-        markup=False,
+        f"{run_dir}"
     )
     with counting_seconds("collecting measurements"):
         measured = {
@@ -503,7 +502,7 @@ class Proofs:
         """Train, and report violations on stderr as they occur; if the run diverges, print the table first."""
         stderr = Console(stderr=True, soft_wrap=True, highlight=False)
         try:
-            return train(watch=self._live.Watch(self._checks, lambda text: stderr.print(text, markup=False)))
+            return train(watch=self._live.Watch(self._checks, lambda text: stderr.print(text)))
         except run.Diverged as diverged:
             self.tell(diverged.result)
             raise
@@ -515,7 +514,7 @@ class Proofs:
             page().print(self._live.table(verdicts))
         if self._rate is not None:
             bound = self._rate(result.history)
-            page().print(bound.as_text(), markup=False, highlight=False)
+            page().print(bound.as_text(), highlight=False)
             self.bounds = [bound._asdict()]
         summary = self._summary(result, verdicts)
         print(f"\n{summary}")

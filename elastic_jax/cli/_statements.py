@@ -6,17 +6,21 @@ import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
+from rich.table import Table
 
-    from proofs_check.own.statements import Statement
-    from proofs_check.page.articles import Source
-    from proofs_check.record import Check
-    from proofs_check.report import Outcome
-    from proofs_check.worst_cases.shown import Case
+from elastic_jax import algorithms
+from elastic_jax._reports.console import Console
+from proofs_check import report
+from proofs_check.own import checks as own_checks
+from proofs_check.own import statements
+from proofs_check.own.statements import Method, Statement
+from proofs_check.page.articles import Source
+from proofs_check.record import Check
+from proofs_check.report import Outcome
+from proofs_check.worst_cases import judging, refutations, saved, shown
+from proofs_check.worst_cases.shown import Case
 
 
 class Own(NamedTuple):
@@ -47,8 +51,6 @@ def split(ids: Iterable[str]) -> tuple[list[Own], list[str]]:
 
 def loaded(files: Sequence[str], instances: Sequence[Path] = ()) -> list[Own]:
     """Load statement files, whose names have to differ."""
-    from proofs_check.own import statements
-
     own = [Own(statements.load(file), file, instances) for file in files]
     if len({each.statement.name for each in own}) < len(own):
         raise ValueError(f"{' '.join(files)} has two statements of the same name; give each once")
@@ -62,22 +64,17 @@ def file_for(name: str) -> str:
 
 def outcomes(own: Iterable[Own], *, is_quick: bool) -> Iterator[Outcome]:
     """Check statements of the user's own, on their counterexamples if they have any."""
-    from proofs_check.own import checks
-    from proofs_check.worst_cases import judging
-
     for each in own:
         if each.instances:
             yield judging.outcome(each.statement, each.instances)
         else:
-            yield checks.outcome(each.statement, is_quick=is_quick)
+            yield own_checks.outcome(each.statement, is_quick=is_quick)
 
 
 def with_method(statement: Statement, algorithm: str | None) -> Statement:
     """Return the same statement about the defaults of a variant instead of METHODS; unchanged for None."""
     if algorithm is None:
         return statement
-    from elastic_jax import algorithms
-    from proofs_check.own.statements import Method
 
     return replace(
         statement,
@@ -92,10 +89,7 @@ def sources(own: Iterable[Own], found: Iterable[Outcome] = (), page: Path | None
     A random problem that violates a statement is saved next to the `page`, in a folder PAGE_counterexamples. The
     library's objectives have their names instead.
     """
-    from proofs_check.page.articles import Source
-    from proofs_check.worst_cases import refutations, saved
-
-    by_id, shown = {outcome.id: outcome for outcome in found}, {}
+    by_id, by_name = {outcome.id: outcome for outcome in found}, {}
     for each in own:
         name, statement = each.statement.name, each.statement
         case = _counterexample(each, by_id[name]) if name in by_id else None
@@ -108,15 +102,12 @@ def sources(own: Iterable[Own], found: Iterable[Outcome] = (), page: Path | None
             folder = page.with_name(f"{page.stem}_counterexamples")
             case = case.saved_as(saved.path_of(name, case.instance.method, folder))
         section = "" if case is None else refutations.section(case)
-        shown[name] = Source(statement.claim, statement.text, each.file, code=statement.code, counterexample=section)
-    return shown
+        by_name[name] = Source(statement.claim, statement.text, each.file, code=statement.code, counterexample=section)
+    return by_name
 
 
 def _counterexample(own: Own, outcome: Outcome) -> Case | None:
     """Return the worst violation of a statement; None if there is none."""
-    from proofs_check import report
-    from proofs_check.worst_cases import saved, shown
-
     check = report.closest(outcome.checks)
     if check is None or check.verdict != "violated":
         return None
@@ -134,27 +125,18 @@ CAPTION = f"{SIDES} vacuous: both sides are 0. planted bug: the same check has t
 
 def show(console: Console, own: Iterable[Own], checks: Sequence[Check]) -> None:
     """Print a table and sentences for each statement of the user's own."""
-    from elastic_jax._io import texts
-
     for each in own:
         by_method = _by_method(each, checks)
         console.print(_table(each, by_method))
         for line in _notes(each, by_method):
-            console.print(texts.visible(line), markup=False)
+            console.print(line)
         console.print()
 
 
 def _table(own: Own, by_method: dict[str, list[Check]]) -> Table:
     """Return a table with a row for each method."""
-    from rich.table import Table
-    from rich.text import Text
-
-    from elastic_jax._io import texts
-    from proofs_check import report
-
-    output = Table(title=Text(texts.visible(own.statement.claim)), caption=CAPTION, caption_justify="left")
-    for heading in ("method", "on the problems tried", RATIO, "largest on", "planted bug"):
-        output.add_column(heading)
+    headings = "method", "on the problems tried", RATIO, "largest on", "planted bug"
+    output = Table(*headings, title=own.statement.claim, caption=CAPTION, caption_justify="left")
     for method, of_method in by_method.items():
         closest, noticed = report.closest(of_method), of_method[0].control_tripped
         ratio = "" if closest is None else report.ratio_text(closest)
@@ -162,14 +144,12 @@ def _table(own: Own, by_method: dict[str, list[Check]]) -> Table:
         bug = {None: "not tried", True: "noticed", False: "MISSED"}[noticed]
         style = "red" if report.is_violated(of_method) or noticed is False else ""
         cells = (method, report.counts(of_method), ratio, place.removeprefix(f"{method} on "), bug)
-        output.add_row(*(Text(texts.visible(cell)) for cell in cells), style=style)
+        output.add_row(*cells, style=style)
     return output
 
 
 def _by_method(own: Own, checks: Iterable[Check]) -> dict[str, list[Check]]:
     """Return the records of a statement, as {method: records}; methods with a violation come first."""
-    from proofs_check import report
-
     by_method: dict[str, list[Check]] = {}
     for check in checks:
         if check.id == own.statement.name:
@@ -182,8 +162,6 @@ def _notes(own: Own, by_method: dict[str, list[Check]]) -> Iterator[str]:
 
     The last lines say what was covered, and name the command to continue with.
     """
-    from proofs_check import report
-
     for method, of_method in by_method.items():
         violated, undecided, skipped = (
             [check for check in of_method if check.verdict == verdict]

@@ -341,7 +341,7 @@ def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str
 
 
 def _print_line(text: str) -> None:
-    page().print(texts.visible(text), markup=False, soft_wrap=True)
+    page().print(text, soft_wrap=True)
 
 
 # Comparing several variants.

@@ -97,14 +97,14 @@ class Check:
                 f"{finding.case}: {finding.reason}" for finding in of_law if finding.verdict == laws.BROKEN
             )
             notes = notes or dict.fromkeys(finding.reason for finding in of_law if finding.verdict == laws.UNMET)
-            explanation = Text(texts.visible("\n  ".join([of_law[0].claim, *notes])))
+            explanation = "\n  ".join([of_law[0].claim, *notes])
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
         if not self.at_scale and (warning := _of_cost(module)):
-            console.print(texts.visible(warning), markup=False, highlight=False, style="yellow")
+            console.print(warning, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
-        console.print(texts.visible(_describe(step_size)), markup=False, highlight=False)
-        console.print(texts.visible(_verdict(findings)), markup=False, highlight=False, soft_wrap=True, style="bold")
+        console.print(_describe(step_size), highlight=False)
+        console.print(_verdict(findings), highlight=False, soft_wrap=True, style="bold")
         is_broken = any(finding.verdict == laws.BROKEN for finding in findings)
         return {"findings": [finding._asdict() for finding in findings], "step_size": step_size}, int(is_broken)
 

@@ -78,7 +78,6 @@ class Compare(Look):
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print and write the table, and draw the curves; return the record and status 0."""
         from elastic_jax import comparisons, figures, tables
-        from elastic_jax._io import texts
         from elastic_jax._reports.console import counting_seconds, page
         from elastic_jax.cli import _to_loss
         from elastic_jax.comparisons import _runs
@@ -111,7 +110,7 @@ class Compare(Look):
         written = [tables.save(short if file.suffix.lower() == ".tex" else columns, file) for file in self.table]
         for kind, paths in {"curves": files, "tables": written}.items():
             if paths:
-                page().print(f"{kind}: {', '.join(map(texts.visible, paths))}", markup=False, soft_wrap=True)
+                page().print(f"{kind}: {', '.join(map(str, paths))}", soft_wrap=True)
         return {
             "metric": metrics[0],
             "runs": [_record(row) for row in rows],
@@ -129,11 +128,10 @@ class Compare(Look):
                 f"{', '.join(runs)}"
             )
         if len(self.runs) < len(runs):  # from a folder of runs, whose order the user has not given
-            from elastic_jax._io import texts
             from elastic_jax._reports.console import page
 
             pairs = ", ".join(f"{name} is {label!r}" for name, label in zip(runs, self.label, strict=True))
-            page().print(texts.visible(f"labels: {pairs}"), markup=False, soft_wrap=True)
+            page().print(f"labels: {pairs}", soft_wrap=True)
         return dict(zip(self.label, runs.values(), strict=True))
 
 
@@ -213,12 +211,11 @@ class Plot(Look):
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Draw the curves; return {figures} and status 0."""
-        from elastic_jax._io import texts
         from elastic_jax._reports.console import page
 
         is_experiment = any((self.run / name).exists() for name in ("answer.json", "pieces"))
         files = self._of_experiment() if is_experiment else self._of_run()
-        page().print(f"curves: {', '.join(map(texts.visible, files))}", markup=False, soft_wrap=True)
+        page().print(f"curves: {', '.join(map(str, files))}", soft_wrap=True)
         return {"figures": [str(file) for file in files]}, 0
 
     def _of_run(self) -> list[Path]:

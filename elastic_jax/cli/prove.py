@@ -48,11 +48,9 @@ class Prove:
         from elastic_jax import devices
 
         devices.use_float64_on_cpu()  # identities are judged to 1e-10
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
         import proofs_check
         from elastic_jax import algorithms
-        from elastic_jax._reports.console import page
+        from elastic_jax._reports.console import counting_jobs, page
         from elastic_jax.cli import _statements
         from proofs_check import page as pages
         from proofs_check import record, report
@@ -67,21 +65,15 @@ class Prove:
             algorithms.variant(self.algorithm)  # report errors in it before the long part begins
         num_processes = min(2, os.cpu_count() or 1) if self.num_processes is None else self.num_processes
         console, started_at, outcomes = page(), time.perf_counter(), []
-        columns = (
-            TextColumn("{task.description:<12}", markup=False),
-            BarColumn(),
-            MofNCompleteColumn(),
-            TimeElapsedColumn(),
-        )
-        with Progress(*columns, console=console, transient=True) as progress:
-            task = progress.add_task("", total=len(chosen) + len(own))
+        with counting_jobs(console, len(chosen) + len(own)) as begin:
+            begin("")
             of_own = _statements.outcomes(own, is_quick=self.quick)
             registered = report.outcomes(
                 chosen, is_quick=self.quick, num_processes=num_processes, algorithm=self.algorithm
             )
             for outcome in chain(of_own, registered if chosen else ()):
                 outcomes.append(outcome)
-                progress.update(task, description=outcome.id, advance=1)
+                begin(outcome.id)
         seconds = time.perf_counter() - started_at
         checks = [check for outcome in outcomes for check in outcome.checks]
         own_ids = {each.statement.name for each in own}
@@ -93,9 +85,9 @@ class Prove:
             _statements.show(console, others, checks)
         if registered_checks:
             console.print(report.table(registered_checks))
-            console.print(report.summary(registered_checks), markup=False)
+            console.print(report.summary(registered_checks))
         elif chosen:
-            console.print(f"None of these statements is about {self.algorithm}.", markup=False)
+            console.print(f"None of these statements is about {self.algorithm}.")
         for check in registered_checks:
             if check.verdict == "violated" or check.control_tripped is False:
                 console.print(record.as_json(check))
@@ -115,7 +107,7 @@ class Prove:
         found = listing.about(self.ids)
         if len(found) == 1:
             [module] = found.values()
-            page().print((module.__doc__ or "").strip(), markup=False, highlight=False)
+            page().print((module.__doc__ or "").strip(), highlight=False)
         else:
             page().print(listing.table(found))
         return {"statements": [{"id": id, "statement": listing.sentence(module)} for id, module in found.items()]}
