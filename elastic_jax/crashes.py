@@ -79,12 +79,7 @@ def trace(recorded: Any) -> CrashModel:
             False dies in that step, and the rest of its column says which workers its last message reaches; columns of
             other senders are ignored. No worker dies after the last row.
     """
-    table = np.asarray(recorded)
-    if table.ndim != 3 or table.shape[1] != table.shape[2] or not table.size or table.dtype != np.bool_:
-        raise ValueError(
-            f"recorded has shape {table.shape} and dtype {table.dtype}; it must be booleans of shape "
-            "[num_steps, num_workers, num_workers]"
-        )
+    table = arguments.flags_of_pairs("recorded", recorded)
     max_crashes = int(np.any(~np.diagonal(table, axis1=1, axis2=2), axis=0).sum())
     if max_crashes == len(table[0]):
         raise ValueError(f"recorded has crashes of all {max_crashes} workers; it must leave at least one alive")

@@ -71,12 +71,7 @@ def trace(recorded: Any) -> DropModel:
     Args:
         recorded: bool[num_steps, n receiver, n sender], what is delivered; True on the diagonal.
     """
-    table = np.asarray(recorded)
-    if table.ndim != 3 or table.shape[1] != table.shape[2] or not table.size or table.dtype != np.bool_:
-        raise ValueError(
-            f"recorded has shape {table.shape} and dtype {table.dtype}; it must be booleans of shape "
-            "[num_steps, num_workers, num_workers]"
-        )
+    table = arguments.flags_of_pairs("recorded", recorded)
     if not np.diagonal(table, axis1=1, axis2=2).all():
         raise ValueError(
             "recorded is False on the diagonal; it must be True: a worker always receives its own messages"

@@ -309,6 +309,15 @@ def matrices(name: str, value: Any, check: Callable[[str, Any], np.ndarray]) -> 
     return np.stack(checked)
 
 
+def flags_of_pairs(name: str, value: Any) -> np.ndarray:
+    """Return a trace with a flag for each step, receiver and sender: bool[T, n, n]."""
+    table = np.asarray(value)
+    if table.ndim != 3 or table.shape[1] != table.shape[2] or not table.size or table.dtype != np.bool_:
+        valid = "booleans of shape [num_steps, num_workers, num_workers]"
+        raise ValueError(f"{name} has shape {table.shape} and dtype {table.dtype}; it must be {valid}")
+    return table
+
+
 def trace_fits(name: str, function: Any, num_workers: int) -> None:
     """Raise a `ValueError` if a part's function replays a trace of another number of workers."""
     recorded = getattr(function, "keywords", {}).get("recorded")

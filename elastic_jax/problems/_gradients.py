@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -23,6 +24,18 @@ def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> in
         return data.check_batch_size(batch_size, num_examples, num_workers)
     except (TypeError, ValueError) as error:
         raise type(error)(f"{error}, or None for full gradients") from None
+
+
+def shards(examples: tuple[Any, Any], batch_size: Any, num_workers: int, **split: Any) -> tuple[Shards, int | None]:
+    """Split features and targets so that each worker has a batch; return the shards and the checked batch size."""
+    size = check_batch_size(batch_size, len(examples[0]), num_workers)
+    return data.shard(examples, num_workers=num_workers, min_size=size or 1, **split), size
+
+
+def shared(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of the `locals()` of a network's `build` that it passes on to `supervised.build`."""
+    of_data = "num_workers", "dataset", "batch_size", "split", "alpha", "seed"
+    return {name: given[name] for name in (*of_data, "strategy", "chunk", "num_microbatches", "mesh")}
 
 
 def oracle(loss: Loss, *, batch_size: int | None, num_microbatches: int = 1, **options: Any) -> Oracle:

@@ -22,7 +22,7 @@ from jax import Array
 from elastic_jax import base, data, stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
-from elastic_jax.problems import augmentation, flax_modules, normalization, supervised
+from elastic_jax.problems import _gradients, augmentation, flax_modules, normalization, supervised
 
 CALIBRATION_BATCH_SIZE = 256
 
@@ -159,16 +159,7 @@ def from_module(
         prepare=partial(prepare, **bound),
         calibration=calibration,
         constants=base.Constants(optimal_value=None if decay else 0.0),
-        num_workers=num_workers,
-        dataset=dataset,
-        batch_size=batch_size,
-        split=split,
-        alpha=alpha,
-        seed=seed,
-        strategy=strategy,
-        chunk=chunk,
-        num_microbatches=num_microbatches,
-        mesh=mesh,
+        **_gradients.shared(locals()),
     )
 
 

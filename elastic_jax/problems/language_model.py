@@ -33,7 +33,7 @@ from elastic_jax import base, data, devices
 from elastic_jax._core import arguments, descriptions, layouts
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles.on_mesh import by_example
-from elastic_jax.problems import flax_modules, sequences, supervised, transformer
+from elastic_jax.problems import _gradients, flax_modules, sequences, supervised, transformer
 
 POSITIONS = ("rotary", "learnt")
 NUM_SECTIONS = 100
@@ -294,16 +294,7 @@ def build(
         measure=partial(measure, **bound),
         test_measure=partial(measure, **(bound | {"tokens_per_target": test_tokens})),
         constants=base.Constants(),
-        num_workers=num_workers,
-        dataset=dataset,
         labels=np.arange(num_rows) * min(NUM_SECTIONS, num_rows) // num_rows,
-        batch_size=batch_size,
         block_size=_block_size(batch_size, num_microbatches, mesh, is_large=is_rematerialized or is_scanned),
-        split=split,
-        alpha=alpha,
-        seed=seed,
-        strategy=strategy,
-        chunk=chunk,
-        num_microbatches=num_microbatches,
-        mesh=mesh,
+        **_gradients.shared(locals()),
     )

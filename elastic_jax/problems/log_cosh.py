@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import data
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Problem, PyTree
 from elastic_jax.problems import _gradients, finite_sum, logistic
@@ -73,15 +72,9 @@ def build(
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=0, seed=seed)
     targets = samples.targets.astype(samples.features.dtype)
     labels = samples.targets if np.issubdtype(samples.targets.dtype, np.integer) else None
-    batch_size = _gradients.check_batch_size(batch_size, len(samples.features), num_workers)
-    shards = data.shard(
-        (samples.features, targets),
-        num_workers=num_workers,
-        split=split,
-        labels=labels,
-        alpha=alpha,
-        seed=seed,
-        min_size=batch_size or 1,
+    examples = samples.features, targets
+    shards, batch_size = _gradients.shards(
+        examples, batch_size, num_workers, split=split, labels=labels, alpha=alpha, seed=seed
     )
     oracle = _gradients.oracle(
         loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh

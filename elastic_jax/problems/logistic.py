@@ -21,7 +21,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import data
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Constants, Params, Problem, PyTree, Shards
 from elastic_jax.problems import _gradients, finite_sum
@@ -100,15 +99,9 @@ def build(
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have at least 2, with integer targets")
     if intercept:
         samples = finite_sum.with_ones(samples)
-    batch_size = _gradients.check_batch_size(batch_size, len(samples.features), num_workers)
-    shards = data.shard(
-        (samples.features, samples.targets),
-        num_workers=num_workers,
-        split=split,
-        labels=samples.targets,
-        alpha=alpha,
-        seed=seed,
-        min_size=batch_size or 1,
+    examples = samples.features, samples.targets
+    shards, batch_size = _gradients.shards(
+        examples, batch_size, num_workers, split=split, labels=samples.targets, alpha=alpha, seed=seed
     )
     is_binary = samples.num_classes == 2
     shape = (samples.features.shape[1],) if is_binary else (samples.features.shape[1], samples.num_classes)

@@ -20,7 +20,6 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import data
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Problem, PyTree
 from elastic_jax.problems import _gradients, finite_sum, logistic
@@ -83,15 +82,9 @@ def build(
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=2, seed=seed)
     if samples.num_classes != 2:
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have 2, with integer targets")
-    batch_size = _gradients.check_batch_size(batch_size, len(samples.features), num_workers)
-    shards = data.shard(
-        (samples.features, samples.targets),
-        num_workers=num_workers,
-        split=split,
-        labels=samples.targets,
-        alpha=alpha,
-        seed=seed,
-        min_size=batch_size or 1,
+    examples = samples.features, samples.targets
+    shards, batch_size = _gradients.shards(
+        examples, batch_size, num_workers, split=split, labels=samples.targets, alpha=alpha, seed=seed
     )
     loss = partial(nonconvex_loss, reg=reg)
     size = samples.features.shape[1]

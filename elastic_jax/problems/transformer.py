@@ -32,7 +32,7 @@ from jax import Array, lax
 from elastic_jax import base, data
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
-from elastic_jax.problems import flax_modules, sequences, supervised
+from elastic_jax.problems import _gradients, flax_modules, sequences, supervised
 from elastic_jax.problems.sequences import END, PADDING, START
 
 
@@ -275,15 +275,6 @@ def build(
         measure=partial(measure, **bound),
         test_measure=partial(measure, **(bound | {"tokens_per_target": test_tokens})),
         constants=base.Constants(optimal_value=0.0),
-        num_workers=num_workers,
-        dataset=dataset,
         labels=num_tokens,
-        batch_size=batch_size,
-        split=split,
-        alpha=alpha,
-        seed=seed,
-        strategy=strategy,
-        chunk=chunk,
-        num_microbatches=num_microbatches,
-        mesh=mesh,
+        **_gradients.shared(locals()),
     )
