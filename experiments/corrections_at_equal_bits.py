@@ -29,11 +29,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array, lax
+from jax import Array
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, compressors, data, dry_run, figures, stacked
-from elastic_jax._methods import stored
 from elastic_jax._reports.console import page
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import curves, panels, ratios, record, splits, sweeps, tables
@@ -178,16 +177,7 @@ def _problem(config: Config, batch_size: int) -> tuple[base.Problem, dict[float,
     """Build the problem and its splits for each α."""
     dataset = data.load(config.dataset)
     problem = logistic.build(num_workers=config.num_workers, dataset=dataset, reg=config.reg, batch_size=batch_size)
-    found = finite_sum.examples(dataset, num_examples=1, dim=1, num_classes=2, seed=0)
-    return problem, splits.build(
-        (found.features, found.targets),
-        found.targets,
-        config.alphas,
-        num_workers=config.num_workers,
-        min_size=batch_size,
-        num_seeds=config.num_splits + config.num_tuning_splits,
-        seed=config.seed,
-    )
+    return problem, splits.of_features(config, config.alphas, batch_size)
 
 
 def lowest(config: Config, problem: base.Problem, own: Splits) -> dict[str, np.ndarray]:
@@ -211,36 +201,14 @@ def tracer(config: Config, problem: base.Problem, way: str) -> Tracer:
     oracle = sweeps.sweepable(problem).oracle
     algorithm = algorithms.variant(variant).build(oracle, num_workers=config.num_workers, step_size=1.0, **arguments)
     params = jnp.zeros(jax.eval_shape(problem.init, jax.random.key(0)).shape, jnp.float32)
-    one_copy, nothing = 8.0 * stacked.num_bytes(params), jnp.zeros((), jnp.float32)
-
-    def traced(shards: base.Shards, step_sizes: Array, number: Array) -> tuple[Array, ...]:
-        key = jax.random.fold_in(jax.random.key(config.seed), number)
-
-        def of_size(step_size: Array) -> tuple[Array, ...]:
-            given = (shards, jnp.full(config.num_workers, step_size, jnp.float32))
-
-            def step(t: Array, carry: Any) -> Any:
-                state, copies, fast, slow = carry
-                state, info = algorithm.step(base.step_key(key, t), state, given)
-                sent = info.bits_sent / one_copy
-                fast, slow = (
-                    seconds + 1 + COPY_SECONDS[network] * jnp.max(sent)
-                    for network, seconds in ((FAST, fast), (SLOW, slow))
-                )
-                return state, copies + jnp.mean(sent), fast, slow
-
-            def block(carry: Any, number: Array) -> tuple[Any, tuple[Array, ...]]:
-                first = number * config.every
-                carry = lax.fori_loop(first, first + config.every, step, carry)
-                model = stored.model(carry[0], algorithm.global_params(carry[0]))
-                return carry, (problem.objective(model, shards), *carry[1:])
-
-            start = algorithm.init(key, params), nothing, nothing, nothing
-            return lax.scan(block, start, jnp.arange(config.num_steps // config.every, dtype=jnp.int32))[1]
-
-        return jax.vmap(of_size)(step_sizes)
-
-    return jax.jit(traced)
+    one_copy = 8.0 * stacked.num_bytes(params)
+    costs: list[sweeps.Cost] = [
+        lambda copies, info: copies + jnp.mean(info.bits_sent / one_copy),
+        lambda seconds, info: seconds + 1 + COPY_SECONDS[FAST] * jnp.max(info.bits_sent / one_copy),
+        lambda seconds, info: seconds + 1 + COPY_SECONDS[SLOW] * jnp.max(info.bits_sent / one_copy),
+    ]
+    grid = range(0, config.num_steps - config.every + 1, config.every)
+    return sweeps.tracer(algorithm, params, costs, lambda *given: (problem.objective(*given),), grid, config.seed)
 
 
 def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> dict[str, np.ndarray]:

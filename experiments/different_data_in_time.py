@@ -27,7 +27,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array, lax
+from jax import Array
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, data, dry_run, figures, stability
@@ -171,16 +171,7 @@ def largest_step_size(config: Config, method: str, slowdown: float) -> dict[str,
 
 def split(config: Config) -> Splits:
     """Return the splits that are reported, and then those on which step sizes are chosen."""
-    found = finite_sum.examples(data.load(config.dataset), num_examples=1, dim=1, num_classes=2, seed=0)
-    return splits.build(
-        (found.features, found.targets),
-        found.targets,
-        (config.alpha,),
-        num_workers=config.num_workers,
-        min_size=config.batch_size,
-        num_seeds=config.num_splits + config.num_tuning_splits,
-        seed=config.seed,
-    )[config.alpha]
+    return splits.of_features(config, (config.alpha,), config.batch_size)[config.alpha]
 
 
 def with_contrast(shards: base.Shards, contrast: float) -> base.Shards:
@@ -217,27 +208,11 @@ def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) 
     every = -(-num_steps // num_points)
     params = jnp.zeros(jax.eval_shape(problem.init, jax.random.key(0)).shape, jnp.float32)
 
-    def traced(shards: base.Shards, step_sizes: Array, number: Array) -> tuple[Array, ...]:
-        key = jax.random.fold_in(jax.random.key(config.seed), number)
+    def values(x: Array, shards: base.Shards) -> tuple[Array, Array]:
+        return problem.objective(x, shards), 1 - problem.evaluate(x)["test_accuracy"]
 
-        def of_size(step_size: Array) -> tuple[Array, ...]:
-            given = (shards, jnp.full(n, step_size, jnp.float32))
-
-            def step(t: Array, carry: Any) -> Any:
-                state, info = algorithm.step(base.step_key(key, t), carry[0], given)
-                return state, carry[1] + info.elapsed
-
-            def block(carry: Any, number: Array) -> tuple[Any, tuple[Array, ...]]:
-                carry = lax.fori_loop(number * every, (number + 1) * every, step, carry)
-                x = algorithm.global_params(carry[0])
-                return carry, (problem.objective(x, shards), 1 - problem.evaluate(x)["test_accuracy"], carry[1])
-
-            start = algorithm.init(key, params), jnp.zeros((), jnp.float32)
-            return lax.scan(block, start, jnp.arange(num_points, dtype=jnp.int32))[1]
-
-        return jax.vmap(of_size)(step_sizes)
-
-    return jax.jit(traced)
+    grid = range(0, num_points * every, every)
+    return sweeps.tracer(algorithm, params, [lambda seconds, info: seconds + info.elapsed], values, grid, config.seed)
 
 
 def train(

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import base, data, dry_run
+from elastic_jax.problems import finite_sum
 
 IID = np.inf
 """The α of a Dirichlet split whose shards are alike."""
@@ -76,3 +77,11 @@ def build(
     found = {alpha: [part(alpha, number) for number in range(num_seeds)] for alpha in alphas}
     longest = max(len(own) for parts in found.values() for each in parts for own in each)
     return {alpha: Splits(examples, parts, longest) for alpha, parts in found.items()}
+
+
+def of_features(config: Any, alphas: Sequence[float], batch_size: int) -> dict[float, Splits]:
+    """Split `config.dataset` for a linear model: the splits that are reported, then those that choose step sizes."""
+    found = finite_sum.examples(data.load(config.dataset), num_examples=1, dim=1, num_classes=2, seed=0)
+    examples, count = (found.features, found.targets), config.num_splits + config.num_tuning_splits
+    sizes = {"num_workers": config.num_workers, "min_size": batch_size}
+    return build(examples, found.targets, alphas, **sizes, num_seeds=count, seed=config.seed)

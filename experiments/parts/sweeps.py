@@ -7,18 +7,24 @@ the oracle returns α g, and the algorithm is built with a step size of 1.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
+from jax import Array, lax
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments
-from elastic_jax.base import Constants, Problem, PyTree
+from elastic_jax._methods import stored
+from elastic_jax.base import Algorithm, Constants, Info, Problem, PyTree, step_key
 from elastic_jax.data import Dataset
 from experiments.parts import record
+
+Cost = Callable[[Array, Info], Array]
+"""Adds what a step has spent to a total, float32[]."""
 
 
 def sweepable(problem: Problem) -> Problem:
@@ -40,6 +46,33 @@ def sweepable(problem: Problem) -> Problem:
 def with_step_size(problem: Problem, step_size: float) -> PyTree:
     """Return the data of `sweepable(problem)`: (data, α for each worker, float[n])."""
     return problem.data, jnp.full(problem.num_workers, step_size, jnp.float32)
+
+
+def tracer(
+    algorithm: Algorithm, params: Array, costs: Sequence[Cost], values: Callable[..., Any], grid: range, seed: int
+) -> Callable[[PyTree, Array, int], tuple[Array, ...]]:
+    """Return a program of (data, step sizes [A], number of the run) for an algorithm on a `sweepable` problem.
+
+    It returns [A, m] for each of `values(model, data)`, then for the total of each of `costs`.
+    `grid` has the first steps of the m blocks after which they are measured.
+    """
+
+    def follow(data: PyTree, step_size: Array, number: Any) -> tuple[Array, ...]:
+        key = jax.random.fold_in(jax.random.key(seed), number)
+        given = data, jnp.full(algorithm.num_workers, step_size, jnp.float32)
+
+        def step(t: Array, carry: Any) -> Any:
+            state, info = algorithm.step(step_key(key, t), carry[0], given)
+            return state, [add(total, info) for add, total in zip(costs, carry[1], strict=True)]
+
+        def block(carry: Any, first: Array) -> tuple[Any, tuple[Array, ...]]:
+            state, totals = carry = lax.fori_loop(first, first + grid.step, step, carry)
+            return carry, (*values(stored.model(state, algorithm.global_params(state)), data), *totals)
+
+        start = algorithm.init(key, params), [jnp.zeros((), jnp.float32)] * len(costs)
+        return lax.scan(block, start, jnp.asarray(grid, jnp.int32))[1]
+
+    return jax.jit(jax.vmap(follow, (None, 0, None)))
 
 
 def for_validation(dataset: Dataset, num_validation: int) -> Dataset:
