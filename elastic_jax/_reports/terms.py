@@ -12,6 +12,8 @@ TERMS = {
     r"coins": "seed",
     r"alike(?=, [\d.]+ [MG]bit)": "equal workers",
     r"(?<!modes )(?<!all )alike": "i.i.d.",
+    r"hardest gradients that was found": "hardest gradients found",
+    r"noise of (two|three)(?! workers)": r"noise of \1 workers",
     r"all heard": "full participation",
 }
 

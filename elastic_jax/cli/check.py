@@ -104,6 +104,8 @@ class Check:
             console.print(warning, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
         console.print(_describe(step_size), highlight=False)
+        if all(finding.verdict == laws.UNMET for finding in findings if finding.law == "updates"):
+            console.print("The law `updates` does not apply, so test your equations against a step computed by hand.")
         console.print(_verdict(findings), highlight=False, soft_wrap=True, style="bold")
         is_broken = any(finding.verdict == laws.BROKEN for finding in findings)
         return {"findings": [finding._asdict() for finding in findings], "step_size": step_size}, int(is_broken)

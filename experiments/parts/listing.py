@@ -36,7 +36,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
         page().print(table)
     first = next(iter(groups[0][2]))
     page().print(
-        "Minutes were measured on two cores. Hours and memory are estimates for one NVIDIA H100, not measurements.\n"
+        "Minutes were measured on one or two CPU cores. Hours and memory are estimates for one NVIDIA H100.\n"
         "Above 60 GB, an H100 needs a larger XLA_PYTHON_CLIENT_MEM_FRACTION than JAX's default of 0.75.\n"
         "Download a data set with elastic-jax data fetch NAME.\n"
         f"  elastic-jax reproduce {first}                           runs it at size small\n"

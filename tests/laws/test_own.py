@@ -63,7 +63,8 @@ def test_a_bug_in_a_file_is_reported_with_the_broken_law(right, wrong, law, tmp_
     found = json.loads((tmp_path / "found.json").read_text())
     assert offered.lacking("check", found) == []
     assert law in {each["law"] for each in found["findings"] if each["verdict"] == "broken"}
-    last = capsys.readouterr().out.splitlines()[-1]
+    *_, remark, last = capsys.readouterr().out.splitlines()
+    assert "test your equations" in remark
     assert last.startswith(f"Failed: {name} breaks ")
     assert law in last
 
