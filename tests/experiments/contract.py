@@ -48,7 +48,10 @@ def resumed(script, config, answer, folder):
 
 def check_refusals(script, config, answer, folder):
     before = _content(folder)
-    *_, (name, number) = (each for kind in (float, int) for each in vars(config).items() if type(each[1]) is kind)
+    # With the former value of a corrected field, a folder is continued with a warning instead.
+    names = [field.name for field in dataclasses.fields(config) if record.FORMERLY not in field.metadata]
+    *_, name = (name for kind in (float, int) for name in names if type(getattr(config, name)) is kind)
+    number = getattr(config, name)
     for other, size in ((dataclasses.replace(config, **{name: number + 1}), answer.size), (config, "another")):
         with pytest.raises(ValueError, match="another configuration"):
             script.main(other, size=size, run_dir=folder)

@@ -18,7 +18,7 @@ REGISTERED = {
     for package in (*FAMILIES, "elastic_jax.problems", "experiments")
     for name in registry.names(package)
 }
-_NAMES = "bench check compare data flags list plan prove reproduce sweep train"
+_NAMES = "_help bench check compare data flags list plan prove reproduce sweep train"
 COMMANDS = ("", *(f".{name}" for name in _NAMES.split()))
 
 IN_TURN = """
@@ -70,9 +70,9 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         "elastic_jax._core.usual_names",
         *FAMILIES,
     }
-    assert text == {"elastic_jax._io.texts", "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
+    of_help = "elastic_jax._io.texts", "elastic_jax._reports", "elastic_jax._reports.field_docs"
+    assert text == {*of_help, "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
     assert listed == {
-        "elastic_jax._reports",
         "elastic_jax._reports.console",
         "elastic_jax._core.compilation_cache",
         "elastic_jax._core.limits",
