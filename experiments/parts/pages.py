@@ -4,7 +4,7 @@
     python -m experiments.parts.pages NAME=FOLDER ...       after taking the results of these runs
 
 NAME.json, NAME.csv and NAME.png are a run's answer, points and figure. The text between the two marks of a page is
-written by hand and kept.
+written by hand and kept. smoke/NAME.csv has the points of size smoke from the same commit.
 """
 
 from __future__ import annotations
@@ -37,10 +37,16 @@ def write(root: Path) -> None:
 
 
 def take(root: Path, name: str, run_dir: Path) -> None:
-    """Copy the results of a run to the documentation."""
+    """Copy the results of a run to the documentation; of size smoke, only the points."""
+    folder, answer = root / "docs" / "experiments", _read(run_dir, "answer")
     points = "metrics.csv" if (run_dir / "metrics.csv").exists() else "points.csv"
-    for source, ending in (("answer.json", "json"), (points, "csv"), ("figure.png", "png")):
-        shutil.copyfile(run_dir / source, root / "docs" / "experiments" / f"{name}.{ending}")
+    files = {"answer.json": f"{name}.json", points: f"{name}.csv", "figure.png": f"{name}.png"}
+    if answer["size"] == "smoke":
+        if answer["commit"] != (commit := _read(folder, name)["commit"]):
+            raise ValueError(f"{run_dir} is from commit {answer['commit']}; it must be from the result's, {commit}")
+        files = {points: f"smoke/{name}.csv"}
+    for source, target in files.items():
+        shutil.copyfile(run_dir / source, folder / target)
 
 
 def _read(folder: Path, name: str) -> dict[str, Any]:

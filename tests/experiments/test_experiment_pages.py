@@ -95,3 +95,17 @@ def test_words_stay_and_results_are_new(tmp_path):
     begin, end = pages.MARKS
     assert text.partition(begin)[2].partition(end)[0] == before.partition(begin)[2].partition(end)[0]
     assert r"| a \| b\* | ours | > 1 | 2 [1.5, 2.5] | holds |" in text
+
+
+def test_points_of_size_smoke_are_stored_only_with_a_result_of_their_commit(tmp_path):
+    docs = tmp_path / "docs" / "experiments"
+    (docs / "smoke").mkdir(parents=True)
+    (tmp_path / "answer.json").write_text('{"size": "smoke", "commit": "new"}')
+    (tmp_path / "points.csv").write_text("a,b")
+    (docs / "name.json").write_text('{"commit": "old"}')
+    with pytest.raises(ValueError, match="from commit new; it must be from the result's, old"):
+        pages.take(tmp_path, "name", tmp_path)
+    (docs / "name.json").write_text('{"commit": "new"}')
+    pages.take(tmp_path, "name", tmp_path)
+    assert (docs / "smoke/name.csv").read_text() == "a,b"
+    assert (docs / "name.json").read_text() == '{"commit": "new"}'
