@@ -72,7 +72,7 @@ class Config(Images):
     num_steps: int = 384
     """A multiple of all periods."""
     num_seeds: int = 10
-    """Splits differ so much that simultaneous bands over five seeds would be too wide to decide anything."""
+    """Splits differ so much that simultaneous intervals over five seeds would be too wide to decide anything."""
     seed: int = 0
 
 

@@ -2,8 +2,8 @@
 
 Workers train a decoder-only transformer by DiLoCo: after H steps of AdamW, they send how far their parameters have
 moved. Here they send the largest 1/64 of these numbers, in two bits each, and each number is averaged over the workers
-that sent it, as in SparseLoCo, arXiv 2508.15706 (second hand). The rest is lost, or kept in a memory, which is
-multiplied by β and added to the next message. Training without a memory is compared with β = 0.95, β = 1 and
+that sent it, as in SparseLoCo, arXiv 2508.15706 (second hand). The rest is lost, or, with error feedback,
+multiplied by β and added to the next message. Training without error feedback is compared with β = 0.95, β = 1 and
 uncompressed messages, each with plain outer steps and with Nesterov momentum 0.9. The outer learning rate of each
 method is tuned by doubling and halving, on a separate seed and other held-out windows.
 
@@ -178,7 +178,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         lines = [
             {
                 "outer steps": row["outer"],
-                "memory": row["memory"],
+                "error feedback": row["memory"],
                 "rate": row["rate"],
                 "bits a parameter": row["bits"][:, -1].mean(),
                 "perplexity": np.exp(row["loss"][:, -1].mean()),

@@ -63,7 +63,7 @@ class Config(outer_training.Sizes):
     """Configuration of the experiment."""
 
     alphas: tuple[float, ...] = (IID, 0.1)
-    """Concentrations of the Dirichlet splits; ∞ makes all shards alike."""
+    """Concentrations of the Dirichlet splits; ∞ makes the shards i.i.d."""
     period: int = 50
     """H at which methods are compared."""
     periods: tuple[int, ...] = (1, 5, 10, 20, 50, 100)

@@ -8,6 +8,8 @@ TERMS = {
     r"95 % band(s?)": r"95 % confidence interval\1",
     r"band(s?)": r"interval\1",
     r"(with|without|no) memory": r"\1 error feedback",
+    r"an error memory": "error feedback",
+    r"(?<!shared )memory(?=, logistic: exponent)": "error feedback",
     r"our coins": "our seeds",
     r"coins": "seed",
     r"alike(?=, [\d.]+ [MG]bit)": "equal workers",

@@ -8,6 +8,7 @@ from typing import Any
 from rich.table import Table
 
 import experiments
+from elastic_jax._reports import terms
 from elastic_jax._reports.console import page
 from experiments.parts import catalogue, papers, settings
 
@@ -31,7 +32,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
         for place, (name, rows) in enumerate(figures.items()):
             shown, entry = name + "\n(the main one)" * (bool(link) and not place and len(figures) > 1), entries[name]
             costs = "\n".join(entry["data"]) or "–", str(entry["minutes"]), *catalogue.cost_of_paper(entry)
-            table.add_row(shown, "\n".join(rows) or entry["question"], *costs)
+            table.add_row(shown, "\n".join(rows) or terms.spelled(entry["question"]), *costs)
         table.caption = next((each.caveat for each in papers.PAPERS if each.title == title), "")
         page().print(table)
     first = next(iter(groups[0][2]))
@@ -58,7 +59,7 @@ def _costs(entry: dict[str, Any]) -> dict[str, Any]:
 def show_fields(name: str) -> None:
     """Print the question of an experiment, its papers, and its configuration at each size."""
     script = experiments.experiment(name)
-    page().print(f"\n{name}: {script.QUESTION}", style="bold", highlight=False)
+    page().print(f"\n{name}: {terms.spelled(script.QUESTION)}", style="bold", highlight=False)
     for paper in papers.of_experiment(name):
         page().print(f"{paper.title} ({paper.link}): {'; '.join(paper.experiments[name])}", highlight=False)
         if paper.caveat:

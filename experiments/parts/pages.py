@@ -70,7 +70,7 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     words = before.partition(begin)[2].partition(end)[0].strip() or _escaped(_body(script.__doc__ or ""))
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
-        f"# {script.QUESTION}",
+        f"# {terms.spelled(script.QUESTION)}",
         f"**{script.ANSWER}**",
         _sources(name),
         f"![{described}]({name}.png)",
