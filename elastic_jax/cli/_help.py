@@ -81,14 +81,12 @@ def _entry(field: Field[Any], kind: Any, text: str) -> str:
     if tyro.conf.Positional in notes:
         head = given.get("metavar", field.name.upper() + more)
     default = " ".join(map(str, field.default)) if isinstance(field.default, tuple) else field.default
-    end = (
-        " (required)"
-        if default is MISSING
-        else ""
-        if kind is bool or default in (None, "")
-        else f" (default: {default})"
-    )
-    return f"  {head}\n{_wrapped(given.get('help', text) + end, ' ' * 6)}"
+    text = given.get("help", text)
+    if default is MISSING:
+        text += " (required)"
+    elif kind is not bool and default not in (None, ""):
+        text += f" (default: {default})"
+    return f"  {head}\n{_wrapped(text, ' ' * 6)}"
 
 
 def _wrapped(text: str, indent: str = "") -> str:

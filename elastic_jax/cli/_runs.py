@@ -38,7 +38,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import assignments, files, units
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
-from elastic_jax.cli.flags import PROOFS
+from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
@@ -396,7 +396,7 @@ def _record(
     flags: Train, problem: base.Problem, result: run.Result, run_dir: Path, remarks: Sequence[str]
 ) -> dict[str, Any]:
     """Print the last values; return the machine-readable result."""
-    final = {name: _plain(values) for name, values in _last_values(flags, result).items()}
+    final = {name: plain(values) for name, values in _last_values(flags, result).items()}
     params = [rows := result.model_params]
     if flags.num_seeds > 1:
         params = [jax.tree.map(lambda leaf, s=seed: leaf[s], rows) for seed in range(flags.num_seeds)]
@@ -405,7 +405,7 @@ def _record(
     console = Console(soft_wrap=True)
     if flags.data is not None and not scores[0]:
         console.print(f"{flags.data} has no held-out examples to evaluate the result on")
-    final |= {name: _plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
+    final |= {name: plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
     table = Table(
         "after the last step", f"mean over {len(scores)} seeds [95 % interval]" if len(scores) > 1 else "value"
     )
@@ -427,7 +427,7 @@ def _record(
     )
     with counting_seconds("collecting measurements"):
         measured = {
-            name: {"steps": _plain(steps), "values": _plain(values)}
+            name: {"steps": plain(steps), "values": plain(values)}
             for name, (steps, values) in result.history.items()
             if name not in OF_PROOFS
         }
@@ -448,16 +448,6 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
     last |= result.final
     last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
     return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}
-
-
-def _plain(values: Any) -> Any:
-    """Convert to numbers and lists for JSON like `flags.plain`, but fast for millions of numbers."""
-    array = np.asarray(values)
-    if array.dtype.kind in "iub" or np.isfinite(array).all():
-        return array.tolist()
-    plain = array.astype(object)
-    plain[~np.isfinite(array)] = None
-    return plain.tolist()
 
 
 # `elastic-jax train --prove`: checks at every step; violations are reported at once, and all verdicts at the end.

@@ -231,18 +231,17 @@ class New:
                 f"{path} says: {claim}. Change METHODS and both sides, then: elastic-jax prove ./{path}; to search for "
                 f"a counterexample: elastic-jax tighten ./{path}"
             )
-            return {"path": str(path)}, 0
-        if self.problem:
+        elif self.problem:
             print(
                 f"{path} is a small network that classifies. Change its model and loss, then: "
                 f"elastic-jax train --algorithm local_sgd --problem ./{path}"
             )
-            return {"path": str(path)}, 0
-        method = text.removeprefix('"""').partition(" as a template")[0]
-        print(
-            f"{path} is {method[0].lower()}{method[1:]}. Change its equations and their lines, then: "
-            f"elastic-jax check ./{path}"
-        )
+        else:
+            method = text.removeprefix('"""').partition(" as a template")[0]
+            print(
+                f"{path} is {method[0].lower()}{method[1:]}. Change its equations and their lines, then: "
+                f"elastic-jax check ./{path}"
+            )
         return {"path": str(path)}, 0
 
 

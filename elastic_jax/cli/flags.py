@@ -272,10 +272,8 @@ def plain(values: Any) -> Any:
     import numpy as np
 
     array = np.asarray(values)
-    if array.ndim:
-        return [plain(item) for item in array]
-    number = array.item()
-    return None if isinstance(number, float) and not np.isfinite(number) else number
+    is_lost = (array != array) | (array == np.inf) | (array == -np.inf)  # `isfinite` refuses None and text
+    return np.where(is_lost, np.array(None), array).tolist()
 
 
 _PROBLEM = (
