@@ -40,14 +40,9 @@ class Cost(NamedTuple):
 
 COSTS = {
     "steps": Cost(None, "steps", "steps"),
-    **{
-        name: Cost(total, TOTALS[total], short, UNITS.get(total, 1.0))
-        for name, total, short in (
-            ("gradients", "total_gradients", "gradients"),
-            ("bits", "total_bits", "Mbit"),
-            ("seconds", "total_seconds", "seconds"),
-        )
-    },
+    "gradients": Cost("total_gradients", TOTALS["total_gradients"], "gradients"),
+    "bits": Cost("total_bits", TOTALS["total_bits"], "Mbit", UNITS["total_bits"]),
+    "seconds": Cost("total_seconds", TOTALS["total_seconds"], "seconds"),
 }
 """Choices for the horizontal axis."""
 _FLAT = 0.01

@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import jax
 
 from elastic_jax import problems, stacked
-from elastic_jax._core import (
-    arguments,
-    registry,
-)
+from elastic_jax._core import arguments, registry
 from elastic_jax.base import Params
-
-if TYPE_CHECKING:
-    pass
 
 
 def shapes_of(model: str) -> Params:

@@ -86,10 +86,9 @@ def _method(
         own = by_name.assignments(texts, flag="--set", of=[method.build])
     else:
         own, unknown = _recorded_arguments(method, recorded, given)
-    if (own | given).get(
-        "opt_states_at_averaging"
-    ) == "averaged" and "optimizer" in recorded.keys() - own.keys() - given.keys():
-        unknown.append("optimizer")  # its state is sent
+    sends_opt_state = (own | given).get("opt_states_at_averaging") == "averaged"
+    if sends_opt_state and "optimizer" in recorded.keys() - own.keys() - given.keys():
+        unknown.append("optimizer")
     if unknown:
         raise ValueError(
             f"{stored.folder} does not record {', '.join(unknown)} of {name} readably; give each with --set, e.g. "
