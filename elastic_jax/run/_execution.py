@@ -25,10 +25,6 @@ GATHERED_BYTES = 2**20
 """Size up to which every process gets the final parameters whole, although the devices of a worker share them."""
 
 
-def _is_small(tree: PyTree) -> bool:
-    return stacked.num_bytes(tree) <= arrays.SMALL_BYTES
-
-
 def execute(
     loop: Loop,
     checkpoints: Checkpoints | None,
@@ -152,7 +148,7 @@ def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
 
 def _stack_states(*states: PyTree) -> PyTree:
     """Return the states of the seeds as one, [S, ...]; large ones are deleted leaf by leaf, to make room for it."""
-    if not _is_small(states):
+    if stacked.num_bytes(states) > arrays.SMALL_BYTES:
         return jax.tree.map(_stack_and_delete, *states)
     if (numbers := arrays.in_memory(states)) is None:
         return _stack_on_device(*states)

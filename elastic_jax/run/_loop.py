@@ -156,8 +156,7 @@ class Loop:
             if begin <= last < end and last % metric.every:
                 steps = np.append(steps, last)
             rows = [jax.tree.map(partial(_rows, num=len(steps)), lane.buffers[name]) for lane in self.lanes]
-            stack = rows[0] if len(rows) == 1 and not self._is_looped() else jax.tree.map(_stack_seeds, *rows)
-            self.history.append(name, steps, stack)
+            self.history.append(name, steps, self._joined(rows, axis=1))
         self.drained = end
 
     def carried(self) -> dict[str, PyTree]:
@@ -167,7 +166,7 @@ class Loop:
             if isinstance(metric.measure, Running):
                 read = partial(_program.read, self.program, metric)
                 lanes = [devices.gather(read(lane.core.totals[name])) for lane in self.lanes]
-                values[name] = jax.tree.map(_stack_lanes, *lanes) if self._is_looped() else lanes[0]
+                values[name] = self._joined(lanes)
         return values
 
     def final_values(self) -> dict[str, PyTree]:
@@ -176,10 +175,12 @@ class Loop:
             return {}
         measure = partial(_outcome.final_values, self.program)
         lanes = [devices.gather(measure(core.state, self.feed.data)) for core in self.cores()]
-        return jax.tree.map(_stack_lanes, *lanes) if self._is_looped() else lanes[0]
+        return self._joined(lanes)
 
-    def _is_looped(self) -> bool:
-        return self.history.num_seeds is not None and not self.program.is_batched
+    def _joined(self, lanes: list[PyTree], axis: int = 0) -> PyTree:
+        """Return the values of all lanes as one; if each lane is one seed, they are stacked along `axis`."""
+        is_looped = self.history.num_seeds is not None and not self.program.is_batched
+        return jax.tree.map(lambda *leaves: np.stack(leaves, axis), *lanes) if is_looped else lanes[0]
 
     def _next_length(self) -> int:
         """Return the number of steps in the next chunk, from the speed of the last one; it starts at 1 and grows."""
@@ -344,11 +345,3 @@ def _first_non_finite(losses: Any, workers: Any) -> tuple[int, int] | None:
 def _rows(buffer: Array, num: int) -> np.ndarray:
     """Copy the first rows out of a buffer, which will be donated."""
     return np.array(np.asarray(buffer)[:num])
-
-
-def _stack_lanes(*values: np.ndarray) -> np.ndarray:
-    return np.stack(values)
-
-
-def _stack_seeds(*rows: np.ndarray) -> np.ndarray:
-    return np.stack(rows, axis=1)

@@ -499,16 +499,12 @@ def _measure_and_step(
     t = core.num_steps
     is_any_due = jnp.any(jnp.stack([is_due(metric, t, last) for _, metric in apart]))
     # a loop of at most one pass, because XLA would copy the state for a condition
-    _, core, rows = lax.while_loop(_is_pending, measure, (is_any_due, core, rows))
+    _, core, rows = lax.while_loop(lambda pending: pending[0], measure, (is_any_due, core, rows))
     next_due = jnp.minimum(end, jnp.where(t < last, last, end))
     for _, metric in apart:
         # the step at which this metric is next due, written so that it cannot overflow
         next_due = t + jnp.minimum(next_due - t, metric.every - _remainder(t, metric.every))
     return lax.while_loop(partial(_should_continue, program, next_due, may_stop), one_step, (core, rows))
-
-
-def _is_pending(carry: tuple[Array, LoopCarry, PyTree]) -> Array:
-    return carry[0]
 
 
 def _measure_apart(

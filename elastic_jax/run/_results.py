@@ -215,11 +215,8 @@ class Sweep(NamedTuple):
 
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame like `Result.to_frame`, with one more column for each swept name."""
-        curves: Curves = {}
-        for name, (steps, tree) in self.history.items():
-            lanes = jax.tree.map(self._lanes, tree)
-            curves |= measurements.of_history({name: (steps, lanes)}, has_seeds=True)
-        return measurements.frame(curves, self.points)
+        history = {name: (steps, jax.tree.map(self._lanes, tree)) for name, (steps, tree) in self.history.items()}
+        return measurements.frame(measurements.of_history(history, has_seeds=True), self.points)
 
     def _lanes(self, leaf: np.ndarray) -> np.ndarray:
         """Merge the axes of points and seeds: [P, m, ...] or [P, S, m, ...] -> [P S, m, ...]."""

@@ -195,24 +195,22 @@ class History:
 
     def _packed(self) -> list[np.ndarray]:
         """Return all measurements of each leaf in the format of the binary arrays."""
-        packed = []
-        for name, leaves in self._leaves.items():
-            steps = self._all_steps(name)
-            for position, leaf in enumerate(leaves):
-                parts = [values[position] for values in self._values[name]]
-                packed.append(leaf.packed(steps, np.concatenate([np.empty((0, *leaf.shape), leaf.dtype), *parts])))
-        return packed
+        return [
+            leaf.packed(self._all_steps(name), values)
+            for name, leaves in self._leaves.items()
+            for leaf, values in zip(leaves, self._joined(name, self._values[name]), strict=True)
+        ]
 
     def _all_steps(self, name: str) -> np.ndarray:
         return np.concatenate([np.empty(0, np.int64), *self._steps[name]])
 
+    def _joined(self, name: str, blocks: list[list[np.ndarray]]) -> list[np.ndarray]:
+        """Return each leaf of a metric over all blocks: [m, ...], or [m, S, ...] with seeds."""
+        nothing = [np.empty((0, *leaf.shape), leaf.dtype) for leaf in self._leaves[name]]
+        return [np.concatenate(parts) for parts in zip(nothing, *blocks, strict=True)]
+
     def _tree(self, name: str, blocks: list[list[np.ndarray]]) -> PyTree:
-        leaves = []
-        for position, shape in enumerate(jax.tree.leaves(self._shapes[name])):
-            lead = () if self.num_seeds is None else (self.num_seeds,)
-            empty = np.empty((0, *lead, *shape.shape), shape.dtype)
-            leaf = np.concatenate([empty, *(values[position] for values in blocks)])
-            leaves.append(leaf if self.num_seeds is None else np.moveaxis(leaf, 1, 0))
+        leaves = [leaf if self.num_seeds is None else np.moveaxis(leaf, 1, 0) for leaf in self._joined(name, blocks)]
         return jax.tree.unflatten(jax.tree.structure(self._shapes[name]), leaves)
 
 

@@ -218,11 +218,9 @@ def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, An
                 + "\n  ".join(listed)
             )
     elif listed:
-        warnings.warn(
+        _warn(
             f"{folder} was started on another machine or with other versions, and these arrays are not bit for bit the "
-            "same as then; make sure that only rounding differs:\n  " + "\n  ".join(listed),
-            UserWarning,
-            stacklevel=3,
+            "same as then; make sure that only rounding differs:\n  " + "\n  ".join(listed)
         )
 
 
@@ -234,13 +232,16 @@ def _check_unchanged(folder: Path, changed: Sequence[str], old: Mapping[str, Any
         )
     if changed:
         is_same = all(old.get(name) == new[name] for name in ("commit", "machine", "versions"))
-        warnings.warn(
+        _warn(
             f"these have changed since the run in {folder} began: {'; '.join(changed)}. Its results are kept; if it "
             "now computes something else, delete that folder or use another one"
-            + ("" if is_same else ". The cause may also be the other machine, or other versions"),
-            UserWarning,
-            stacklevel=3,
+            + ("" if is_same else ". The cause may also be the other machine, or other versions")
         )
+
+
+def _warn(message: str) -> None:
+    """Warn at the line that calls `open_folder`."""
+    warnings.warn(message, UserWarning, stacklevel=4)
 
 
 def _first_of_each(listed: Iterable[str]) -> list[str]:
@@ -300,11 +301,9 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
     own = old["environment"].get("files", {})
     for name, text in new["environment"].get("files", {}).items():
         if own.get(name, text) != text:
-            warnings.warn(
+            _warn(
                 f"{name} has been edited since it was used for {folder}, whose results are kept; if it computes "
-                "something else, delete that folder or give another --run-dir",
-                UserWarning,
-                stacklevel=3,
+                "something else, delete that folder or give another --run-dir"
             )
     before, now = old["environment"].get("versions", {}), new["environment"]["versions"]
     changed = [f"{name} {before[name]} -> {now[name]}" for name in NUMERIC if before.get(name, now[name]) != now[name]]
@@ -313,11 +312,9 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
         if first != second:
             changed.append(f"{first} -> {second} {unit}")
     if changed:
-        warnings.warn(
+        _warn(
             f"{folder} continues with other versions or devices than before, so that rounding may differ: "
-            f"{', '.join(changed)}. So a change inside one of your functions may go unnoticed",
-            UserWarning,
-            stacklevel=3,
+            f"{', '.join(changed)}. So a change inside one of your functions may go unnoticed"
         )
 
 
