@@ -149,9 +149,7 @@ def check(clock: Clock | None, *, num_workers: int) -> Clock:
         TypeError, ValueError: it is not a clock, or is for another number of workers.
     """
     checked = exponential() if clock is None else arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
-    if checked.num_workers not in (None, num_workers):
-        raise ValueError(f"clock is for {checked.num_workers} workers; it must be for num_workers = {num_workers}")
-    return checked
+    return arguments.for_workers("clock", checked, num_workers)
 
 
 def finite_means(clock: Clock, *, num_workers: int) -> np.ndarray:
@@ -579,8 +577,7 @@ def mean_of_kth(clock: Clock, k: int, num_workers: int) -> float:
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     num_workers = arguments.integer("num_workers", num_workers, low=1)
     k = arguments.integer("k", k, low=1, high=num_workers)
-    if clock.num_workers not in (None, num_workers):
-        raise ValueError(f"clock is for {clock.num_workers} workers; it must be for num_workers = {num_workers}")
+    arguments.for_workers("clock", clock, num_workers)
     if clock.known_mean_of_kth is not None and not math.isnan(known := clock.known_mean_of_kth(k, num_workers)):
         return known
     if clock.survival is None:

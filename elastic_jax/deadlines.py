@@ -87,8 +87,7 @@ def check(deadline: Deadline | None, *, num_workers: int, is_corrected: bool) ->
     """
     checked = uniform() if deadline is None else deadline
     arguments.instance("deadline", checked, Deadline, "e.g. deadlines.uniform()")
-    if checked.num_workers not in (None, num_workers):
-        raise ValueError(f"deadline is for {checked.num_workers} workers; it must be for num_workers = {num_workers}")
+    arguments.for_workers("deadline", checked, num_workers)
     if is_corrected and checked.chances is None:
         raise ValueError(
             "deadline has a clock of recorded times, whose probability of reaching a layer is unknown; give a clock "

@@ -32,6 +32,11 @@ class ObjectiveWarning(UserWarning):
     """With these arguments, a method minimises another objective than the mean of the workers' losses."""
 
 
+def wrong_type(name: str, value: Any, valid: str) -> TypeError:
+    """Return the error for an argument of another type; `valid` completes "it must be"."""
+    return TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be {valid}")
+
+
 def integer(name: str, value: Any, *, low: int, high: float | None = None) -> int:
     """Return `value` as an int in [low, high]; raise a `TypeError` or `ValueError` if it is not.
 
@@ -40,7 +45,7 @@ def integer(name: str, value: Any, *, low: int, high: float | None = None) -> in
     valid = f"an integer >= {low}" if high in (None, math.inf) else f"an integer in [{low}, {high}]"
     value = _as_python(value, 0)
     if isinstance(value, bool) or not isinstance(value, numbers.Integral):
-        raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be {valid}")
+        raise wrong_type(name, value, valid)
     number = int(value)
     if number < low:
         raise ValueError(f"{name} = {value!r} is out of range; it must be {valid}")
@@ -74,7 +79,7 @@ def real(
     valid = " and ".join(["a finite number", *(text for text, _, _ in given)])
     value = _as_python(value, 0)
     if isinstance(value, bool) or not isinstance(value, numbers.Real):
-        raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be {valid}")
+        raise wrong_type(name, value, valid)
     try:
         number = float(value)
     except OverflowError:  # an integer beyond the largest float
@@ -97,7 +102,7 @@ def step_size(name: str, value: Any) -> float | Callable[[Any], Any]:
 def flag(name: str, value: Any) -> bool:
     """Return `value`, which must be True or False."""
     if not isinstance(value, bool):
-        raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be True or False")
+        raise wrong_type(name, value, "True or False")
     return value
 
 
@@ -158,9 +163,7 @@ def one_of(
     """
     names = list(known)
     if not isinstance(value, str):
-        raise TypeError(
-            f"{name} = {value!r} is a {type(value).__name__}; it must be a name, one of {', '.join(map(repr, names))}"
-        )
+        raise wrong_type(name, value, f"a name, one of {', '.join(map(repr, names))}")
     if value not in names:
         close = difflib.get_close_matches(compared or value, names, n=20 if listed_by or kind else 1, cutoff=0.5)
         close.sort(key=lambda name: len(os.path.commonprefix([name, compared or value])), reverse=True)  # noqa: RUF071  # no paths
@@ -178,9 +181,7 @@ def integers(name: str, value: Any, *, low: int, high: int | None = None) -> tup
     if not isinstance(value, np.ndarray | jax.Array) or jnp.issubdtype(value.dtype, np.integer):
         value = _as_python(value, 1)
     if not isinstance(value, (list, tuple)):
-        raise TypeError(
-            f"{name} = {value!r} is a {type(value).__name__}; it must be a list or a tuple of integers >= {low}"
-        )
+        raise wrong_type(name, value, f"a list or a tuple of integers >= {low}")
     return tuple(integer(f"{name}[{place}]", item, low=low, high=high) for place, item in enumerate(value))
 
 
@@ -200,7 +201,7 @@ def positive(name: str, value: Any) -> tuple[float, ...]:
     valid = "a list or a tuple of finite numbers > 0, one at least"
     value = _as_python(value, 1)
     if not isinstance(value, (list, tuple)):
-        raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be {valid}")
+        raise wrong_type(name, value, valid)
     try:
         checked = tuple(real(name, item, above=0.0) for item in value)
     except (TypeError, ValueError):
@@ -225,14 +226,14 @@ def weights(name: str, value: Any, *, number: int) -> tuple[float, ...]:
 def mapping(name: str, value: Any, hint: str) -> dict[str, Any]:
     """Return a mapping as a dict, or {} for None; `hint` describes its keys and values."""
     if value is not None and not isinstance(value, Mapping):
-        raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be a mapping {hint}")
+        raise wrong_type(name, value, f"a mapping {hint}")
     return dict(value or {})
 
 
 def folder(name: str, value: Any) -> Path:
     """Return `value` as the path of a folder, which need not exist; a leading ~ is the home folder."""
     if not isinstance(value, (str, os.PathLike)):
-        raise TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be the path of a folder")
+        raise wrong_type(name, value, "the path of a folder")
     path = files.expanded(value, name)
     if os.path.exists(path) and not os.path.isdir(path):
         raise ValueError(f"{name} = {value!r} is a file; it must be the path of a folder")
@@ -325,6 +326,13 @@ def trace_fits(name: str, function: Any, num_workers: int) -> None:
         raise ValueError(
             f"{name} is a trace of {recorded.shape[1]} workers; it must be one of num_workers = {num_workers}"
         )
+
+
+def for_workers(name: str, part: Any, num_workers: int) -> Any:
+    """Return a part, such as a clock, after checking that it is for `num_workers`, or for any number."""
+    if part.num_workers not in (None, num_workers):
+        raise ValueError(f"{name} is for {part.num_workers} workers; it must be for num_workers = {num_workers}")
+    return part
 
 
 def balanced(matrix: np.ndarray, given: Any) -> np.ndarray:

@@ -83,7 +83,7 @@ def _check_classes(name: str, targets: np.ndarray, num_classes: int) -> None:
 def default_root(root: str | os.PathLike[str] | None = None) -> Path:
     """Return the folder of data sets: `root`, else $ELASTIC_JAX_DATA, else ~/.cache/elastic_jax."""
     if root is not None and not isinstance(root, (str, os.PathLike)):
-        raise TypeError(f"root = {root!r} is a {type(root).__name__}; it must be the path of a folder, or None")
+        raise arguments.wrong_type("root", root, "the path of a folder, or None")
     name = "root" if root else f"${ROOT_VARIABLE}"
     return files.expanded(root or os.environ.get(ROOT_VARIABLE) or "~/.cache/elastic_jax", name)
 
@@ -134,7 +134,7 @@ def find_file(
         TypeError, FileNotFoundError: the message says that the user can pass `kinds`, or fetch `own`.
     """
     if not isinstance(name, (str, os.PathLike)):
-        raise TypeError(f"name = {name!r} is a {type(name).__name__}; it must be {own!r}, or the path of {kinds}")
+        raise arguments.wrong_type("name", name, f"{own!r}, or the path of {kinds}")
     if name == own:
         return find_folder(own, root, [own], lambda folder: (folder / file).is_file()) / file
     for path in (files.expanded(name, "name"), root / name):

@@ -52,9 +52,7 @@ def load(
         (1442, 8, 8, 1) (355, 8, 8, 1) 10
     """
     if not isinstance(name, (str, os.PathLike)):
-        raise TypeError(
-            f"name = {name!r} is a {type(name).__name__}; it must be one of {', '.join(names())}, or a path"
-        )
+        raise arguments.wrong_type("name", name, f"one of {', '.join(names())}, or a path")
     dataset = _load(name, default_root(root), regression, arguments.flag("with_test", with_test))
     if with_test:
         return dataset

@@ -86,6 +86,4 @@ def check(schedule: Any, *, num_workers: int) -> Schedule:
     made: Any = schedule(num_workers) if callable(schedule) and not isinstance(schedule, Schedule) else schedule
     if not isinstance(made, Schedule):
         arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
-    if made.num_workers != num_workers:
-        raise ValueError(f"schedule is for {made.num_workers} workers; it must be for num_workers = {num_workers}")
-    return made
+    return arguments.for_workers("schedule", made, num_workers)
