@@ -145,11 +145,6 @@ def _lost_energy(mean_square: np.ndarray) -> float:
     return float(np.clip(np.linalg.eigvalsh((away + away.T) / 2)[-1], 0.0, None))
 
 
-def _num_others(matrix: np.ndarray) -> np.ndarray:
-    """Return int32[r]: the number of other rows that each row is part of after the mixing."""
-    return (np.count_nonzero(matrix, axis=0) - (matrix.diagonal() != 0)).astype(np.int32)
-
-
 # How far rows can be from the mean: the constant c in E‖x_t - x_t^i‖² <= (α c M)².
 
 NEGLIGIBLE = 1e-12
@@ -295,14 +290,8 @@ def constant(topology: topologies.Topology) -> Mixing:
     """Use the mixing matrix of a topology every time; p = 1 - ζ²."""
     topologies.check(topology)
     matrix = topology.mixing_matrix
-    return Mixing(
-        partial(_mix_constant, matrix=matrix, grid=topology.grid),
-        partial(_constant_matrix, matrix=matrix),
-        partial(_constant_messages, counts=_num_others(matrix)),
-        len(matrix),
-        topologies.mixing_rate(topology),
-        constant_matrix=matrix,
-    )
+    mix = partial(_mix_constant, matrix=matrix, grid=topology.grid)
+    return _of_matrix(mix, matrix, sparse_matrices.num_others(matrix), topologies.mixing_rate(topology))
 
 
 @descriptions.part(name="mixings.around_ring")
@@ -318,15 +307,7 @@ def average(num_workers: int) -> Mixing:
     limits.check_matrices(1, n, {"num_workers": n})
     matrix = np.full((n, n), 1.0 / n)
     counts = np.full(n, min(1, n - 1), np.int32)
-    return Mixing(
-        _mix_average,
-        partial(_constant_matrix, matrix=matrix),
-        partial(_constant_messages, counts=counts),
-        n,
-        1.0,
-        constant_matrix=matrix,
-        is_all_reduce=True,
-    )
+    return _of_matrix(_mix_average, matrix, counts, 1.0)._replace(is_all_reduce=True)
 
 
 @descriptions.part(name="mixings.elastic")
@@ -351,14 +332,7 @@ def elastic(num_workers: int, elasticity: float | None = None) -> Mixing:
     matrix[n, :n] = matrix[:n, n] = a
     matrix[n, n] = 1.0 - n * a
     zeta = max(abs(1 - a), abs(1 - (n + 1) * a)) if n > 1 else abs(1 - 2 * a)
-    return Mixing(
-        partial(_mix_elastic, elasticity=a),
-        partial(_constant_matrix, matrix=matrix),
-        partial(_constant_messages, counts=_num_others(matrix)),
-        n + 1,
-        1.0 - zeta**2,
-        constant_matrix=matrix,
-    )
+    return _of_matrix(partial(_mix_elastic, elasticity=a), matrix, sparse_matrices.num_others(matrix), 1.0 - zeta**2)
 
 
 def stable_elasticity(elasticity: float | None, *, num_workers: int) -> float:
@@ -385,7 +359,7 @@ def cycle(matrices: Sequence[Any]) -> Mixing:
     return Mixing(
         partial(_mix_cycle, matrices=table),
         partial(_cycle_matrix, matrices=table),
-        partial(_cycle_messages, counts=np.stack([_num_others(matrix) for matrix in table])),
+        partial(_cycle_messages, counts=np.stack([sparse_matrices.num_others(matrix) for matrix in table])),
         table.shape[1],
         1.0 - max(_lost_energy(block.T @ block) for block in blocks),
         block=len(table),
@@ -435,6 +409,18 @@ def hierarchical(num_groups: int, group_size: int, *, every: int) -> Mixing:
     within = np.kron(np.eye(groups), np.full((size, size), 1.0 / size))
     n = groups * size
     return cycle([within] * (every - 1) + [np.full((n, n), 1.0 / n)])
+
+
+def _of_matrix(mix: Callable[..., PyTree], matrix: np.ndarray, counts: np.ndarray, contraction: float) -> Mixing:
+    """Return the mixing that always applies `matrix`, by way of `mix`, and in which row i sends counts[i] messages."""
+    return Mixing(
+        mix,
+        partial(_constant_matrix, matrix=matrix),
+        partial(_constant_messages, counts=counts),
+        len(matrix),
+        contraction,
+        constant_matrix=matrix,
+    )
 
 
 def _powers(num_workers: int) -> list[int]:

@@ -57,9 +57,7 @@ def check(shares: Shares | Callable[[int], Shares], *, num_workers: int) -> Shar
     made: Any = shares(num_workers) if callable(shares) and not isinstance(shares, Shares) else shares
     if not isinstance(made, Shares):
         arguments.instance("shares", shares, Shares, "e.g. shares.directed_ring(8)")
-    if made.num_workers != num_workers:
-        raise ValueError(f"shares is for {made.num_workers} workers; it must be for num_workers = {num_workers}")
-    return made
+    return arguments.for_workers("shares", made, num_workers)
 
 
 def _column_stochastic(name: str, matrix: Any) -> np.ndarray:
@@ -96,12 +94,6 @@ def _strongly_connected(name: str, matrices: np.ndarray) -> None:
             f"{name} has {parts} parts that cannot all reach each other; it must be strongly connected: pushes must "
             "lead from every worker to every other"
         )
-
-
-def _num_others(matrix: np.ndarray) -> np.ndarray:
-    """Return int32[n]: the number of other workers that each worker pushes to."""
-    is_sent = (matrix != 0) & ~np.eye(len(matrix), dtype=bool)
-    return np.count_nonzero(is_sent, axis=0).astype(np.int32)
 
 
 # How far workers can be from the mean: the constant c in E‖x_t - x_t^i/w_t^i‖² <= (α c M)².
@@ -309,14 +301,8 @@ def all_to_all(num_workers: int) -> Shares:
     limits.check_matrices(1, n, {"num_workers": n})
     matrices = np.full((1, n, n), 1.0 / n)
     counts = np.full((1, n), min(1, n - 1), np.int32)
-    return Shares(
-        _push_to_everybody,
-        partial(_matrix_in_turn, matrices=matrices),
-        partial(_messages_in_turn, counts=counts),
-        n,
-        matrices,
-        is_all_reduce=True,
-    )
+    num_messages = partial(_messages_in_turn, counts=counts)
+    return _in_turn(matrices)._replace(push=_push_to_everybody, num_messages=num_messages, is_all_reduce=True)
 
 
 everybody = all_to_all
@@ -327,7 +313,7 @@ def _in_turn(matrices: np.ndarray) -> Shares:
     return Shares(
         partial(_push_in_turn, matrices=matrices),
         partial(_matrix_in_turn, matrices=matrices),
-        partial(_messages_in_turn, counts=np.stack([_num_others(matrix) for matrix in matrices])),
+        partial(_messages_in_turn, counts=np.stack([sparse_matrices.num_others(matrix) for matrix in matrices])),
         matrices.shape[1],
         matrices,
     )

@@ -229,25 +229,18 @@ def lazy(topology: Topology, share: float = 0.5) -> Topology:
 
 def num_messages(topology: Topology) -> np.ndarray:
     """Return int32[n]: the number of other workers that each worker sends its parameters to."""
-    matrix = np.asarray(topology.mixing_matrix)
-    return (np.count_nonzero(matrix, axis=1) - (matrix.diagonal() != 0)).astype(np.int32)
+    return sparse_matrices.num_others(np.asarray(topology.mixing_matrix).T)
 
 
 def norm_of_deviations(matrix: np.ndarray) -> float:
     """Return ‖W - J‖₂ of any matrix [n, n] whose rows and columns sum to 1."""
     matrix = np.asarray(matrix)
-    return _norm_of_deviations(
-        matrix, None if len(matrix) <= sparse_matrices.WHOLE else sparse_matrices.entries(matrix)
-    )
+    return _norm_of_deviations(matrix, sparse_matrices.entries(matrix))
 
 
-def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries | None) -> float:
+def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries) -> float:
     """Return ‖W - J‖₂; the non-zeros `nonzero` make it fast for many workers."""
-    if (
-        nonzero is not None
-        and len(matrix) > sparse_matrices.WHOLE
-        and sparse_matrices.asymmetry(matrix, nonzero) <= ROUNDING
-    ):
+    if len(matrix) > sparse_matrices.WHOLE and sparse_matrices.asymmetry(matrix, nonzero) <= ROUNDING:
         return sparse_matrices.zeta(matrix, nonzero)
     return float(np.linalg.norm(matrix - 1.0 / len(matrix), 2))
 

@@ -53,6 +53,11 @@ def is_sparse(num_nonzeros: int, num_entries: int) -> bool:
     return SPARSE * num_nonzeros < num_entries
 
 
+def num_others(matrix: np.ndarray) -> np.ndarray:
+    """Return int32[n]: the non-zeros of each column outside the diagonal, which are the messages of its worker."""
+    return (np.count_nonzero(matrix, axis=0) - (matrix.diagonal() != 0)).astype(np.int32)
+
+
 def as_factor(matrix: np.ndarray) -> Any:
     """Return a matrix [n, n] in the form in which `@` with a dense one is fastest."""
     is_large = len(matrix) > WHOLE and is_sparse(4 * int(np.count_nonzero(matrix)), matrix.size)
