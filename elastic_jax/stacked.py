@@ -14,8 +14,9 @@ float32.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import jax
@@ -147,9 +148,7 @@ def weighted_sums(weights: Array, rows: PyTree) -> PyTree:
     def of_leaf(leaf: Array) -> Array:
         numbers = products.wide(leaf)
         factors = weights.astype(numbers.dtype).reshape(*weights.shape, *[1] * (leaf.ndim - 2))
-        total = factors[0] * numbers[0]
-        for slot in range(1, leaf.shape[0]):
-            total = total + factors[slot] * numbers[slot]
+        total = reduce(operator.add, (factors[slot] * numbers[slot] for slot in range(leaf.shape[0])))
         return total.astype(leaf.dtype)
 
     return jax.tree.map(of_leaf, rows)
@@ -407,8 +406,7 @@ def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool, is_s
     if is_split and layouts.devices_per_worker(mesh) > 1:
         return jax.jit(jax.vmap(function, spmd_axis_name=axis), inline=True)(*rows)
     own = PartitionSpec(axis)
-    spread = jax.shard_map(mapped, mesh=mesh, in_specs=own, out_specs=own, check_vma=False)
-    return jax.jit(spread, inline=True)(*rows)
+    return layouts.on_each(mapped, mesh, own, own)(*rows)
 
 
 def num_elements(params: PyTree) -> int:
@@ -492,7 +490,4 @@ def _total(parts: list[Array]) -> Array:
     """Add scalars or rows from several leaves, which may differ in dtype."""
     with jax.numpy_dtype_promotion("standard"):
         dtype = jnp.result_type(*parts)
-    total = parts[0].astype(dtype)
-    for part in parts[1:]:
-        total = total + part.astype(dtype)
-    return total
+    return reduce(operator.add, (part.astype(dtype) for part in parts))

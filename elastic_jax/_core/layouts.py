@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
@@ -57,6 +58,13 @@ def for_scatter(*vectors: Any) -> Any:
         return vectors
     assert mesh is not None
     return jax.lax.with_sharding_constraint(vectors, NamedSharding(mesh, PartitionSpec()))
+
+
+def on_each(function: Callable[..., PyTree], mesh: Any, in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+    """Return a function that runs `function` on each device, with that device's parts of the arguments."""
+    # without vma, because a loop in `function` that starts from a constant would be a type error
+    spread = jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False)
+    return jax.jit(spread, inline=True)
 
 
 def places(shape: tuple[int, ...]) -> jax.Array:

@@ -78,7 +78,7 @@ def combine(
         if is_pooled and _axis(leaf, spec, mesh, num_axes) is not None:
             return function(leaf, *given)
         after = PartitionSpec(None if len(jax.eval_shape(function, leaf, *given)) % size else AXIS, *spec[num_axes:])
-        return _on_devices(on_device, mesh, (spec, *[PartitionSpec()] * len(given)), after)(leaf, *given)
+        return layouts.on_each(on_device, mesh, (spec, *[PartitionSpec()] * len(given)), after)(leaf, *given)
 
     return _with_specs(of_leaf, rows, mesh, num_axes)
 
@@ -102,7 +102,7 @@ def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTr
             exchange = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
         else:
             return leaf
-        return _on_devices(exchange, mesh, before, after)(leaf)
+        return layouts.on_each(exchange, mesh, before, after)(leaf)
 
     return _with_specs(of_leaf, rows, mesh, 1)
 
@@ -115,7 +115,7 @@ def one_of_equal(rows: PyTree) -> PyTree:
         return leaf[0]
 
     def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
-        return _on_devices(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
+        return layouts.on_each(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
 
     return _with_specs(of_leaf, rows, mesh, 1) if pays(rows, 0, instead_of=math.inf) else jax.tree.map(first, rows)
 
@@ -126,15 +126,11 @@ def common_row(rows: PyTree) -> PyTree:
     if mesh is None or len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh):
         return first(rows)
     before = layouts.specs(rows, mesh, (AXIS,))
-    return _on_devices(first, mesh, (before,), jax.tree.map(lambda spec: PartitionSpec(*spec[1:]), before))(rows)
+    return layouts.on_each(first, mesh, (before,), jax.tree.map(lambda spec: PartitionSpec(*spec[1:]), before))(rows)
 
 
 def _with_specs(of_leaf: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:
     return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (*[None] * (num_axes - 1), AXIS)))
-
-
-def _on_devices(function: Callable[..., Array], mesh: Any, before: Any, after: Any) -> Callable[..., Array]:
-    return jax.jit(jax.shard_map(function, mesh=mesh, in_specs=before, out_specs=after, check_vma=False), inline=True)
 
 
 def _is_large(tree: PyTree, num_axes: int) -> bool:

@@ -42,8 +42,9 @@ def is_split(leaf: Array) -> bool:
 
 def whole(function: Callable[..., PyTree], *trees: PyTree) -> Any:
     """Return `function(*trees)`; devices that share a worker gather the arguments, and each computes all of it."""
-    mesh = shared_mesh(trees)
-    return function(*trees) if mesh is None else _on_each(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
+    if (mesh := shared_mesh(trees)) is None:
+        return function(*trees)
+    return layouts.on_each(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
 
 
 def after(before: Array | None, function: Callable[[Array, Array], Array], key: Array, leaf: Array) -> Array:
@@ -60,7 +61,7 @@ def after(before: Array | None, function: Callable[[Array, Array], Array], key: 
         return lax.dynamic_slice_in_dim(changed, lax.axis_index(MODEL_AXIS) * own.shape[axis], own.shape[axis], axis)
 
     specs = (None if before is None else layouts.specs(before, mesh), PartitionSpec(), spec)
-    result: Array = _on_each(of_part, mesh, specs, spec)(before, key, leaf)
+    result: Array = layouts.on_each(of_part, mesh, specs, spec)(before, key, leaf)
     return result
 
 
@@ -164,7 +165,7 @@ class Bands(NamedTuple):
     def replace(self, function: Callable[..., Array], leaf: Array, *shared: PyTree) -> Array:
         """Return the leaf with every band replaced by `function(band, *shared)`."""
         specs = (self._spec(self.axis), *[PartitionSpec()] * len(shared))
-        return self._joined(_on_each(function, self.mesh, specs, specs[0])(self._cut(leaf), *shared))
+        return self._joined(layouts.on_each(function, self.mesh, specs, specs[0])(self._cut(leaf), *shared))
 
     def nonzeros(self, leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
         """Return what `nonzeros` does; the devices share only these numbers."""
@@ -188,8 +189,8 @@ class Bands(NamedTuple):
             return _put(band_shape, where[0], values[where[1]])
 
         spec, own, shared = self._spec(self.axis), self._spec(0), PartitionSpec()
-        kept, where = _on_each(take, self.mesh, spec, (shared, own))(self._cut(leaf))
-        return kept, lambda values: self._joined(_on_each(put, self.mesh, (own, shared), spec)(where, values))
+        kept, where = layouts.on_each(take, self.mesh, spec, (shared, own))(self._cut(leaf))
+        return kept, lambda values: self._joined(layouts.on_each(put, self.mesh, (own, shared), spec)(where, values))
 
     def _cut(self, leaf: Array) -> Array:
         sides = as_matrix(self.shape)
@@ -252,7 +253,7 @@ def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) 
         if not leaf.size:
             return leaf[0]
         of_one = PartitionSpec(*spec[1:])
-        return _on_each(of_own, mesh, (spec, *[of_one] * len(more)), of_one)(leaf, *more)
+        return layouts.on_each(of_own, mesh, (spec, *[of_one] * len(more)), of_one)(leaf, *more)
 
     return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (AXIS,)), *others)
 
@@ -276,10 +277,3 @@ def has_groups(rows: PyTree) -> bool:
 
 def _padded(rows: Array) -> Array:
     return jnp.pad(rows, ((0, 0), (0, -rows.shape[1] % lax.axis_size(AXIS))))
-
-
-def _on_each(function: Callable[..., PyTree], mesh: AbstractMesh, in_specs: Any, out_specs: Any) -> Callable[..., Any]:
-    # without vma, because a loop in a compressor that starts from a constant would be a type error
-    return jax.jit(
-        jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False), inline=True
-    )
