@@ -81,18 +81,14 @@ def delayed_nesterov(
         share = stacked.scale(1.0 / pushes, grads)
         buffer = stacked.add(state.buffer, share)
         is_due = state.num_pushes == pushes - 1
-        velocity = _either(is_due, stacked.add(stacked.scale(decay, state.momentum), buffer), state.momentum)
+        velocity = stacked.where(is_due, stacked.add(stacked.scale(decay, state.momentum), buffer), state.momentum)
         part = jnp.where(is_due, 1.0 - early * (pushes - 1), early)
         direction = stacked.add(share, stacked.scale(part * decay, velocity))
-        buffer = _either(is_due, stacked.scale(0.0, buffer), buffer)
+        buffer = stacked.where(is_due, stacked.scale(0.0, buffer), buffer)
         return direction, DelayedNesterov(jnp.where(is_due, 0, state.num_pushes + 1), buffer, velocity)
 
     size: Any = arguments.step_size("step_size", step_size)
     return optax.chain(optax.GradientTransformation(init, update), optax.scale_by_learning_rate(size))
-
-
-def _either(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
-    return jax.tree.map(lambda one, other: jnp.where(is_first, one, other), first, second)
 
 
 class Federated(NamedTuple):

@@ -164,15 +164,13 @@ def powers_of_two(num_bits: int = 4, *, scope: str = "leaf") -> Compressor:
 @any_shape
 def _powers_of_two(key: Array, vector: Array, *, num_powers: int) -> Array:
     del key
-    exact = wide(vector)
-    largest = jnp.max(jnp.abs(exact))
-    ratios = exact / jnp.where(largest == 0, 1, largest)
+    ratios, largest = _relative(vector)
     parts, exponents = jnp.frexp(jnp.abs(ratios))  # ratio = part 2^exponent, part in [1/2, 1)
     nearest = jnp.where(parts < 0.75, exponents - 1, exponents)
-    powers = jnp.ldexp(jnp.ones_like(exact), jnp.maximum(nearest, 1 - num_powers))
+    powers = jnp.ldexp(jnp.ones_like(ratios), jnp.maximum(nearest, 1 - num_powers))
     is_sent = jnp.abs(ratios) >= 2.0**-num_powers
     # multiply by zero instead of selecting zeros, so that a NaN is sent and not hidden
-    return (jnp.sign(ratios) * is_sent.astype(exact.dtype) * powers * largest).astype(vector.dtype)
+    return (jnp.sign(ratios) * is_sent.astype(ratios.dtype) * powers * largest).astype(vector.dtype)
 
 
 def _bits_powers(size: int, width: int, *, num_bits: int) -> int:
@@ -280,9 +278,7 @@ def _two_means(key: Array, vector: Array) -> Array:
 @any_shape
 def _sign_l2(key: Array, vector: Array) -> Array:
     del key
-    exact = wide(vector)
-    largest = jnp.max(jnp.abs(exact))  # squares neither overflow nor underflow
-    ratios = exact / jnp.where(largest == 0, 1, largest)
+    ratios, largest = _relative(vector)
     return (largest * jnp.sqrt(jnp.mean(ratios * ratios))).astype(vector.dtype) * _signs(vector)
 
 

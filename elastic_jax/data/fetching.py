@@ -251,11 +251,9 @@ def _wrong_content(path: Path, name: str, file: str, is_compressed: bool | None 
     if expected is None:
         return None
     opener: Callable[..., object] = gzip.open if is_compressed or path.suffix == ".gz" else open
-    actual = hashlib.sha256()
     try:
         with opener(path, "rb") as content:  # type: ignore[attr-defined]
-            while chunk := content.read(1 << 20):
-                actual.update(chunk)
+            actual = hashlib.file_digest(content, "sha256").hexdigest()
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         return f"{file} is truncated or corrupt ({error})"
-    return None if actual.hexdigest() == expected else f"sha256 of {file} is {actual.hexdigest()}, must be {expected}"
+    return None if actual == expected else f"sha256 of {file} is {actual}, must be {expected}"
