@@ -15,6 +15,9 @@ from elastic_jax._core import arguments
 from elastic_jax.base import Oracle, Params, Shards
 from elastic_jax.problems.finite_sum import Loss
 
+_OF_SPLIT = "num_workers", "split", "alpha", "seed"
+_OF_ORACLE = "strategy", "chunk", "num_microbatches", "mesh"
+
 
 def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> int | None:
     """Return `batch_size`, which must be in [1, m/n], or None for full gradients."""
@@ -26,16 +29,28 @@ def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> in
         raise type(error)(f"{error}, or None for full gradients") from None
 
 
-def shards(examples: tuple[Any, Any], batch_size: Any, num_workers: int, **split: Any) -> tuple[Shards, int | None]:
-    """Split features and targets so that each worker has a batch; return the shards and the checked batch size."""
-    size = check_batch_size(batch_size, len(examples[0]), num_workers)
-    return data.shard(examples, num_workers=num_workers, min_size=size or 1, **split), size
+def shards_and_oracle(
+    loss: Loss, examples: tuple[Any, Any], labels: Any, given: Mapping[str, Any]
+) -> tuple[Shards, Oracle, int | None]:
+    """Split features and targets so that each worker has a batch, and make the oracle that draws from them.
+
+    Args:
+        loss: of a batch.
+        examples: features [m, d] and targets [m].
+        labels: [m], for splits that need them; or None.
+        given: the `locals()` of a problem's `build`.
+
+    Returns:
+        The shards, the oracle and the checked batch size.
+    """
+    size = check_batch_size(given["batch_size"], len(examples[0]), given["num_workers"])
+    shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _OF_SPLIT})
+    return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _OF_ORACLE}), size
 
 
 def shared(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of the `locals()` of a network's `build` that it passes on to `supervised.build`."""
-    of_data = "num_workers", "dataset", "batch_size", "split", "alpha", "seed"
-    return {name: given[name] for name in (*of_data, "strategy", "chunk", "num_microbatches", "mesh")}
+    return {name: given[name] for name in ("dataset", "batch_size", *_OF_SPLIT, *_OF_ORACLE)}
 
 
 def oracle(loss: Loss, *, batch_size: int | None, num_microbatches: int = 1, **options: Any) -> Oracle:

@@ -73,12 +73,7 @@ def build(
     targets = samples.targets.astype(samples.features.dtype)
     labels = samples.targets if np.issubdtype(samples.targets.dtype, np.integer) else None
     examples = samples.features, targets
-    shards, batch_size = _gradients.shards(
-        examples, batch_size, num_workers, split=split, labels=labels, alpha=alpha, seed=seed
-    )
-    oracle = _gradients.oracle(
-        loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
-    )
+    shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, labels, locals())
     size = samples.features.shape[1]
     spans = np.linalg.matrix_rank(samples.features) == size
     optimum, value = finite_sum.minimise_if_small(loss, shards, (size,)) if spans else (None, None)

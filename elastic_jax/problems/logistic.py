@@ -99,18 +99,13 @@ def build(
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have at least 2, with integer targets")
     if intercept:
         samples = finite_sum.with_ones(samples)
-    examples = samples.features, samples.targets
-    shards, batch_size = _gradients.shards(
-        examples, batch_size, num_workers, split=split, labels=samples.targets, alpha=alpha, seed=seed
-    )
     is_binary = samples.num_classes == 2
     shape = (samples.features.shape[1],) if is_binary else (samples.features.shape[1], samples.num_classes)
     chosen: dict[str, Any] = {"reg": reg, **({"intercept": True} if intercept else {})}
     loss = partial(binary_loss if is_binary else multinomial_loss, **chosen)
     start = partial(finite_sum.normal, scale=init_scale) if init_scale else finite_sum.zeros
-    oracle = _gradients.oracle(
-        loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
-    )
+    examples = samples.features, samples.targets
+    shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, samples.targets, locals())
     solved = loss if is_binary or not intercept else partial(_centred_loss, loss=loss)
     optimum, value = finite_sum.minimise_if_small(solved, shards, shape) if reg > 0 else (None, None)
     return Problem(

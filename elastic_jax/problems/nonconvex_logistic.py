@@ -82,18 +82,14 @@ def build(
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=2, seed=seed)
     if samples.num_classes != 2:
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have 2, with integer targets")
-    examples = samples.features, samples.targets
-    shards, batch_size = _gradients.shards(
-        examples, batch_size, num_workers, split=split, labels=samples.targets, alpha=alpha, seed=seed
-    )
     loss = partial(nonconvex_loss, reg=reg)
+    examples = samples.features, samples.targets
+    shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, samples.targets, locals())
     size = samples.features.shape[1]
     convex = logistic.certified(shards, slope_sq=1.0, curvature=0.25, batch_size=batch_size)
     steepest = math.sqrt(convex.grad_second_moment or 0.0) + reg * STEEPEST * math.sqrt(size)
     return Problem(
-        oracle=_gradients.oracle(
-            loss, batch_size=batch_size, strategy=strategy, chunk=chunk, num_microbatches=num_microbatches, mesh=mesh
-        ),
+        oracle=oracle,
         init=partial(ones, size=size),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),

@@ -71,14 +71,7 @@ def chain(
         words[:, place + 1] = successors[words[:, place], chosen]
     tokens = words + FIRST_WORD
     inputs, targets = tokens[:, :-1], tokens[:, 1:]
-    return data.Dataset(
-        "chain",
-        inputs[:num_train],
-        targets[:num_train],
-        inputs[num_train:],
-        targets[num_train:],
-        FIRST_WORD + num_words,
-    )
+    return _dataset("chain", inputs, targets, num_train, num_words)
 
 
 SUCCESSORS = (0.7, 0.2, 0.1)
@@ -133,11 +126,10 @@ def _task(
     for source, target, size in zip(sources, targets, sizes, strict=True):
         target[:size] = source[:size][::direction]
         target[size] = END
-    return data.Dataset(
-        name,
-        sources[:num_train],
-        targets[:num_train],
-        sources[num_train:],
-        targets[num_train:],
-        FIRST_WORD + num_words,
-    )
+    return _dataset(name, sources, targets, num_train, num_words)
+
+
+def _dataset(name: str, inputs: np.ndarray, targets: np.ndarray, num_train: int, num_words: int) -> data.Dataset:
+    """Return a data set whose first `num_train` rows are for training, and the others for testing."""
+    train, test = slice(num_train), slice(num_train, None)
+    return data.Dataset(name, inputs[train], targets[train], inputs[test], targets[test], FIRST_WORD + num_words)
