@@ -68,9 +68,7 @@ class RecordedRun(runs.Run):
             return self._constant_of_noise(name)
         if name in _READERS:
             return _READERS[name](steps)
-        value = getattr(steps.run, name, None) if name in AXES else steps.run.others.get(name)
-        if value is None:
-            raise claims.UnknownError(f"the run does not have the array {name!r}")
+        value = required(steps, name)
         return jnp.asarray(value, None if np.asarray(value).dtype.kind in "iub" else float)
 
     def _constant_of_noise(self, name: str) -> float:
@@ -98,10 +96,16 @@ def _evaluate(_: Array) -> tuple[Array, Array]:
     raise claims.UnknownError("a recorded run does not have a function f for run.value(x)")
 
 
+def required(steps: Steps, name: str) -> Any:
+    """Return an array of the file by its name; raise `claims.UnknownError` if the file does not have it."""
+    value = getattr(steps.run, name, None) if name in AXES else steps.run.others.get(name)
+    if value is None:
+        raise claims.UnknownError(f"the run does not have the array {name!r}")
+    return value
+
+
 def _step_size(steps: Steps) -> float:
-    sizes = steps.run.step_size
-    if sizes is None:
-        raise claims.UnknownError("the run does not have the array 'step_size'")
+    sizes = required(steps, "step_size")
     if np.any(sizes != sizes[0]):
         raise claims.UnknownError(f"the step size is not constant, but from {sizes.min():.3g} to {sizes.max():.3g}")
     return float(sizes[0])
@@ -109,9 +113,7 @@ def _step_size(steps: Steps) -> float:
 
 def _smoothness(steps: Steps) -> float:
     """Return the largest curvature of the run, since that at x_0 is often much smaller."""
-    if steps.run.smoothness is None:
-        raise claims.UnknownError("the run does not have the array 'smoothness'")
-    return float(steps.run.smoothness.max())
+    return float(required(steps, "smoothness").max())
 
 
 def _views(steps: Steps) -> Array:
@@ -124,12 +126,6 @@ def _updates(steps: Steps) -> Array:
     if not steps.has_updates:
         raise claims.UnknownError("the run does not have the array 'updates'")
     return jnp.asarray(steps.over(steps.updates))
-
-
-def _memories(steps: Steps) -> Array:
-    if steps.run.memories is None:
-        raise claims.UnknownError("the run does not have the array 'memories'")
-    return jnp.asarray(steps.run.memories[:-1], float)
 
 
 def _second_moment(steps: Steps) -> float:
@@ -149,23 +145,14 @@ def longest_gradient(steps: Steps) -> float | None:
     return largest_finite(steps.over(lambda t: np.linalg.norm(grads[t].astype(np.float64), axis=1).max()))
 
 
-def _num_workers(steps: Steps) -> int:
-    return steps.num_workers
-
-
-def _lowest(_: Steps) -> float:
-    """Return f* = 0, which `values` are relative to."""
-    return 0.0
-
-
 _READERS: dict[str, Callable[[Steps], Any]] = {
-    "num_workers": _num_workers,
-    "lowest": _lowest,
+    "num_workers": lambda steps: steps.num_workers,
+    "lowest": lambda _: 0.0,  # `values` are relative to f*
     "step_size": _step_size,
     "smoothness": _smoothness,
     "grad_second_moment": _second_moment,
     "views": _views,
     "updates": _updates,
-    "memories": _memories,
+    "memories": lambda steps: jnp.asarray(required(steps, "memories")[:-1], float),
 }
 """Values that are not simply an array of the file."""

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from proofs_check import claims
-from proofs_check.recorded.as_run import RecordedRun
+from proofs_check.recorded.as_run import RecordedRun, required
 from proofs_check.recorded.noise import Noise
 from proofs_check.recorded.steps import Steps
 from proofs_check.theory.rates import convex, nonconvex, telescoped
@@ -114,8 +114,7 @@ def conditions(smoothness: float, *, num_active: int, has_same_data: bool = Fals
 def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) -> Iterator[str]:
     """Yield the assumptions of a theorem that do not hold in this run."""
     recorded, step_size = steps.run, run.step_size
-    if recorded.grads is None:
-        raise claims.UnknownError("the run does not have the array 'grads'")
+    grads = required(steps, "grads")
     if steps.first_overflow < recorded.num_steps:
         yield f"the run overflows at t = {steps.first_overflow}"
     if recorded.memories is not None:
@@ -126,7 +125,7 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
         yield "some gradients do not enter x, or not with the weight 1/k"
     if 1 < steps.num_active < steps.num_workers:
         yield f"only {steps.num_active} of {steps.num_workers} workers compute in a step"
-    if (place := _not_sgd(steps, step_size)) is not None:
+    if (place := _not_sgd(steps, grads, step_size)) is not None:
         yield f"x does not move by -α times the mean gradient at t = {place}; the theorems are for plain SGD"
     if step_size * run.L * form.divisor > 1 + 1e-6:
         cap = "1/L" if form.divisor == 1 else f"1/({form.divisor}L)"
@@ -140,10 +139,8 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
             yield f"workers have different data: ζ² = {float(noise.heterogeneity.middle):.3g}"
 
 
-def _not_sgd(steps: Steps, step_size: float) -> int | None:
+def _not_sgd(steps: Steps, grads: np.ndarray, step_size: float) -> int | None:
     """Return the first step in which x_{t+1} is not x_t - α Σ_i w^i g^i up to rounding; None if there is none."""
-    grads = steps.run.grads
-    assert grads is not None
     for t in range(steps.run.num_steps):
         old, new, moves = steps.params(t), steps.params(t + 1), step_size * steps.weights(t)[:, None] * grads[t]
         allowed = steps.rounding(params=abs(old) + abs(new), grads=abs(moves).sum(axis=0))

@@ -95,19 +95,15 @@ def _statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measur
         yield "EC:E2", "s M", "upper", no_updates, _is_within_ages
 
 
-def _known_to_be_bounded(steps: Steps) -> list[Hypothesis]:
-    """Hypotheses of the bounds: weights sum to at most 1, and no gradient is longer than a given M."""
+def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
+    """Yield the hypotheses of all bounds: weights sum to at most 1, and no gradient is longer than a given M."""
     run = steps.run
     total = float(steps.over(lambda t: np.abs(steps.weights(t)).sum()).max())
-    hypotheses = [Hypothesis("weights sum to at most 1", total <= 1 + 1e-5, f"they sum to {total:.4g}")]
-    if run.grad_second_moment is None:
-        return hypotheses
-    longest, given = steps.longest_gradient, run.grad_second_moment**0.5
-    holds = longest is None or longest <= given + float(steps.rounding(updates=given))
-    return [
-        *hypotheses,
-        Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {given:.4g}"),
-    ]
+    yield Hypothesis("weights sum to at most 1", total <= 1 + 1e-5, f"they sum to {total:.4g}")
+    if run.grad_second_moment is not None:
+        longest, given = steps.longest_gradient, run.grad_second_moment**0.5
+        holds = longest is None or longest <= given + float(steps.rounding(updates=given))
+        yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {given:.4g}")
 
 
 def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
@@ -274,11 +270,6 @@ def _is_mean(steps: Steps, t: int) -> Sides:
     return _equal(params - rows.mean(axis=0), allowed, rows)
 
 
-def _next_rows(steps: Steps, t: int) -> np.ndarray | None:
-    """Return X_{t+1}, [n, d], or None after the last step, because the file does not have these rows."""
-    return steps.rows(t + 1) if t + 1 < steps.run.num_steps else None
-
-
 def _keeps_mean(steps: Steps, t: int) -> Sides:
     """x_{t+1} = x_t + (1/n) Σ_i u_t^i, where x is the mean of all workers."""
     old, new, rows, updates = steps.params(t), steps.params(t + 1), steps.rows(t), steps.updates(t)
@@ -293,22 +284,21 @@ def _mixing_error(steps: Steps, t: int, sizes: np.ndarray) -> np.ndarray:
 
 def _is_mixed(steps: Steps, t: int) -> Sides:
     """X_{t+1} = W_t (X_t + U_t), or W_t X_t + U_t in every step; see `Steps.combines_first`."""
-    new_rows = _next_rows(steps, t)
-    if new_rows is None:
+    if t + 1 == steps.run.num_steps:  # the file does not have X_T
         return LEFT_OUT
     with_updates, without_updates, sizes = steps.mixed(t)
     expected = without_updates if steps.combines_first else with_updates
-    return _equal(new_rows - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
+    return _equal(steps.rows(t + 1) - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
 
 
 def _spread_contracts(steps: Steps, t: int) -> Sides:
     """‖(I - J) X_{t+1}‖ <= ζ ‖(I - J) X_t‖ + y ‖(I - J) U_t‖, ζ = ‖W_t - J‖; y = ζ, or 1 if mixing comes first."""
-    new_rows = _next_rows(steps, t)
-    if new_rows is None:
+    if t + 1 == steps.run.num_steps:  # the file does not have X_T
         return LEFT_OUT
     assert steps.run.mixing is not None
     matrix = steps.run.mixing[t].astype(np.float64)
     size = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
     spread, moved = constant.spread(steps.rows(t)), constant.spread(steps.updates(t))
     claimed = size * spread + (1.0 if steps.combines_first else size) * moved
-    return Sides(constant.spread(new_rows), claimed, float(np.linalg.norm(_mixing_error(steps, t, steps.mixed(t)[2]))))
+    rounding = float(np.linalg.norm(_mixing_error(steps, t, steps.mixed(t)[2])))
+    return Sides(constant.spread(steps.rows(t + 1)), claimed, rounding)

@@ -150,7 +150,7 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
     if "params" not in known:
         raise ValueError(f"{name} does not have `params`, [T + 1, d]; it has {', '.join(sorted(arrays)) or 'nothing'}")
     for key, value in known.items():
-        if value.dtype.kind not in "fiub" and not _is_small_float(value):
+        if value.dtype.kind not in "fiub" and not jnp.issubdtype(value.dtype, jnp.floating):  # such as bfloat16
             raise ValueError(f"{key} in {name} has dtype {value.dtype}; it must hold numbers")
     sizes = _sizes(known, name)
     shape = sizes["T"], sizes["k"]
@@ -183,10 +183,6 @@ def _check_shared_memory(run: Recording, name: str) -> None:
     for key, values, most, what in ranges:
         for t in np.flatnonzero((values < 0) | (values > most))[:1]:
             raise ValueError(f"{key} in {name} is {values[t]} at t = {t}; it must be in [0, {what} = {most[t]}]")
-
-
-def _is_small_float(value: np.ndarray) -> bool:
-    return bool(jnp.issubdtype(value.dtype, jnp.floating))
 
 
 def _sizes(known: dict[str, np.ndarray], name: str) -> dict[str, int]:

@@ -25,15 +25,11 @@ _SOURCES = {"updates": ("updates", "weights"), "grads": ("grads", "step_size", "
 """{name: the arrays whose rounding errors are in its terms}."""
 
 
-def eps(run: Recording) -> float:
-    """Return the eps of the least precise dtype that represents all numbers of the run exactly.
+def _limits_of_run(run: Recording) -> Any:
+    """Return `finfo` of the least precise dtype that represents all numbers of the run exactly.
 
     Runs are often saved in a more precise dtype than they were computed in.
     """
-    return float(_limits_of_run(run).eps)
-
-
-def _limits_of_run(run: Recording) -> Any:
     arrays = (run.params, run.views, run.updates, run.grads, run.memories)
     return _limits(*(array for array in arrays if array is not None))
 
@@ -249,9 +245,6 @@ def worst(errors: np.ndarray, allowed: np.ndarray) -> tuple[float, float]:
     errors, allowed = np.abs(errors).ravel(), np.broadcast_to(allowed, errors.shape).ravel()
     if not np.isfinite(errors).all():
         return float("nan"), 0.0
-    place = (
-        int(np.argmax(errors - allowed))
-        if np.any(errors > allowed)
-        else int(np.argmax(errors / np.maximum(allowed, 1e-300)))
-    )
+    badness = errors - allowed if np.any(errors > allowed) else errors / np.maximum(allowed, 1e-300)
+    place = int(np.argmax(badness))
     return float(errors[place]), float(allowed[place])
