@@ -79,20 +79,14 @@ def older_reads(algorithm: Algorithm) -> Algorithm:
     """Hide the last τ + 1 writes from every read, although the variant declares τ."""
     bound = algorithm.step.keywords  # type: ignore[attr-defined]
     older = {"reads": reads.oldest(bound["max_delay"] + 1), "max_delay": bound["max_delay"] + 1}
-    return algorithm._replace(
-        init=partial(_as_given, function=partial(algorithm.init, **older)),
-        step=partial(_as_given, function=partial(algorithm.step, **older)),
-    )
+    return algorithm._replace(init=_undeclared(algorithm.init, **older), step=_undeclared(algorithm.step, **older))
 
 
 def later_delays(algorithm: Algorithm) -> Algorithm:
     """Delay every message by τ + 1 steps, although the variant declares τ."""
-    bound = algorithm.step.keywords  # type: ignore[attr-defined]
-    later = {"delays": delays.constant(bound["max_delay"] + 1), "max_delay": bound["max_delay"] + 1}
-    return algorithm._replace(
-        init=partial(_as_given, function=partial(algorithm.init, max_delay=later["max_delay"])),
-        step=partial(_as_given, function=partial(algorithm.step, **later)),
-    )
+    later = algorithm.step.keywords["max_delay"] + 1  # type: ignore[attr-defined]
+    step = _undeclared(algorithm.step, delays=delays.constant(later), max_delay=later)
+    return algorithm._replace(init=_undeclared(algorithm.init, max_delay=later), step=step)
 
 
 def later_leaves(algorithm: Algorithm) -> Algorithm:
@@ -102,16 +96,13 @@ def later_leaves(algorithm: Algorithm) -> Algorithm:
     def later(params: Params) -> PyTree:
         return jax.tree.map(lambda delay: delay + 1, declared(params))
 
-    return algorithm._replace(init=partial(_as_given, function=partial(algorithm.init, leaf_delays=later)))
+    return algorithm._replace(init=_undeclared(algorithm.init, leaf_delays=later))
 
 
 def undeclared_prediction(algorithm: Algorithm) -> Algorithm:
     """Extrapolate views by half of their delay, although the variant declares no prediction."""
     half = {"prediction": 0.5}
-    return algorithm._replace(
-        init=partial(_as_given, function=partial(algorithm.init, **half)),
-        step=partial(_as_given, function=partial(algorithm.step, **half)),
-    )
+    return algorithm._replace(init=_undeclared(algorithm.init, **half), step=_undeclared(algorithm.step, **half))
 
 
 def flipped_memories(algorithm: Algorithm) -> Algorithm:
@@ -212,6 +203,11 @@ def _dropping_step(
     return _State(state.num_steps + 1, new_params), base.info(
         workers=workers, views=views, losses=losses, grads=grads, updates=updates, weights=weights
     )
+
+
+def _undeclared(function: Callable[..., Any], **given: Any) -> Callable[..., Any]:
+    """Bind arguments of a function of an algorithm, without declaring them."""
+    return partial(_as_given, function=partial(function, **given))
 
 
 def _as_given(*positional: Any, function: Callable[..., Any]) -> Any:

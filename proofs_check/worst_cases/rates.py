@@ -73,7 +73,7 @@ class Named(claims.Run):
 @functools.cache  # what is found out about a method, such as its number of gradients, is kept with its statement
 def statement(rate: Rate) -> Statement:
     """Return a rate as a statement of one's own, with a single method."""
-    method = Method(_described(rate), algorithms.variant(rate.variant), rate.given)
+    method = Method(f"{rate.variant}, n = {rate.num_workers}", algorithms.variant(rate.variant), rate.given)
     left, right, name = rate.left, rate.right, str(rate.form)
     if isinstance(rate.form, int):
         claim = proofs_check.statement(rate.id).CLAIMS[rate.form]
@@ -108,10 +108,6 @@ def form(rate: Rate) -> str:
     [method] = attacked.methods.values()
     is_single = evaluation.paths_of(attacked, method).coins_per_step == 1
     return str(name(SimpleNamespace(is_single=is_single, trajectory=SimpleNamespace(weights=np.ones(1)))))
-
-
-def _described(rate: Rate) -> str:
-    return f"{rate.variant}, n = {rate.num_workers}"
 
 
 def _named_side(side: Side, method: Method, rate: Rate, run: runs.Run) -> Any:
@@ -203,6 +199,7 @@ def fallen(run: runs.Run) -> Array:
 # Where each rate is attacked.
 
 _NOT, _CONVEX, _STRONG = (Constants(smoothness=1.0, strong_convexity=c, heterogeneity=0.0) for c in (None, 0.0, 0.1))
+_BOUNDED = _NOT._replace(grad_second_moment=1.0)
 
 
 _ROUND = _STRONG._replace(strong_convexity=0.9, grad_variance=1.0)
@@ -228,8 +225,9 @@ _SINGLE = {"clock": clocks.constant()}
 _LATE = {"delays": delays.constant(1)}
 _MEMORY = {"compressor": compressors.top_k(0.25), "error_feedback": True}
 _SYNC = {"num_awaited": 2, "step_size": 0.5}
-_PAIRS = {"topology": topologies.complete(4)}
+_PAIRS = {"topology": topologies.complete(4), "local_steps": 1, "step_size": 0.1}
 _ELASTIC = _at_limit("elastic_averaging_sgd", {"period": 2}, network_error.largest_step_size)
+_of_swarm = partial(Rate, variant="swarm_sgd", given=_PAIRS, num_workers=4, averages_schedules=True)
 
 RATES = (
     *(
@@ -306,51 +304,19 @@ RATES = (
         )
         for variant, given in (("local_sgd", {"period": 2}), ("gossip_sgd", {"period": 1, "mixing": instances.lazy}))
     ),
-    Rate(
-        "SG:T1",
-        "K-sync",
-        "k_sync_sgd",
-        _SYNC,
-        _STRONG,
-        left=last_value,
-        right=contracted_value,
-    ),
-    Rate(
-        "SG:T2",
-        "K-sync",
-        "k_sync_sgd",
-        _SYNC,
-        _NOT,
-        left=mean_slope_sq,
-        right=mean_square,
+    *(
+        Rate(id, "K-sync", "k_sync_sgd", _SYNC, constants, left=left, right=right)
+        for id, constants, left, right in (
+            ("SG:T1", _STRONG, last_value, contracted_value),
+            ("SG:T2", _NOT, mean_slope_sq, mean_square),
+        )
     ),
     *(
-        Rate(
-            "SW:E1",
-            form,
-            "swarm_sgd",
-            {**_PAIRS, "local_steps": 1, "step_size": 0.1},
-            Constants(grad_second_moment=1.0),
-            num_workers=4,
-            left=spread,
-            right=right,
-            averages_schedules=True,
-        )
+        _of_swarm("SW:E1", form, constants=Constants(grad_second_moment=1.0), left=spread, right=right)
         for form, right in (("closed form", closed_spread), ("of the paper", spread_of_paper))
     ),
     *(
-        Rate(
-            "SW:T1",
-            form,
-            "swarm_sgd",
-            {**_PAIRS, "local_steps": 1, "step_size": 0.1},
-            Constants(smoothness=1.0, grad_second_moment=1.0, heterogeneity=0.0),
-            num_workers=4,
-            num_steps=16,
-            left=mean_slope_sq,
-            right=right,
-            averages_schedules=True,
-        )
+        _of_swarm("SW:T1", form, constants=_BOUNDED, num_steps=16, left=mean_slope_sq, right=right)
         for form, right in (("closed form", swarm), ("Γ measured", swarm_measured))
     ),
 )

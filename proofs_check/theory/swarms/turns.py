@@ -21,9 +21,10 @@ from elastic_jax._core.arguments import ObjectiveWarning
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Oracle, PyTree
 from elastic_jax.laws.quick_keys import quick_key
-from proofs_check import cases, settings, trajectory
+from proofs_check import cases, mixed, settings, trajectory
 from proofs_check.claims import Plant, Recording
 from proofs_check.record import Hypothesis
+from proofs_check.watched import unchanged as unchanged
 
 NUM_WORKERS = 6
 DIM = 4
@@ -88,11 +89,6 @@ class Turns(NamedTuple):
     def scale(self) -> float:
         """The largest entry of any x^i; rounding errors are relative to it."""
         return float(np.abs(self.after).max())
-
-
-def unchanged(algorithm: Algorithm) -> Algorithm:
-    """Return the algorithm without a bug."""
-    return algorithm
 
 
 def every(parts: Mapping[str, Mapping[str, Any]] = PARTS, *, plant: Plant = unchanged) -> Iterator[Recording]:
@@ -171,14 +167,9 @@ def recorded(
         yield Recording(f"{name}{setting}", runs, num_seeds, num_turns)
 
 
-def apart(rows: np.ndarray) -> np.ndarray:
-    """Return D^i = x^i - x: [..., n, d] -> the same shape."""
-    return rows - rows.mean(axis=-2, keepdims=True)
-
-
 def spread(rows: np.ndarray) -> np.ndarray:
     """Return Γ = Σ_i ‖x^i - x‖²: [..., n, d] -> [...]."""
-    return trajectory.norms_sq(apart(rows)).sum(axis=-1)
+    return trajectory.norms_sq(mixed.apart(rows)).sum(axis=-1)
 
 
 def partners_rows(rows: np.ndarray, partners: np.ndarray) -> np.ndarray:
