@@ -107,16 +107,14 @@ def lay_out(kind: Kind, algorithm: Algorithm, variables: Variables, seed: int) -
     """Run an instance and return its trajectory, for statements. f(x_t) and ∇f(x_t) are unknown, and NaN."""
     with jax.enable_x64(True):
         allowed = kind.allowed(jax.tree.map(jnp.asarray, variables))
-        seen = jax.device_get(_roll(allowed, jnp.asarray(seed), kind=kind, algorithm=algorithm))
+        seen = jax.device_get(_roll(kind, algorithm, allowed, jnp.asarray(seed)))
     runs, steps = seen.info.weights.shape[:2]
     number = runs * (steps + 1) + seen.info.weights.size
     unknown = np.full(number, np.nan), np.full((number, NUM_COORDINATES), np.nan)
     return trajectory.laid_out(seen, *unknown, is_exact=True, num_layers=num_layers(algorithm))
 
 
-@partial(jit_fast_compile, static_argnames=("kind", "algorithm"))
-def _roll(variables: Variables, seed: Array, *, kind: Kind, algorithm: Algorithm) -> Seen:
-    return kind.roll(algorithm, variables, seed)
+_roll = jit_fast_compile(Kind.roll, static_argnums=(0, 1))
 
 
 def _start_gradients(number: int, generator: np.random.Generator) -> Variables:

@@ -258,19 +258,17 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
         is_full: one row per setting as well.
         is_recorded: the checks are about one recorded run; skipped ones are listed with the reason.
     """
-    caption = RECORDED_CAPTION if is_recorded else CAPTION
-    output = Table(title="Statements of the theory, measured", caption=caption, caption_justify="left")
+    titled = functools.partial(Table, title="Statements of the theory, measured", caption_justify="left")
     if is_recorded:
-        for heading in ("statement", "form", "kind", "verdict", "closest call", "where"):
-            output.add_column(heading)
+        output = titled("statement", "form", "kind", "verdict", "closest call", "where", caption=RECORDED_CAPTION)
         for check in sorted(checks, key=lambda check: check.verdict != "violated"):
             closest_call = "" if check.ratio is None else closest_call_of(check)
             where = "; ".join(filter(None, (check.where, check.reason)))
             cells = listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call
             output.add_row(listing.named(check.id), *cells, Text(texts.visible(where)))
         return output
-    for heading in ("statement", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"):
-        output.add_column(heading)
+    headings = "statement", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"
+    output = titled(*headings, caption=CAPTION)
     groups: dict[tuple[str, ...], list[Check]] = {}
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)

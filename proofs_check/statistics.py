@@ -242,8 +242,6 @@ def equal(
         everywhere.
     """
     left, right = np.asarray(left, np.float64), np.asarray(right, np.float64)
-    if not left.size:
-        return _NOTHING
     return _of_difference(left[None], right[None], scale, axes, is_exact=True)._replace(slack=None)
 
 
@@ -263,8 +261,6 @@ def same_mean(
     """
     left = np.asarray(left, np.float64)
     right = np.broadcast_to(np.asarray(right, np.float64), left.shape)
-    if not left.size:
-        return _NOTHING
     return _of_difference(left, right, scale, axes, is_exact=False)
 
 
@@ -273,6 +269,8 @@ def _of_difference(
     left: np.ndarray, right: np.ndarray, scale: float, axes: Sequence[str], *, is_exact: bool
 ) -> Comparison:
     """Judge E left = E right for [S, ...]. The entries of a step form one array, whose size is that of the largest."""
+    if not left.size:
+        return _NOTHING
     difference, sizes = np.abs((left - right).mean(axis=0)), _sizes(left, right)
     step = axes.index("t") if "t" in axes else None
     sizes = sizes.max(axis=tuple(axis for axis in range(sizes.ndim) if axis != step), keepdims=True)

@@ -157,8 +157,8 @@ def every_path(
         key_schedule, key_samples = run_key(0, is_exact=True)
         keys = step_keys(key_schedule, key_samples[None], num_steps=num_steps)[0]
         seen = jax.device_get(_roll_paths(keys, starts, coefficients, coins, algorithm=algorithm))
-        parts = [_flat_points(_flat(tree, lead), lead) for tree, lead in ((seen.params, 3), (seen.info.views, 4))]
-        points = np.concatenate(parts, axis=1)
+        parts = _flat(seen.params, 3), _flat(seen.info.views, 4)
+        points = np.concatenate([part.reshape(len(named), -1, part.shape[-1]) for part in parts], axis=1)
         values, slopes = jax.device_get(_evaluate_paths(points, coefficients))
     return {
         name: laid_out(
@@ -373,17 +373,12 @@ def evaluated(points: PyTree, data: PyTree, *, objective: Any) -> tuple[np.ndarr
 @partial(jit_fast_compile, options={"xla_backend_optimization_level": 3}, static_argnums=2)
 def _evaluate_block(points: PyTree, data: PyTree, objective: Any) -> tuple[Array, Array]:
     values, slopes = jax.vmap(jax.value_and_grad(objective), (0, None))(points, data)
-    return values, jnp.concatenate([leaf.reshape(leaf.shape[0], -1) for leaf in jax.tree.leaves(slopes)], axis=1)
+    return values, flat(slopes, 1)
 
 
 def _rows(tree: PyTree, lead: int) -> PyTree:
     """Merge the first `lead` axes of each leaf."""
     return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[lead:]), tree)
-
-
-def _flat_points(points: np.ndarray, lead: int) -> np.ndarray:
-    """[O, ..., d] -> [O, N, d]."""
-    return points.reshape(points.shape[0], int(np.prod(points.shape[1:lead])), *points.shape[lead:])
 
 
 def _flat(tree: PyTree, lead: int) -> np.ndarray:

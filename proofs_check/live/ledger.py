@@ -100,9 +100,8 @@ def fingerprint(row: Sequence[Array]) -> Array:
     total, first = jnp.zeros((), jnp.uint32), 0
     for given in row:
         leaf, limits = stacked.wide(given), jnp.finfo(given.dtype)
-        if (
-            leaf.dtype != given.dtype
-        ):  # XLA may keep half precision in float32, and round it in one place but not in another
+        # XLA may keep half precision in float32, and round it in one place but not in another
+        if leaf.dtype != given.dtype:
             leaf = lax.reduce_precision(leaf, limits.nexp, limits.nmant)
         values = jnp.where(jnp.abs(leaf) < jnp.finfo(leaf.dtype).tiny, 0, jnp.where(jnp.isnan(leaf), jnp.nan, leaf))
         words = lax.bitcast_convert_type(values, jnp.uint32)

@@ -128,10 +128,8 @@ class Summary:
         from elastic_jax import figures
 
         if jax.process_index() == 0:
-            place, answer = (
-                files.expanded(folder),
-                {"constant": self.constant, "bound": self.bound, "reason": self.reason},
-            )
+            place = files.expanded(folder)
+            answer = {"constant": self.constant, "bound": self.bound, "reason": self.reason}
             with figures.paper():
                 figures.save_twice(self.draw(), place / "consistency")
             record = {"proofs": as_json(self.verdicts), "consistency": answer}
@@ -153,8 +151,7 @@ def of_run(algorithm: Algorithm, params: Params, result: Result, verdicts: Seque
     bound = variant.not_sgd or promised(variant)
     distances = np.sqrt(np.where(squares < 0, np.nan, squares))
     if isinstance(bound, str) or not step_size:
-        return Summary(
-            result, verdicts, steps, distances, step_size, None, bound if isinstance(bound, str) else "α is 0"
-        )
+        reason = bound if isinstance(bound, str) else "α is 0"
+        return Summary(result, verdicts, steps, distances, step_size, None, reason)
     moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
     return Summary(result, verdicts, steps, distances, step_size, np.sqrt(bound * moments) / step_size, "")

@@ -89,9 +89,8 @@ def describe_violation(found: Verdict) -> str:
 
 def table(found: Sequence[Verdict]) -> Table:
     """Return a table with one row for each check."""
-    rows = Table(title="Checked at every step of this run", caption=CAPTION, caption_justify="left")
-    for heading in ("statement", "what", "steps", "worst", "at step", "verdict"):
-        rows.add_column(heading)
+    headings = "statement", "what", "steps", "worst", "at step", "verdict"
+    rows = Table(*headings, title="Checked at every step of this run", caption=CAPTION, caption_justify="left")
     for each in found:
         worst = "" if each.worst is None else f"{each.worst:.3g}"
         where = "" if each.worst_step is None else str(each.worst_step)

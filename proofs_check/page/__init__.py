@@ -84,12 +84,13 @@ def render(
     violated = [outcome for members in families.values() for outcome in members if status(outcome) == "violated"]
     others = {family: [each for each in members if status(each) != "violated"] for family, members in families.items()}
     is_registered = len(by_id) > len(of_own)
+    has_headings = is_registered or len(by_id) > 1
     sources = dict(own) | {id: articles.registered(id, prefix) for id in by_id if id not in own}
     tables = [TABLES_LEAD, *(systems.section(table, by_id, prefix) for table in TABLES)] if is_registered else []
 
     def written(groups: Mapping[str, Sequence[Outcome]]) -> str:
         return "".join(
-            f"<h2>{escape(family.capitalize().replace('_', ' '))}</h2>" * (is_registered or len(by_id) > 1)
+            f"<h2>{escape(family.capitalize().replace('_', ' '))}</h2>" * has_headings
             + "".join(articles.article(outcome, by_id, sources[outcome.id]) for outcome in members)
             for family, members in groups.items()
             if members
@@ -105,9 +106,7 @@ def render(
         facts=_facts(outcomes, seconds),
         origin=_origin(),
         lead=lead,
-        contents=CONTENTS.format("many" if is_registered else "few", contents)
-        if is_registered or len(by_id) > 1
-        else "",
+        contents=CONTENTS.format("many" if is_registered else "few", contents) if has_headings else "",
         violated=written({"violated": violated}),
         tables="".join(tables),
         articles=written(others),

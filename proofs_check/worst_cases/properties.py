@@ -12,12 +12,10 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
 
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims
 from proofs_check.own import functions
-from proofs_check.own.functions import Family, Member
 from proofs_check.own.statements import Statement
 from proofs_check.record import Hypothesis
 from proofs_check.worst_cases import membership, saved
@@ -39,7 +37,7 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
 
     def evaluate(worker: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         with claims.as_numpy():
-            values, slopes = _evaluated(member, points, jnp.full(len(points), worker), family=family)
+            values, slopes = _evaluated(family, member, points, jnp.full(len(points), worker))
         return np.asarray(values), np.asarray(slopes)
 
     def slopes_at(points: np.ndarray) -> np.ndarray:
@@ -72,9 +70,7 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     return tests
 
 
-@partial(jit_fast_compile, static_argnames="family")
-def _evaluated(member: Member, points: Array, workers: Array, *, family: Family) -> tuple[Array, Array]:
-    return functions.of_workers(family, member, points, workers)
+_evaluated = jit_fast_compile(functions.of_workers, static_argnames="family")
 
 
 def __getattr__(name: str) -> Any:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -27,7 +27,7 @@ from proofs_check import claims
 from proofs_check.own import evaluation, facts, functions, members
 from proofs_check.own.functions import Family
 from proofs_check.own.statements import Method, Statement
-from proofs_check.worst_cases import Found, ascent, climbing, saved
+from proofs_check.worst_cases import Found, ascent, climbing, saved, scans
 from proofs_check.worst_cases.climbing import FAST, Variables
 
 MAX_RUNS = 1024
@@ -95,16 +95,16 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
         if is_complete:  # tables with the same heights differ only in delays without an effect
             different = np.unique(heights.round(12), axis=0, return_index=True)[1]
             tables, heights = tables[different], heights[different]
-        variables = jax.tree.map(lambda leaf: leaf[heights.argmax(axis=1)], starts)
+        variables = scans.rows(starts, heights.argmax(axis=1))
         climb = partial(_climb, keys=keys[:, 0], signs=signs, problem=problem, num_ascents=sizes.num_ascents)
         best = _Best(tables, *jax.device_get(climb(variables, tables)))
         for _ in range(0 if is_complete else sizes.num_rounds):
             parents = np.argsort(-best.heights, kind="stable")[: len(tables) // 4].repeat(4)[: len(tables)]
             changed = _changed(best.tables[parents], allowed, generator)
-            variables = jax.tree.map(lambda leaf, rows=parents: leaf[rows], best.variables)
+            variables = scans.rows(best.variables, parents)
             best = best.joined(_Best(changed, *jax.device_get(climb(variables, changed))), len(tables))
         place = int(best.heights.argmax())
-        member = jax.tree.map(np.asarray, members.constrained(statement, _rows(best.variables, place)))
+        member = jax.tree.map(np.asarray, members.constrained(statement, scans.rows(best.variables, place)))
     chosen = saved.with_delays(method, best.tables[place])
     found = ascent.measured(statement, chosen, family, member, seed)
     if isinstance(found, str):
@@ -124,11 +124,7 @@ class _Best(NamedTuple):
         """Return the `number` highest of both, the highest first."""
         both = jax.tree.map(lambda *leaves: np.concatenate(leaves), self, other)
         highest = np.argsort(-np.nan_to_num(both.heights, nan=-np.inf), kind="stable")[:number]
-        return _rows(both, highest)
-
-
-def _rows(tree: Any, rows: Any) -> Any:
-    return jax.tree.map(lambda leaf: leaf[rows], tree)
+        return scans.rows(both, highest)
 
 
 class _Problem(NamedTuple):
