@@ -18,6 +18,7 @@ from proofs_check.function_families import mean as mean
 from proofs_check.function_families import noises as noises
 from proofs_check.function_families import of_workers as of_workers
 from proofs_check.function_families import oracle as oracle
+from proofs_check.function_families import stacked_rows as stacked_rows
 
 DIM = 4
 """d, the number of parameters, of a statement without DIMENSION."""

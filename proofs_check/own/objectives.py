@@ -24,6 +24,9 @@ def _evaluate(function: tuple[two_samples.Coefficients, Array], worker: Array, x
     return scale * value, scale * slope
 
 
+OBJECTIVES = Family("objectives of the proofs", _evaluate)
+
+
 def _evaluate_either(function: tuple[Any, Any, Array], worker: Array, x: Array) -> tuple[Array, Array]:
     first, second, is_second = function
     evaluate_first = functions.RIDGES.evaluate

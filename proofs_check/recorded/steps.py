@@ -25,11 +25,15 @@ _SOURCES = {"updates": ("updates", "weights"), "grads": ("grads", "step_size", "
 """{name: the arrays whose rounding errors are in its terms}."""
 
 
-def _limits_of_run(run: Recording) -> Any:
-    """Return `finfo` of the least precise dtype that represents all numbers of the run exactly.
+def eps(run: Recording) -> float:
+    """Return the eps of the least precise dtype that represents all numbers of the run exactly.
 
     Runs are often saved in a more precise dtype than they were computed in.
     """
+    return float(_limits_of_run(run).eps)
+
+
+def _limits_of_run(run: Recording) -> Any:
     arrays = (run.params, run.views, run.updates, run.grads, run.memories)
     return _limits(*(array for array in arrays if array is not None))
 

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from proofs_check import mixed
 from proofs_check.claims import Bug, Bugs, Claim
 from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import Turns
@@ -50,7 +49,7 @@ def of_pairs(run: Turns) -> np.ndarray:
 def of_one_edge(run: Turns) -> np.ndarray:
     """Return Γ plus the change by one pair, from D and U."""
     is_met = (run.partners != np.arange(run.num_workers))[..., None]
-    apart = np.where(is_met, mixed.apart(run.before), 0.0)
+    apart = np.where(is_met, turns.apart(run.before), 0.0)
     gap = norms_sq(apart - np.where(is_met, turns.partners_rows(apart, run.partners), 0.0)).sum(axis=-1) / 2
     both, added = apart.sum(axis=2), run.steps.sum(axis=2)
     product = np.einsum("skd,skd->sk", both, added)

@@ -21,8 +21,9 @@ from elastic_jax._core.arguments import ObjectiveWarning
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Oracle, PyTree
 from elastic_jax.laws.quick_keys import quick_key
-from proofs_check import cases, mixed, settings, trajectory
+from proofs_check import cases, settings, trajectory
 from proofs_check.claims import Plant, Recording
+from proofs_check.mixed import apart as apart
 from proofs_check.record import Hypothesis
 from proofs_check.watched import unchanged as unchanged
 
@@ -169,7 +170,7 @@ def recorded(
 
 def spread(rows: np.ndarray) -> np.ndarray:
     """Return Γ = Σ_i ‖x^i - x‖²: [..., n, d] -> [...]."""
-    return trajectory.norms_sq(mixed.apart(rows)).sum(axis=-1)
+    return trajectory.norms_sq(apart(rows)).sum(axis=-1)
 
 
 def partners_rows(rows: np.ndarray, partners: np.ndarray) -> np.ndarray:
