@@ -104,7 +104,7 @@ def record(model: CrashModel, key: Array, *, num_steps: int, num_workers: int) -
     if model.is_adaptive:
         raise ValueError("model depends on what is sent; without a run only an oblivious one can be recorded")
     num_steps = arguments.integer("num_steps", num_steps, low=1)
-    limits.check_record(num_steps, num_workers, num_workers=num_workers)
+    limits.check_record(num_steps, num_workers**2, num_workers=num_workers)
 
     def one_step(is_alive: Array, step: Array) -> tuple[Array, Array]:
         key_schedule = base.split_key(base.step_key(key, step)).schedule

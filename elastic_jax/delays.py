@@ -162,6 +162,7 @@ def record(model: DelayModel, key: Array, *, num_steps: int, num_workers: int) -
     Returns:
         int32[T, n receiver, n sender], steps.
     """
+    arguments.keys("key", key)
     arguments.instance("model", model, DelayModel, "e.g. delays.uniform(4)")
     if model.is_adaptive:
         raise ValueError("model depends on what is sent; without a run only an oblivious one can be recorded")

@@ -138,6 +138,7 @@ def record(model: ReadModel, key: Array, *, num_steps: int, params: PyTree) -> n
     limits.check_record(num_steps, model.max_delay * stacked.num_elements(params), max_delay=model.max_delay)
     if not model.max_delay:
         return np.zeros((num_steps, 0, stacked.num_elements(params)), bool)
+    arguments.keys("key", key)
     writes = stacked.broadcast(params, model.max_delay)
 
     def draw(step: Array) -> Array:

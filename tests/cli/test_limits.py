@@ -261,6 +261,23 @@ def test_sizes_of_runs_records_and_metrics(function, name, start):
         refusal(partial(function, **{name: value}), name, value)
 
 
+@pytest.mark.parametrize("part", [delays, drops, members, crashes, reads])
+def test_a_record_names_a_key_that_is_a_number(part):
+    [call] = [each for each in FUNCTIONS if each.func is part.record]
+    with pytest.raises(TypeError, match="key = 0 must be a typed key"):
+        part.record(call.args[0], 0, **call.keywords | {"num_steps": 2})
+
+
+@pytest.mark.parametrize(
+    ("part", "model", "size"),
+    [(delays, delays.uniform(2), "40 GB"), (drops, drops.random(0.5), "10 GB"), (crashes, crashes.worst(1), "10 GB")],
+)
+def test_a_record_counts_every_pair_of_workers(part, model, size, start, monkeypatch):
+    monkeypatch.setattr(base, "step_key", mock.Mock(side_effect=Begun))
+    with pytest.raises(ValueError, match=f"not enough memory for the record, at least {size};"):
+        part.record(model, KEY, num_steps=10**4, num_workers=10**3)
+
+
 @pytest.mark.parametrize(
     ("build", "given"),
     [
