@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax._core import arguments, limits, sparse_matrices
-from elastic_jax.base import Communication
+from elastic_jax.base import Communication, PyTree
 
 
 def check(first_exchange: int | None, name: str = "first_exchange") -> int | None:
@@ -27,6 +27,11 @@ def is_due(num_steps: Any, period: int | Array, first_exchange: int | None) -> A
     if first_exchange is None:
         return num_steps % period == 0
     return (num_steps >= first_exchange) & ((num_steps - first_exchange) % period == 0)
+
+
+def skip(*trees: PyTree) -> PyTree:
+    """Return the tree, or the tuple of several, unchanged: the branch of `stacked.if_due` between two exchanges."""
+    return trees[0] if len(trees) == 1 else trees
 
 
 def num_exchanges(num_steps: Array, period: int, first_exchange: int | None) -> Array:

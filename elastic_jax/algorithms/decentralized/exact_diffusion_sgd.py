@@ -110,7 +110,7 @@ def step(
     sent = views if combine_first else duals.corrected(views, updates, state.duals, size)
     of_round = partial(duals.step_size_of_round, step_size, state.num_steps, period, first_exchange)
     mix = partial(_mix, topology=topology, step_size=of_round)
-    local_params, new_duals = stacked.if_due(is_due, mix, _keep, sent, state.duals)
+    local_params, new_duals = stacked.if_due(is_due, mix, timetables.skip, sent, state.duals)
 
     # apply
     if combine_first:
@@ -223,8 +223,3 @@ def _mix(rows: PyTree, old_duals: PyTree, *, topology: Any, step_size: Callable[
     """Return W y, and the duals updated by what the mixing removes; `step_size()` is α H."""
     removed = topologies.differences(topology, rows)
     return duals.exchanged(rows, removed, old_duals, step_size())
-
-
-def _keep(rows: PyTree, old_duals: PyTree) -> tuple[PyTree, PyTree]:
-    """Keep the current values: nothing is exchanged."""
-    return rows, old_duals

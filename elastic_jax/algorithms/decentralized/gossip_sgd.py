@@ -99,7 +99,7 @@ def step(
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     num_mixings = timetables.num_exchanges(state.num_steps, period, first_exchange)
     exchanged = state.local_params if combine_first else stacked.add(state.local_params, updates)
-    exchanged = stacked.if_due(is_due, partial(mixing.mix, key_schedule, num_mixings), _keep, exchanged)
+    exchanged = stacked.if_due(is_due, partial(mixing.mix, key_schedule, num_mixings), timetables.skip, exchanged)
 
     # apply
     local_params = stacked.add(exchanged, updates) if combine_first else exchanged
@@ -204,8 +204,3 @@ def build(
         step_size=size,
         communication=timetables.moved(communication, period, first_exchange),
     )
-
-
-def _keep(rows: PyTree) -> PyTree:
-    """Keep the current values: nothing is exchanged."""
-    return rows

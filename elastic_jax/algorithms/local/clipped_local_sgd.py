@@ -87,7 +87,7 @@ def step(
 
     # communicate: x^i = (1/n) Σ_j y^j if it is due, else y^i
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
-    local_params = stacked.if_due(is_due, _average, _keep, stepped_params)
+    local_params = stacked.if_due(is_due, _average, timetables.skip, stepped_params)
 
     # apply
     new_state = State(num_steps=state.num_steps + 1, local_params=local_params, opt_states=opt_states)
@@ -194,8 +194,3 @@ def _clip(updates: PyTree, max_length: float) -> PyTree:
 def _average(rows: PyTree) -> PyTree:
     """Replace every row by the mean."""
     return stacked.broadcast(stacked.worker_mean(rows), stacked.num_rows(rows))
-
-
-def _keep(rows: PyTree) -> PyTree:
-    """Keep the current values: nothing is exchanged."""
-    return rows

@@ -90,7 +90,7 @@ def step(
 
     # communicate: x^i = (1/n) Σ_j z^j + y^i - z^i, z^i = x^i if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
-    local_params, round_params = stacked.if_due(is_due, _correct, _keep, stepped_params, state.round_params)
+    local_params, round_params = stacked.if_due(is_due, _correct, timetables.skip, stepped_params, state.round_params)
 
     # apply
     new_state = State(
@@ -194,8 +194,3 @@ def _correct(local_params: PyTree, round_params: PyTree) -> tuple[PyTree, PyTree
     means = stacked.broadcast(stacked.worker_mean(old), stacked.num_rows(old))
     local_params = stacked.like(stacked.add(means, stacked.subtract(stacked.wide(local_params), old)), round_params)
     return local_params, local_params
-
-
-def _keep(local_params: PyTree, round_params: PyTree) -> tuple[PyTree, PyTree]:
-    """Keep the current values: nothing is exchanged."""
-    return local_params, round_params

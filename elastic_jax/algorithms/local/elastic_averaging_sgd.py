@@ -103,7 +103,7 @@ def step(
     # communicate: x^i = y^i - a (y^i - z), z = z + a Σ_i (y^i - z) if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     pull = partial(_pull, elasticity=elasticity)
-    local_params, anchor_params = stacked.if_due(is_due, pull, _keep, pulled, state.anchor_params)
+    local_params, anchor_params = stacked.if_due(is_due, pull, timetables.skip, pulled, state.anchor_params)
 
     # apply
     new_state = State(
@@ -217,8 +217,3 @@ def _pull(local_params: PyTree, anchor_params: PyTree, *, elasticity: float) -> 
     forces = jax.tree.map(lambda rows, anchor: elasticity * (rows - anchor[None]), local_params, anchor_params)
     total = stacked.weighted_sum(jnp.ones(stacked.num_rows(local_params)), forces)
     return stacked.subtract(local_params, forces), stacked.add(anchor_params, total)
-
-
-def _keep(local_params: PyTree, anchor_params: PyTree) -> tuple[PyTree, PyTree]:
-    """Keep the current values: nothing is exchanged."""
-    return local_params, anchor_params

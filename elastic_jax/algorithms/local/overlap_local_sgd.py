@@ -101,7 +101,7 @@ def step(
     # communicate: x^i = (1 - a) y^i + a z, m = β m + z - x̄, z = z - m if t + 1 is a multiple of H
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     meet = partial(_meet, pull=pull, anchor_decay=anchor_decay)
-    new_rows = stacked.if_due(is_due, meet, _keep, stepped_params, state.anchor_params, state.anchor_momentum)
+    new_rows = stacked.if_due(is_due, meet, timetables.skip, stepped_params, state.anchor_params, state.anchor_momentum)
 
     # apply
     local_params, anchor_params, anchor_momentum = new_rows
@@ -228,8 +228,3 @@ def _meet(
     behind = stacked.subtract(anchor, stacked.worker_mean(rows))
     anchor_momentum = stacked.add(stacked.scale(anchor_decay, anchor_momentum), behind)
     return stacked.like(rows, local_params), stacked.subtract(anchor_params, anchor_momentum), anchor_momentum
-
-
-def _keep(local_params: PyTree, anchor_params: PyTree, anchor_momentum: PyTree) -> tuple[PyTree, PyTree, PyTree]:
-    """Keep the current values: nothing is exchanged."""
-    return local_params, anchor_params, anchor_momentum

@@ -35,7 +35,7 @@ from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import duals, frozen
+from elastic_jax._methods import duals, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
@@ -96,7 +96,7 @@ def step(
     # communicate: x^i = (1/n) Σ_j y^j and π^i = π^i + (y^i - x^i)/(α H), with probability 1/H
     is_due = jax.random.bernoulli(key_schedule, 1.0 / mean_period)
     average = partial(_average, step_size=size * mean_period)
-    local_params, new_duals = stacked.if_due(is_due, average, _keep, corrected_params, state.duals)
+    local_params, new_duals = stacked.if_due(is_due, average, timetables.skip, corrected_params, state.duals)
 
     # apply
     new_state = State(num_steps=state.num_steps + 1, local_params=local_params, duals=new_duals, opt_states=opt_states)
@@ -173,8 +173,3 @@ def _average(rows: PyTree, old_duals: PyTree, *, step_size: Any) -> tuple[PyTree
     """Replace the rows by their mean, and update the duals by what this removes."""
     removed = stacked.centered(stacked.wide(rows))  # the rounding error of the mean would accumulate in the duals
     return duals.exchanged(rows, removed, old_duals, step_size)
-
-
-def _keep(rows: PyTree, old_duals: PyTree) -> tuple[PyTree, PyTree]:
-    """Keep the current values: nothing is exchanged."""
-    return rows, old_duals
