@@ -74,7 +74,7 @@ test-optimized: install  ## bit-for-bit tests of programs as XLA optimises them
 test-proofs: install  ## every statement of the theory in all its settings, and every bug that is planted for it
 	$(WITH_PAGE) $(QUICK) $(PYTEST) -m proofs $(call marked,proofs) $(ARGS)
 
-test-smoke: install  ## every experiment at size smoke: its files, resuming, and refusals
+test-smoke: install  ## every experiment at size smoke: its files, resuming, refusals, and whether its stored numbers have moved
 	$(PYTEST) -m smoke $(call marked,smoke) $(ARGS)
 
 measure: install  ## time the tests with nothing compiled, which decides which are slow; of one folder with ARGS=tests/run

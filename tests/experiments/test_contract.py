@@ -9,26 +9,69 @@ from types import SimpleNamespace
 import contract
 import numpy as np
 import pytest
+import smoke_points
 
 import experiments
 from elastic_jax import figures
 from experiments.parts import record
 from experiments.parts.experiment import Results, experiment
 
-IN_CI = ("swarm_spread",)
+
+@pytest.fixture
+def smoke_run(as_users_run, tmp_path, monkeypatch):
+    """Return a function that checks the contract of an experiment at size smoke, and returns its folder."""
+    monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "nothing"))  # this size does not need a download
+
+    def checked(name):
+        script, folder = experiments.experiment(name), tmp_path / "run"
+        # some figures are low, with only two methods
+        assert (
+            contract.checked(script, script.SIZES["smoke"], folder, size="smoke", least_figure_bytes=20_000).status == 0
+        )
+        return folder
+
+    return checked
 
 
-@pytest.mark.usefixtures("as_users_run")
+@pytest.mark.ci
+def test_an_experiment_writes_its_files_resumes_and_refuses_other_folders(smoke_run):
+    assert (smoke_run("swarm_spread") / "points.csv").exists()
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("name", experiments.names())
+def test_every_experiment_keeps_the_contract_and_its_stored_numbers(name, smoke_run):
+    smoke_points.check(name, smoke_run(name))
+
+
+STORED = "method,seed,loss\nlocal,0,0.5\nlocal,1,0.25\ngossip,0,\ngossip,1,inf\n"
+
+
 @pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.smoke) for name in experiments.names()],
+    ("old", "new", "said"),
+    [
+        ("0.25", "0.26", "loss has moved in 1 of 4 lines, most in line 3: from '0.25' to '0.26'"),
+        ("0.25", "", "from '0.25' to ''"),
+        ("0,\n", "0,3\n", "from '' to '3'"),
+        ("inf", "7", "from 'inf' to '7'"),
+        ("gossip,0", "swarm,0", "from 'gossip' to 'swarm'"),
+        ("local,1,0.25\n", "", "loss had 4 values, and has 3"),
+        ("loss", "error", "loss had 4 values, and has 0"),
+    ],
 )
-def test_an_experiment_writes_its_files_resumes_and_refuses_other_folders(name, tmp_path, monkeypatch):
-    """Size smoke does not need a download. Some of its figures are low, with only two methods."""
-    monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "nothing"))
-    script = experiments.experiment(name)
-    answer = contract.checked(script, script.SIZES["smoke"], tmp_path / "run", size="smoke", least_figure_bytes=20_000)
-    assert answer.status == 0
+def test_points_that_have_moved_ask_for_a_new_run(old, new, said, tmp_path):
+    (tmp_path / "name.csv").write_text(STORED)
+    (tmp_path / "points.csv").write_text(STORED.replace(old, new))
+    with pytest.raises(AssertionError, match=f"{said}.*Run it again"):
+        smoke_points.check("name", tmp_path, tmp_path)
+
+
+def test_rounding_and_a_new_column_move_nothing_but_points_must_be_stored(tmp_path):
+    (tmp_path / "points.csv").write_text(STORED.replace("0.25", "0.250001").replace("\n", ",new\n"))
+    with pytest.raises(AssertionError, match=r"no points of size smoke are stored\. Run it again"):
+        smoke_points.check("name", tmp_path, tmp_path)
+    (tmp_path / "name.csv").write_text(STORED)
+    smoke_points.check("name", tmp_path, tmp_path)
 
 
 @dataclasses.dataclass(frozen=True)
