@@ -49,7 +49,7 @@ def run(tmp_path):
 
     def output(*flags):
         command = [sys.executable, "-m", "pytest", "-q", *flags]
-        own = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        own = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
         done = subprocess.run(command, cwd=tmp_path, env=own, capture_output=True, text=True, check=False)
         return done.stdout + done.stderr
 
