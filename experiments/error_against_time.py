@@ -26,7 +26,6 @@ from pathlib import Path as Folder
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from scipy import optimize
@@ -152,7 +151,7 @@ def found_minimum(config: Config, problem: base.Problem) -> dict[str, np.ndarray
     """
     start = problem.init(jax.random.key(config.seed))
     with platforms.float64_on_cpu():  # the bound for the intercepts needs a gradient below single precision
-        wide = jax.tree.map(_doubled, problem.data)
+        wide = jax.tree.map(platforms.in_float64, problem.data)
         both = jax.jit(jax.value_and_grad(problem.objective))
 
         def evaluate(flat: np.ndarray) -> tuple[float, np.ndarray]:
@@ -167,11 +166,6 @@ def found_minimum(config: Config, problem: base.Problem) -> dict[str, np.ndarray
     if not gap <= GAP:
         raise ArithmeticError(f"the minimum was not found: it may be {gap:.3g} lower, which must be <= {GAP:g}")
     return {"minimum": np.asarray(value), "gap": np.asarray(gap)}
-
-
-def _doubled(leaf: Array) -> Array:
-    """Return a copy on the default device, with floats in float64."""
-    return jnp.asarray(np.asarray(leaf), jnp.float64 if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf.dtype)
 
 
 def grid(results: Results) -> np.ndarray:

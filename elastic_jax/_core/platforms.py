@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 from jax.sharding import Mesh
 
 tracing_for: Any = jax.make_user_context(None)
@@ -51,3 +53,8 @@ def float64_on_cpu() -> Iterator[None]:
         cpu = None
     with jax.enable_x64(True), jax.default_device(cpu) if cpu else nullcontext():
         yield
+
+
+def in_float64(leaf: Any) -> jax.Array:
+    """Return a copy on the default device, in float64 if it has floats; for use within `float64_on_cpu`."""
+    return jnp.asarray(np.asarray(leaf), jnp.float64 if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf.dtype)

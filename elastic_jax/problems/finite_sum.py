@@ -129,7 +129,7 @@ def minimise(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.nda
 
     size = math.prod(shape)
     with platforms.float64_on_cpu():
-        wide = jax.tree.map(_widened, shards)
+        wide = jax.tree.map(platforms.in_float64, shards)
 
         def function(flat: Array, examples: Shards) -> Array:
             return objective(flat.reshape(shape), examples, loss=loss)
@@ -300,8 +300,3 @@ def _flattened(inputs: np.ndarray, dtype: np.dtype[Any]) -> np.ndarray:
         raise ValueError("dataset has inputs that are not finite; every one must be a finite number")
     scale = 255.0 if inputs.dtype == np.uint8 else 1.0
     return (inputs.reshape(len(inputs), -1) / scale).astype(dtype)
-
-
-def _widened(leaf: Array) -> Array:
-    is_float = jnp.issubdtype(leaf.dtype, jnp.floating)
-    return jnp.asarray(np.asarray(leaf), jnp.float64 if is_float else leaf.dtype)

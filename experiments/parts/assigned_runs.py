@@ -194,11 +194,7 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
     squares = []
     for number in range(jax.tree.leaves(found.data)[0].shape[0]):
         with platforms.float64_on_cpu():
-            shards = jax.tree.map(lambda leaf, own=number: _widened(np.asarray(leaf[own])), found.data)
+            shards = jax.tree.map(lambda leaf, own=number: platforms.in_float64(leaf[own]), found.data)
             settled = optimize.minimize(value_and_grad, start, args=(shards,), jac=True, method="L-BFGS-B", tol=1e-10)
             squares.append(float(stacked.norm_sq(both(jnp.asarray(settled.x), shards)[3])))
     return np.array(squares)
-
-
-def _widened(leaf: np.ndarray) -> np.ndarray:
-    return leaf.astype(np.float64) if np.issubdtype(leaf.dtype, np.floating) else leaf
