@@ -6,7 +6,6 @@ no data are moved.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import jax
@@ -38,10 +37,7 @@ def draw(
     if workers is not None and workers.shape[0] == count_workers(data):
         workers = None
     if batch_size is None:
-        data = packing.padded(data) if workers is None else data
-        batches = (
-            data if workers is None else jax.tree.map(partial(_rows, workers=workers), data, is_leaf=packing.is_packed)
-        )
+        batches = packing.padded(data) if workers is None else _rows(data, workers)
         return (batches, keys) if takes_key else (batches,)
     shards = _check_shards(data, batch_size)
     key_pairs = jax.vmap(jax.random.split)(keys) if takes_key else None
@@ -89,11 +85,15 @@ def count_workers(data: PyTree) -> int | None:
     return rows.pop()[0] if rows else None
 
 
-def _rows(leaf: Any, workers: Array) -> Any:
-    """Return leaf[workers]; a worker that is out of range reads NaN."""
-    if isinstance(leaf, packing.Packed):
-        return leaf.select(_rows(leaf.firsts, workers), _rows(leaf.sizes, workers))
-    return jnp.asarray(leaf).at[workers].get(mode="fill")
+def _rows(data: PyTree, workers: Array) -> PyTree:
+    """Return leaf[workers] of each leaf; a worker that is out of range reads NaN."""
+
+    def of_leaf(leaf: Any) -> Any:
+        if isinstance(leaf, packing.Packed):
+            return leaf.select(of_leaf(leaf.firsts), of_leaf(leaf.sizes))
+        return jnp.asarray(leaf).at[workers].get(mode="fill")
+
+    return jax.tree.map(of_leaf, data, is_leaf=packing.is_packed)
 
 
 def _examples(leaf: Array, workers: Array | None, chosen: Array) -> Array:

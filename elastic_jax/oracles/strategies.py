@@ -83,7 +83,7 @@ def resolve(
         is_spread: whether this is one of several devices that evaluate workers.
     """
     function = jax.jit(function, inline=True)  # so that the checks below trace it only once
-    k = jax.tree.leaves(rows)[0].shape[0]
+    k = stacked.num_rows(rows)
     one_row = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rows)
     on_cpu = _engine.is_on() and platforms.is_cpu()
     has_convolution = on_cpu and _engine.convolutions.has_convolution(function, *one_row)
@@ -94,10 +94,14 @@ def resolve(
         return Resolved("unrolled" if k == 1 else "map", has_convolution, None)
     if not on_cpu:
         return Resolved("vmap", False, chunk)
-    if has_convolution or _num_matrix_products(function, one_row) >= DEEP_MATRIX_PRODUCTS:
+    program = jax.make_jaxpr(function)(*one_row).jaxpr
+    num_products = _engine.jaxprs.count(program, "dot_general")
+    if has_convolution or num_products >= DEEP_MATRIX_PRODUCTS:
         group = None if is_spread else _group(k, group_size, _engine.convolutions.count_equations(function, *one_row))
         return Resolved("map" if group is None else "unrolled", has_convolution, group)
-    if group_size * _activation_bytes(function, one_row) > CACHE_BYTES:
+    # the largest intermediate is an activation if it is larger than the parameters
+    largest = _engine.jaxprs.largest_bytes(program) if num_products else 0
+    if largest > stacked.num_bytes(one_row[0]) and group_size * largest > CACHE_BYTES:
         return Resolved("map", False, None)
     return Resolved("vmap", False, chunk)
 
@@ -155,8 +159,7 @@ def _vmap(function: Callable[..., Any], *rows: PyTree) -> Any:
 
 
 def _unrolled(function: Callable[..., Any], *rows: PyTree) -> Any:
-    k = jax.tree.leaves(rows)[0].shape[0]
-    results = [function(*jax.tree.map(lambda leaf, i=i: leaf[i], rows)) for i in range(k)]
+    results = [function(*jax.tree.map(lambda leaf, i=i: leaf[i], rows)) for i in range(stacked.num_rows(rows))]
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *results)
 
 
@@ -171,7 +174,7 @@ def _in_groups(
     mapped: Callable[..., Any], in_loop: Callable[[int, tuple[PyTree, ...]], Any], chunk: int, /, *rows: PyTree
 ) -> Any:
     """Return `mapped(*rows)`, evaluated on `chunk` rows at a time by `in_loop`, and then on the rest."""
-    k = jax.tree.leaves(rows)[0].shape[0]
+    k = stacked.num_rows(rows)
     if k <= chunk:
         return mapped(*rows)
     num_grouped = k - k % chunk
@@ -193,7 +196,7 @@ def _unrolled_in_loop(function: Callable[..., Any], chunk: int, rows: tuple[PyTr
     member reads the numbers of its rows from an array. These are in falling order, because XLA replaces an array of
     rising numbers by arithmetic with constants, which would be part of the kernels.
     """
-    k = jax.tree.leaves(rows)[0].shape[0]
+    k = stacked.num_rows(rows)
     numbers = np.arange(k, dtype=np.uint32).reshape(-1, chunk)[::-1]
 
     def of_one(number: Any) -> Any:
@@ -212,14 +215,3 @@ def _unrolled_in_loop(function: Callable[..., Any], chunk: int, rows: tuple[PyTr
 def _merge(tree: PyTree) -> PyTree:
     """Reshape [groups, rows, ...] to [groups * rows, ...]."""
     return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), tree)
-
-
-def _activation_bytes(function: Callable[..., Any], one: tuple[PyTree, ...]) -> int:
-    """Return the bytes of one worker's largest intermediate, if it is larger than the parameters; 0 without matmuls."""
-    program = jax.make_jaxpr(function)(*one).jaxpr
-    largest = _engine.jaxprs.largest_bytes(program) if _engine.jaxprs.count(program, "dot_general") else 0
-    return largest if largest > stacked.num_bytes(one[0]) else 0
-
-
-def _num_matrix_products(function: Callable[..., Any], one: tuple[PyTree, ...]) -> int:
-    return _engine.jaxprs.count(jax.make_jaxpr(function)(*one).jaxpr, "dot_general")
