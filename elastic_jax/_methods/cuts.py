@@ -70,9 +70,7 @@ def _plain(path: str, number: Any, high: int | None = None) -> int | tuple[int, 
 def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces]:
     """Return the pieces of each fragment, at least one."""
     paths, leaves = stages.leaf_paths(params)[0], jax.tree.leaves(params)
-    numbers = (
-        _by_size([leaf.size for leaf in leaves], num_fragments) if fragments is None else _chosen(fragments, paths)
-    )
+    numbers = _by_size(leaves, num_fragments) if fragments is None else _chosen(fragments, paths)
     found: list[Pieces] = [{} for _ in range(num_fragments)]
     for index, (path, leaf, number) in enumerate(zip(paths, leaves, numbers, strict=True)):
         own = np.asarray(_plain(path, number, num_fragments - 1))
@@ -107,18 +105,17 @@ def _chosen(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[
     return stages.values("fragments", stages.of_path("fragments", numbers), paths)
 
 
-def _by_size(sizes: list[int], num_fragments: int) -> list[int]:
+def _by_size(leaves: list[Any], num_fragments: int) -> list[int]:
     """Return the fragment of each leaf: consecutive leaves, with about equal numbers of elements in each fragment."""
-    if num_fragments > len(sizes):
+    if num_fragments > len(leaves):
         raise ValueError(
-            f"num_fragments = {num_fragments} is out of range; it must be an integer in [1, {len(sizes)}], the "
+            f"num_fragments = {num_fragments} is out of range; it must be an integer in [1, {len(leaves)}], the "
             "number of leaves of the parameters"
         )
-    middles = np.cumsum(sizes) - np.asarray(sizes) / 2
-    wanted = np.minimum((middles * num_fragments / max(1, sum(sizes))).astype(int), num_fragments - 1)
+    numbers = np.arange(len(leaves))
+    wanted = stages.equal_stages(numbers, [leaf.shape for leaf in leaves], num_fragments)
     # give every fragment a leaf: its index is at most that of the leaf, and enough leaves are left for later fragments
-    numbers = np.arange(len(sizes))
-    owners = np.clip(np.maximum.accumulate(wanted), num_fragments - len(sizes) + numbers, numbers)
+    owners = np.clip(wanted, num_fragments - len(leaves) + numbers, numbers)
     for place in range(1, len(owners)):
         owners[place] = min(owners[place], owners[place - 1] + 1)
     return owners.tolist()

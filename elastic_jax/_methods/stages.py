@@ -135,7 +135,7 @@ def _by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, r
         owners[leaf] = owners[before] if is_bias and keys[leaf][:-1] == keys[before][:-1] else leaf
     # within a layer as in the tree, so that names which are in the right order give the same stages
     places = np.argsort(order)
-    stages = _equal_stages(sorted(order, key=lambda leaf: (places[owners[leaf]], leaf)), shapes, num_stages)
+    stages = equal_stages(sorted(order, key=lambda leaf: (places[owners[leaf]], leaf)), shapes, num_stages)
     return [int(stages[owners[leaf]]) for leaf in range(len(keys))]
 
 
@@ -163,7 +163,7 @@ def _first_number(path: str) -> int:
     return int(number[0]) if (number := re.search(r"\d+", path)) else -1
 
 
-def _equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> np.ndarray:
+def equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> np.ndarray:
     """Return the stage of each leaf, if the leaves are cut in this order into stages of about equal size."""
     sizes = np.array([math.prod(shape) for shape in shapes])
     ends = np.cumsum(sizes[order])
@@ -179,7 +179,7 @@ def _by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) 
     A bias, which comes before its kernel in the tree, is then moved to the stage of the kernel.
     """
     numbers = [_first_number(path) for path in paths]
-    stages = _equal_stages(np.argsort(numbers, kind="stable"), shapes, num_stages)
+    stages = equal_stages(np.argsort(numbers, kind="stable"), shapes, num_stages)
     kernels: dict[tuple[int, str], int] = {}
     for place in reversed(range(len(paths))):
         module = numbers[place], paths[place].rpartition("/")[0]
