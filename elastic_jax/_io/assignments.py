@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import math
 import re
@@ -44,10 +45,8 @@ def read(text: str, kind: Any, separators: str = ",:") -> Any:
     text, origin, parts = text.strip(), typing.get_origin(kind), typing.get_args(kind)
     if origin in (types.UnionType, typing.Union):
         for each in sorted(parts, key=lambda each: (each is str, each is bool)):  # any text is a str, and 1 is a number
-            try:
+            with contextlib.suppress(ValueError):
                 return read(text, each, separators)
-            except ValueError:
-                continue
     elif origin in LISTS and parts and separators:
         inner = text[1:-1] if text[:1] + text[-1:] in ("()", "[]") else text
         if not inner:

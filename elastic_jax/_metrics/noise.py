@@ -98,7 +98,7 @@ def add_rows(pairs: Pairs, rows: Stacked[PyTree], is_common: Array) -> Pairs:
     sums, length = jnp.where(is_full, joined, pairs.sums), jnp.where(is_full, 2 * pairs.length, pairs.length)
     added = jnp.where(is_pair, jnp.stack(columns).astype(sums.dtype), 0)
     return Pairs(
-        deviations=jax.tree.map(lambda new, old: jnp.where(is_common, new, old), deviations, pairs.deviations),
+        deviations=stacked.where(is_common, deviations, pairs.deviations),
         has_deviations=pairs.has_deviations | is_common,
         sums=sums.at[jnp.minimum(pairs.num_pairs // length, len(sums) - 1)].add(added),
         num_pairs=pairs.num_pairs + is_pair.astype(jnp.int32),

@@ -59,12 +59,12 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import Any
 
 from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import arguments, descriptions, platforms
+from elastic_jax.base import PyTree
 from elastic_jax.compressors.casts import bfloat16 as bfloat16
 from elastic_jax.compressors.casts import float16 as float16
 from elastic_jax.compressors.compressor import GATHERED, check_decodes_alone, constant, decode_whole, sizes
@@ -86,8 +86,6 @@ from elastic_jax.compressors.entrywise import two_means as two_means
 from elastic_jax.compressors.lattice import lattice as lattice
 from elastic_jax.compressors.low_rank import power as power
 from elastic_jax.compressors.low_rank import power_sgd as power_sgd
-
-PyTree = Any
 
 
 def compress(compressor: Compressor, key: Array, message: PyTree) -> PyTree:

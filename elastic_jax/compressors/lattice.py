@@ -33,7 +33,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import _engine
+from elastic_jax import _engine, stacked
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
@@ -212,7 +212,7 @@ def _num_failures(
 
 def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
     leaves = _leaves("difference", difference)
-    size = sum(leaf.size for leaf in leaves)
+    size = stacked.num_elements(leaves)
     dtype = _widest(difference)
 
     def of_leaf(leaf: Array) -> Array:
@@ -225,8 +225,7 @@ def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
 
 def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
     words = [packed(leaf.size, _width(num_levels)) for leaf in jax.tree.leaves(message)]
-    codes = sum(8 * word.size * word.dtype.itemsize for word in words)
-    return codes + (8 * _widest(message).itemsize if is_running else 0)
+    return 8 * stacked.num_bytes(words) + (8 * _widest(message).itemsize if is_running else 0)
 
 
 def _leaves(name: str, tree: PyTree) -> list[Array]:

@@ -169,9 +169,8 @@ def _check(table: Round, staleness: np.ndarray, num_workers: int) -> None:
         raise ValueError(
             f"table has a gradient of update {t} at x_{table.read_steps[t, place]}; it must be one of x_0, ..., x_{t}"
         )
-    if not np.all(np.isfinite(table.elapsed) & (table.elapsed >= 0)):
-        t = int(np.flatnonzero(~(np.isfinite(table.elapsed) & (table.elapsed >= 0)))[0])
-        raise ValueError(f"table has elapsed = {table.elapsed[t]} in round {t}; it must be >= 0")
+    for row in np.flatnonzero(~(np.isfinite(table.elapsed) & (table.elapsed >= 0)))[:1]:
+        raise ValueError(f"table has elapsed = {table.elapsed[row]} in round {row}; it must be >= 0")
 
 
 def _nothing(key: Array, message_seconds: float) -> tuple[()]:

@@ -34,8 +34,7 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
         return stacked.fill_rows(stacked.fill_rows(snapshots, is_kept & is_new, new_params), is_kept & ~is_new, params)
 
     def put(place: Array, slots: PyTree) -> PyTree:
-        is_new = found.next_reads[place] > t
-        row = jax.tree.map(lambda new, old: jnp.where(is_new, new, old), new_params, params)
+        row = stacked.where(found.next_reads[place] > t, new_params, params)
         return stacked.put_row(slots, found.kept_slots[place], row)
 
     return lax.fori_loop(0, m, put, snapshots)
@@ -61,7 +60,7 @@ def gradients(
     for part in (slice(0, k // 2), slice(k // 2, k)):
         rows = jax.tree.map(lambda leaf, part=part: leaf[part], views)
         parts.append(oracle(keys[part], rows, data, found.workers[part]))
-    return jax.tree.map(lambda first, second: jnp.concatenate([first, second]), *parts)
+    return stacked.concatenate(*parts)
 
 
 class Compensation(NamedTuple):
