@@ -123,8 +123,10 @@ ELSEWHERE = {
     "_engine.jax_internals": "_engine.jaxprs _engine.xla",
     "cli.train": "cli.flags cli.sweep",
     "laws": "laws._contract laws._global_step laws._messages laws._precision",
+    "mixings": "_core.sparse_matrices",
     "run._loop": "run._execution run._feed run._first_lanes run._peers run._start",
     "schedules": "schedules._assigning schedules._groups schedules._recorded schedules._waiting",
+    "shares": "_core.sparse_matrices",
     "run": "run._launch run._dry_runs run._program",
     "run._storage.checkpointing": "_compat.old_checkpoints",
     "run._storage.run_folder": (
