@@ -200,6 +200,7 @@ def fallen(run: runs.Run) -> Array:
 
 _NOT, _CONVEX, _STRONG = (Constants(smoothness=1.0, strong_convexity=c, heterogeneity=0.0) for c in (None, 0.0, 0.1))
 _BOUNDED = _NOT._replace(grad_second_moment=1.0)
+_UNLIKE, _UNLIKE_CONVEX = (constants._replace(heterogeneity=1.0) for constants in (_NOT, _CONVEX))
 
 
 _ROUND = _STRONG._replace(strong_convexity=0.9, grad_variance=1.0)
@@ -211,8 +212,9 @@ def _final(num_steps: int, num_gradients: int = 1) -> float:
     return float(2 * np.log(num_steps * num_gradients) / (0.9 * num_steps))
 
 
-def _different(constants: Constants) -> Constants:
-    return constants._replace(heterogeneity=1.0)
+def _forms(id: str, variant: str, given: Mapping[str, Any], *forms: tuple[int, float, Constants]) -> list[Rate]:
+    """Return a rate for each (place in CLAIMS, α, class of functions)."""
+    return [Rate(id, form, variant, {**given, "step_size": a}, constants) for form, a, constants in forms]
 
 
 def _at_limit(variant: str, given: Mapping[str, Any], step_size: Side) -> tuple[str, dict[str, Any]]:
@@ -230,29 +232,12 @@ _ELASTIC = _at_limit("elastic_averaging_sgd", {"period": 2}, network_error.large
 _of_swarm = partial(Rate, variant="swarm_sgd", given=_PAIRS, num_workers=4, averages_schedules=True)
 
 RATES = (
-    *(
-        Rate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": a}, _NOT)
-        for form, a in ((0, 1.0), (1, 1 / 6))
-    ),
-    *(Rate("EC:T2.2", form, "delayed_sgd", {**_LATE, "step_size": a}, _NOT) for form, a in ((0, 1.0), (1, 1 / 8))),
-    *(
-        Rate("EC:T2.3", form, "parameter_server_sgd", {**_SINGLE, "step_size": a}, constants)
-        for form, a, constants in ((0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 3, _STRONG))
-    ),
-    *(
-        Rate("EC:T2.4", form, "delayed_sgd", {**_LATE, "step_size": a}, constants)
-        for form, a, constants in ((0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 8, _STRONG))
-    ),
-    *(
-        Rate("EC:X7", form, "delayed_sgd", {**_LATE, "step_size": a}, constants)
-        for form, a, constants in (
-            (0, 1.0, _NOT),
-            (1, 1 / 8, _NOT),
-            (2, 0.25, _STRONG),
-            (3, 0.1 / 8, _STRONG),
-            (4, 0.25, _CONVEX),
-        )
-    ),
+    *_forms("EC:T2.1", "parameter_server_sgd", _SINGLE, (0, 1.0, _NOT), (1, 1 / 6, _NOT)),
+    *_forms("EC:T2.2", "delayed_sgd", _LATE, (0, 1.0, _NOT), (1, 1 / 8, _NOT)),
+    *_forms("EC:T2.3", "parameter_server_sgd", _SINGLE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 3, _STRONG)),
+    *_forms("EC:T2.4", "delayed_sgd", _LATE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 8, _STRONG)),
+    *_forms("EC:X7", "delayed_sgd", _LATE, (0, 1.0, _NOT), (1, 1 / 8, _NOT)),
+    *_forms("EC:X7", "delayed_sgd", _LATE, (2, 0.25, _STRONG), (3, 0.1 / 8, _STRONG), (4, 0.25, _CONVEX)),
     # the shortest horizons for which the prescribed step sizes are within their limits
     *(
         Rate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": 1 / 6}, _NOT, num_steps=36)
@@ -264,28 +249,14 @@ RATES = (
     Rate("EC:E1'", 0, "parameter_server_sgd", {**_SINGLE, "step_size": 0.5}, _NOT, known={"oldest": 1}),
     Rate("EC:E1'", 1, "asynchronous_sgd", {**_LATE, "step_size": 0.5}, _NOT, known={"most_missing": 1}),
     Rate("EC:E1'", 2, "synchronous_sgd", {**_MEMORY, "step_size": 0.1}, _NOT, known={"fraction_lost": 0.75}),
-    Rate("CO:T1", 1, "local_sgd", {"period": 2, "step_size": 1.0}, _NOT),
+    *_forms("CO:T1", "local_sgd", {"period": 2}, (1, 1.0, _NOT)),
+    *_forms("CO:T2", "local_sgd", {"period": 2}, (1, 0.5, _NOT), (2, 0.2, _NOT), (3, 0.5, _NOT)),
+    *_forms("CO:T3", "local_sgd", {"period": 2}, (2, 0.2, _UNLIKE), (3, 0.1, _UNLIKE)),
+    *_forms("CO:T5", "local_sgd", {"period": 2}, (2, 0.25, _STRONG), (3, 0.25, _STRONG)),
+    *_forms("CO:T5", "local_sgd", {"period": 2}, (4, 0.25, _CONVEX), (5, 0.25, _CONVEX)),
+    *_forms("CO:T6", "local_sgd", {"period": 2}, (1, 0.125, _UNLIKE_CONVEX), (2, 0.125, _UNLIKE_CONVEX)),
     *(
-        Rate("CO:T2", form, "local_sgd", {"period": 2, "step_size": a}, _NOT)
-        for form, a in ((1, 0.5), (2, 0.2), (3, 0.5))
-    ),
-    *(
-        Rate("CO:T3", form, "local_sgd", {"period": 2, "step_size": a}, _different(_NOT))
-        for form, a in ((2, 0.2), (3, 0.1))
-    ),
-    *(
-        Rate("CO:T5", form, "local_sgd", {"period": 2, "step_size": 0.25}, constants)
-        for form, constants in ((2, _STRONG), (3, _STRONG), (4, _CONVEX), (5, _CONVEX))
-    ),
-    *(Rate("CO:T6", form, "local_sgd", {"period": 2, "step_size": 0.125}, _different(_CONVEX)) for form in (1, 2)),
-    *(
-        Rate(
-            "CO:T7",
-            form,
-            *_at_limit(variant, given, heterogeneous_sharp.largest_step_size),
-            _different(_NOT),
-            num_steps=6,
-        )
+        Rate("CO:T7", form, *_at_limit(variant, given, heterogeneous_sharp.largest_step_size), _UNLIKE, num_steps=6)
         for form in (1, 2)
         for variant, given in (
             ("local_sgd", {"period": 3}),
@@ -304,20 +275,11 @@ RATES = (
         )
         for variant, given in (("local_sgd", {"period": 2}), ("gossip_sgd", {"period": 1, "mixing": instances.lazy}))
     ),
-    *(
-        Rate(id, "K-sync", "k_sync_sgd", _SYNC, constants, left=left, right=right)
-        for id, constants, left, right in (
-            ("SG:T1", _STRONG, last_value, contracted_value),
-            ("SG:T2", _NOT, mean_slope_sq, mean_square),
-        )
-    ),
-    *(
-        _of_swarm("SW:E1", form, constants=Constants(grad_second_moment=1.0), left=spread, right=right)
-        for form, right in (("closed form", closed_spread), ("of the paper", spread_of_paper))
-    ),
-    *(
-        _of_swarm("SW:T1", form, constants=_BOUNDED, num_steps=16, left=mean_slope_sq, right=right)
-        for form, right in (("closed form", swarm), ("Γ measured", swarm_measured))
-    ),
+    Rate("SG:T1", "K-sync", "k_sync_sgd", _SYNC, _STRONG, left=last_value, right=contracted_value),
+    Rate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NOT, left=mean_slope_sq, right=mean_square),
+    _of_swarm("SW:E1", "closed form", constants=Constants(grad_second_moment=1.0), left=spread, right=closed_spread),
+    _of_swarm("SW:E1", "of the paper", constants=Constants(grad_second_moment=1.0), left=spread, right=spread_of_paper),
+    _of_swarm("SW:T1", "closed form", constants=_BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm),
+    _of_swarm("SW:T1", "Γ measured", constants=_BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm_measured),
 )
 """The rates, each with exact gradients unless it averages over schedules."""
