@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -52,14 +51,32 @@ def as_rule(algorithm: Algorithm, *, rule: str, **given: int) -> Algorithm:
 def wrong_data(algorithm: Algorithm) -> Algorithm:
     """Compute each new job on the data of the worker that has just arrived, not on those of its own worker."""
     schedule: Schedule = cases.declared(algorithm)["schedule"]
-    init, next_round = partial(_own_data, right=schedule.init), partial(_wrong_data, right=schedule.next_round)
+
+    def init(key: Array, seconds: float) -> _Remembering:
+        state = schedule.init(key, seconds)
+        return _Remembering(state, state.workers)
+
+    def next_round(key: Array, state: _Remembering, t: Array, seconds: float) -> tuple[_Remembering, Round]:
+        new_state, this_round = schedule.next_round(key, state.right, t, seconds)
+        sources = state.sources.at[this_round.slots].set(state.workers[this_round.slots])
+        return _Remembering(new_state, sources), this_round._replace(workers=state.sources[this_round.slots])
+
     return _with(algorithm, schedule._replace(init=init, next_round=next_round))
 
 
 def not_restarted(algorithm: Algorithm) -> Algorithm:
     """Let workers with waiting jobs pause for long after a job, unless they are assigned another one just then."""
     schedule: Schedule = cases.declared(algorithm)["schedule"]
-    return _with(algorithm, schedule._replace(next_round=partial(_not_restarted, right=schedule.next_round)))
+
+    def next_round(key: Array, state: Any, t: Array, seconds: float) -> tuple[Any, Round]:
+        new_state, this_round = schedule.next_round(key, state, t, seconds)
+        is_new = jnp.zeros(state.workers.shape, bool).at[this_round.slots].set(True)
+        is_idle = jnp.zeros(state.numbers.shape, bool).at[this_round.workers].set(True)
+        is_idle = is_idle.at[jnp.where(is_new, new_state.workers, state.numbers.shape[0])].set(False, mode="drop")
+        later = jnp.where(~is_new & is_idle[new_state.workers], PAUSE, 0.0).astype(jnp.float32)
+        return new_state._replace(remaining_times=new_state.remaining_times + later), this_round
+
+    return _with(algorithm, schedule._replace(next_round=next_round))
 
 
 def _with(algorithm: Algorithm, schedule: Schedule) -> Algorithm:
@@ -78,25 +95,3 @@ class _Remembering(NamedTuple):
     def __getattr__(self, name: str) -> Any:
         """Return a field of the schedule's state."""
         return getattr(self.right, name)
-
-
-def _own_data(key: Array, seconds: float, *, right: Callable[..., Any]) -> _Remembering:
-    state = right(key, seconds)
-    return _Remembering(state, state.workers)
-
-
-def _wrong_data(
-    key: Array, state: _Remembering, t: Array, seconds: float, *, right: Callable[..., Any]
-) -> tuple[_Remembering, Round]:
-    new_state, this_round = right(key, state.right, t, seconds)
-    sources = state.sources.at[this_round.slots].set(state.workers[this_round.slots])
-    return _Remembering(new_state, sources), this_round._replace(workers=state.sources[this_round.slots])
-
-
-def _not_restarted(key: Array, state: Any, t: Array, seconds: float, *, right: Callable[..., Any]) -> tuple[Any, Round]:
-    new_state, this_round = right(key, state, t, seconds)
-    is_new = jnp.zeros(state.workers.shape, bool).at[this_round.slots].set(True)
-    is_idle = jnp.zeros(state.numbers.shape, bool).at[this_round.workers].set(True)
-    is_idle = is_idle.at[jnp.where(is_new, new_state.workers, state.numbers.shape[0])].set(False, mode="drop")
-    later = jnp.where(~is_new & is_idle[new_state.workers], PAUSE, 0.0).astype(jnp.float32)
-    return new_state._replace(remaining_times=new_state.remaining_times + later), this_round

@@ -15,7 +15,7 @@ from jax import Array
 from elastic_jax import compressors, problems
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import view_gaps
-from elastic_jax.base import Algorithm, Problem, PyTree
+from elastic_jax.base import Problem, PyTree
 from elastic_jax.compressors import Compressor
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, settings, trajectory
@@ -23,6 +23,7 @@ from proofs_check.cases import Case
 from proofs_check.hardest import shrinking as shrinking
 from proofs_check.record import Hypothesis
 from proofs_check.settings import Setting
+from proofs_check.theory.identities.unsent_memory import has_error_feedback
 
 NUM_ENTRIES = 8
 LEAVES = (2, 3, 3)
@@ -124,12 +125,8 @@ def with_memory(chosen: Mapping[str, Compressor], names: tuple[str, ...], *, ste
         names: objectives of `two_samples`.
         step_size: α, or a schedule.
     """
-
-    def is_synchronous(algorithm: Algorithm) -> bool:
-        return view_gaps.of(algorithm) == {view_gaps.UNSENT}
-
     among = _settings(chosen, error_feedback=True)
-    return cases.exact(names, step_size=step_size, applies_to=is_synchronous, among=among)
+    return cases.exact(names, step_size=step_size, applies_to=has_error_feedback, among=among)
 
 
 def sampled(

@@ -121,12 +121,11 @@ def largest(run: Watched) -> float:
     return 2.0 * NUM_WORKERS - 2.0
 
 
-_EVERY: dict[str, Any] = {"in_every_run": True}
 ONCE = Claim("each once", "equality", readers, lambda _: np.arange(NUM_WORKERS), axes=("round", "i"))
 POINT = Claim("one point", "equality", lambda run: run.views[:, :, 0, 0], held, axes=("t",))
-TIME = Claim("in time", "upper", seconds, lambda _: 2 * LONGEST, axes=("round",), **_EVERY)
-ENTRIES = Claim("entries", "tight", ages, largest, axes=("round", "i"), **_EVERY)
-DISTANCE = Claim("distance", "tight", distance, largest, axes=("t",), **_EVERY)
+TIME = Claim("in time", "upper", seconds, lambda _: 2 * LONGEST, axes=("round",), in_every_run=True)
+ENTRIES = Claim("entries", "tight", ages, largest, axes=("round", "i"), in_every_run=True)
+DISTANCE = Claim("distance", "tight", distance, largest, axes=("t",), in_every_run=True)
 CLAIMS = (ONCE, POINT, TIME, ENTRIES, DISTANCE)
 
 

@@ -25,7 +25,7 @@ import jax.numpy as jnp
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
-from proofs_check.theory.identities.missing_gradients import reads_are_stale
+from proofs_check.theory.identities.missing_gradients import messages_are_missing, reads_are_stale
 
 ID = "EC:P4"
 NAME = "norms of missing messages"
@@ -33,10 +33,6 @@ NAME = "norms of missing messages"
 
 def _is_whole(algorithm: Algorithm) -> bool:
     return missing_messages.are_known(algorithm) and not missing_messages.is_compressed(algorithm)
-
-
-def _has_none_instead(algorithm: Algorithm) -> bool:
-    return _is_whole(algorithm) and not missing_messages.is_substituted(algorithm)
 
 
 tried = claims.tried(
@@ -70,7 +66,7 @@ def since_read(run: Run) -> Array:
 CLAIMS = tuple(
     Claim(name, "tight", distances, right, ("plain",), True, lambda run: run.scale, applies_to)
     for name, right, applies_to in (
-        ("single messages", messages, _has_none_instead),
+        ("single messages", messages, messages_are_missing),
         ("stand-ins", differences, missing_messages.is_substituted),
         ("stale reads", since_read, reads_are_stale),
     )

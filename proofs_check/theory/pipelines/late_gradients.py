@@ -23,6 +23,7 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,11 +33,9 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import PyTree
-from elastic_jax.laws.quick_keys import quick_key
-from proofs_check import planted, settings, watched
+from proofs_check import planted, settings, trajectory, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 
 ID = "PL:I2"
@@ -56,13 +55,13 @@ def tried() -> Iterator[Recording]:
         yield from _runs(form)
 
 
-def _runs(form: str, *, plant: Plant = watched.unchanged, note: str = "") -> Iterator[Recording]:
+def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     random, size = np.random.default_rng(0), len(DELAYS) * LEAF_SIZE
     matrix, start = random.standard_normal((size, size)) / size**0.5, random.standard_normal(size)
     noise = 0.3 * random.standard_normal((NUM_STEPS, NUM_WORKERS, size))
 
-    def oracle(keys: Array, views: PyTree, noise: Array, workers: Array) -> tuple[Array, PyTree]:
-        grads = gradient(jnp.concatenate(views, axis=1), jnp.asarray(matrix), jnp) + noise[workers]
+    def oracle(keys: Array, views: PyTree, data: tuple[PyTree, Array], workers: Array) -> tuple[Array, PyTree]:
+        grads = gradient(jnp.concatenate(views, axis=1), jnp.asarray(matrix), jnp) + data[1][workers]
         return jnp.zeros(keys.shape[0], grads.dtype), jnp.split(grads, len(DELAYS), axis=1)
 
     for name, build in settings.builds("leaf_delays", "prediction"):
@@ -76,24 +75,12 @@ def _runs(form: str, *, plant: Plant = watched.unchanged, note: str = "") -> Ite
                     prediction=PREDICTIONS[form],
                 )
             )
-            views = np.asarray(_views(algorithm, jnp.split(jnp.asarray(start), len(DELAYS)), jnp.asarray(noise)))
+            keys = watched.keys(num_runs=2, num_steps=NUM_STEPS).T  # a pair for each step
+            roll = jit_fast_compile(partial(trajectory.roll, algorithm=algorithm))
+            seen = roll(keys, np.split(start, len(DELAYS)), (), noise)
+        views = np.concatenate(seen.info.views, axis=2)[:, 0]
         run = SimpleNamespace(views=views, matrix=matrix, start=start, noise=noise.mean(axis=1))
-        yield Recording(f"{name}{note}", run, 1, NUM_STEPS, is_exact=True, claims=(form,))
-
-
-def _views(algorithm: base.Algorithm, start: PyTree, noise: Array) -> Array:
-    """Return v_t of all steps, float64[T, d]."""
-
-    @jit_fast_compile
-    def run(noise: Array) -> Array:
-        def advance(state: Any, inputs: tuple[Array, Array]) -> tuple[Any, Array]:
-            state, info = algorithm.step(base.step_key(quick_key(0), inputs[0]), state, inputs[1])
-            return state, jnp.concatenate([leaf[0] for leaf in info.views])
-
-        steps = jnp.arange(NUM_STEPS, dtype=jnp.int32)
-        return jax.lax.scan(advance, algorithm.init(quick_key(0), start), (steps, noise))[1]
-
-    return run(noise)
+        yield Recording(name, run, 1, NUM_STEPS, is_exact=True, claims=(form,))
 
 
 def gradient(points: Any, matrix: Any, numpy: Any = np) -> Any:

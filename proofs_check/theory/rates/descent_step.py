@@ -35,6 +35,7 @@ import jax.numpy as jnp
 
 from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.theory.pathwise.descent import largest_value
 from proofs_check.theory.rates import steps
 
 ID = "EC:X2"
@@ -73,11 +74,6 @@ def paper(run: Run) -> Array:
     drift, noise = (3 / 2, 3 / 2) if run.is_single else (1.0, 1 / 2)
     errors = (a * L**2 / 2 + drift * a**2 * L**3) * steps.distances_sq(run)
     return errors + noise * a**2 * L * run.variance / steps.num_averaged(run) - change(run)
-
-
-def largest_value(run: Run) -> Array:
-    """Return the largest value of f, as the scale of rounding errors."""
-    return jnp.abs(run.values).max()
 
 
 CLAIMS = tuple(

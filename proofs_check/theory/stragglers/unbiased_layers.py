@@ -55,17 +55,16 @@ CLAIMS = (EXACT, DRAWN, NONE)
 
 def bugs() -> Bugs:
     """Plant a missing or wrong 1/(1 - p), the rule of the released code, and workers with different speeds."""
-    layer_before = rounds.every(is_corrected=True, timings=rounds.CUT, change=_layer_before)
     for bug, found in {
-        "1/(1 - p) is left out": rounds.every(is_corrected=True, timings=rounds.CUT, change=_no_correction),
-        "1/(1 - p) is that of the layer before": layer_before,
+        "1/(1 - p) is left out": tried(timings=rounds.CUT, change=_no_correction),
+        "1/(1 - p) is that of the layer before": tried(timings=rounds.CUT, change=_layer_before),
         "stragglers hold the old layer, as in the released code": rounds.every(is_corrected=False, timings=rounds.CUT),
     }.items():
         yield from (Bug(bug, case, CLAIMS[:2]) for case in found)
-    for case in rounds.every(is_corrected=True, timings={"different speeds": rounds.UNLIKE}, with_draws=False):
+    for case in tried(timings={"different speeds": rounds.UNLIKE}, with_draws=False):
         yield Bug("different speeds", case, [replace(EXACT, assumes=())])
         yield Bug("different speeds", case, [EXACT], "skipped")
-    for case in rounds.every(is_corrected=True, timings=rounds.CUT, with_draws=False, change=_layer_before):
+    for case in tried(timings=rounds.CUT, with_draws=False, change=_layer_before):
         yield Bug("the part knows the chances of the layer before", case, [NONE])
 
 

@@ -230,6 +230,7 @@ def bugs() -> Bugs:
     """Plant unshared shifts, wrong reference points, wrong cells and rounding, levels of a norm, and a wrong count."""
     nearest, both = functools.partial(Lattice, 4, "nearest"), ("at the boundary", "one point")
     at_random = compressors.lattice(4, distance=DISTANCE, rounding="stochastic")
+    of_a_norm = compressors.qsgd(4)
     with_side_of_nearest = Lattice(4, "stochastic", DISTANCE * 2 / 3)
     for bug, lattice, noticed_by in (
         ("the receiver has a shift of its own", nearest(plant=_own_shift), both),
@@ -238,7 +239,7 @@ def bugs() -> Bugs:
         ("random rounding with the side of the nearest", with_side_of_nearest, ("one point", "variance")),
         ("rounded at random for to the nearest", nearest(plant=lambda _: at_random), ("at the boundary", "variance")),
         ("one shift for all messages", nearest(plant=_one_shift), ("mean", "variance")),
-        ("levels of a norm, not of the distance", nearest(plant=_of_a_norm), ("at the boundary", "far away")),
+        ("levels of a norm, not of the distance", nearest(plant=lambda _: of_a_norm), ("at the boundary", "far away")),
         ("all of a message counted if one is off", nearest(plant=_all_counted), ("failures",)),
         ("cells of side 0.9 · 0.8 s", nearest(0.9 * DISTANCE), ("period", "rate of failures")),
     ):
@@ -259,11 +260,6 @@ def _one_shift(right: Compressor) -> Compressor:
         encode=lambda _, message: right.encode(quick_key(0), message),
         decode=lambda _, *given: right.decode(quick_key(0), *given),
     )
-
-
-def _of_a_norm(right: Compressor) -> Compressor:
-    del right
-    return compressors.qsgd(4)
 
 
 def _all_counted(right: Compressor) -> Compressor:

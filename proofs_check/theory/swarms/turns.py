@@ -25,6 +25,7 @@ from proofs_check import cases, settings, trajectory
 from proofs_check.claims import Plant, Recording
 from proofs_check.mixed import apart as apart
 from proofs_check.record import Hypothesis
+from proofs_check.theory.assignments import runs as of_jobs
 from proofs_check.watched import unchanged as unchanged
 
 NUM_WORKERS = 6
@@ -106,11 +107,7 @@ def every(parts: Mapping[str, Mapping[str, Any]] = PARTS, *, plant: Plant = unch
 
 def bounded_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return tanh(v - target)/√d + z/‖z‖. Both terms have norms of at most 1; the second is noise with mean zero."""
-    away = views - jnp.asarray(data)[workers]
-    noise = jax.vmap(partial(jax.random.normal, shape=away.shape[1:], dtype=away.dtype))(keys)
-    lengths = jnp.linalg.norm(noise, axis=1, keepdims=True)
-    grads = jnp.tanh(away) / np.sqrt(away.shape[1]) + noise / lengths
-    return jnp.zeros(workers.shape[0], away.dtype), grads
+    return of_jobs.bounded_grads(keys, views, of_jobs.Data(jnp.asarray(data), noise=1.0), workers)
 
 
 def pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
