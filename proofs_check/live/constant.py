@@ -18,10 +18,8 @@ def constant(algorithm: Algorithm, params: Params, distances_sq: np.ndarray, val
         values: measurements of `live.metric`, of all seeds as well.
     """
     variant = Variant(algorithm, params)
-    if variant.not_sgd or not len(distances_sq):
-        return ""
-    step_size = float(variant.declared["step_size"])
-    if step_size <= 0:
+    step_size = 0.0 if variant.not_sgd else float(variant.declared["step_size"])
+    if step_size <= 0 or not len(distances_sq):
         return ""
     measured = float(np.max(distances_sq)) ** 0.5 / step_size
     text = f"B = max ‖x - v‖ / α: measured {measured:.3g} at the steps with metrics, "

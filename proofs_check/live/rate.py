@@ -16,7 +16,6 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
@@ -25,6 +24,7 @@ from elastic_jax import base, metrics, stacked
 from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm
 from elastic_jax.metrics import Metric, Moment, Running
+from proofs_check.live import rounding
 from proofs_check.recorded.bounds import GRADIENTS, Bound, conditions
 from proofs_check.theory.rates import nonconvex
 
@@ -58,11 +58,7 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
         algorithm: of the run.
         history: `Result.history`, with the metrics in `NEEDED`, and `grad_norm_sq` for the left side.
     """
-    name, what = GRADIENTS.id, GRADIENTS.what
-
-    def skipped(reason: str) -> Bound:
-        return Bound(name, what, None, None, "", reason)
-
+    skipped = GRADIENTS.skipped
     if missing := [each for each in NEEDED if each not in history]:
         return skipped(f"the run did not measure {', '.join(missing)}")
     step_size = base.hyper_parameters(algorithm).get("step_size")
@@ -97,7 +93,8 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
     )
     claimed = float(nonconvex.sharp_bound(run, distance_sq / num_steps / step_size**2))
     measured = float(mean("grad_norm_sq")[:-1].mean()) if "grad_norm_sq" in history and num_steps > 1 else None
-    return Bound(name, what, claimed, measured, conditions(smoothness, num_active=algorithm.num_workers), "")
+    assumed = conditions(smoothness, num_active=algorithm.num_workers)
+    return Bound(GRADIENTS.id, GRADIENTS.what, claimed, measured, assumed, "")
 
 
 def _start() -> _Sums:
@@ -122,9 +119,8 @@ def _is_plain_mean(moment: Moment, num_workers: int) -> Array:
         return jnp.zeros((), bool)
     move = stacked.scale(step_size, stacked.worker_mean(info.grads))
     residual = stacked.add(stacked.subtract(moment.new_params, moment.params), move)
-    eps = max(float(jnp.finfo(leaf.dtype).eps) for leaf in jax.tree.leaves(moment.params))
     size_sq = stacked.norm_sq(moment.params) + jnp.mean(stacked.norms_sq(info.views)) + stacked.norm_sq(move)
-    return stacked.norm_sq(residual) <= (32 * eps) ** 2 * size_sq
+    return stacked.norm_sq(residual) <= (32 * rounding.eps(moment.params)) ** 2 * size_sq
 
 
 def _read(sums: _Sums) -> Array:

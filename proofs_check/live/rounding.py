@@ -142,6 +142,11 @@ def measure_step(
     )
 
 
+def relative_to(step: Step, *trees: PyTree) -> Step:
+    """Return the step with the largest magnitude in `trees` as the size that rounding errors are relative to."""
+    return step._replace(sizes=jax.tree.unflatten(jax.tree.structure(step.sizes), largest_in_each(trees)))
+
+
 def num_terms(moment: Moment) -> float:
     """Return the number of terms in the sums for x_t, a view and the updates, each multiplied by its total weight."""
     state, k = moment.state, moment.info.workers.shape[0]

@@ -103,7 +103,7 @@ def is_plain(step: Step) -> Comparison:
     """Plain SGD, u = -α g, to a few eps of the largest update. The size of x does not matter here."""
     updates, grads = (rounding.only_used(step.info.workers, rows) for rows in (step.info.updates, step.info.grads))
     expected = stacked.scale(-step.step_size, grads)
-    return rounding.close(_relative_to(step, updates), stacked.subtract(updates, expected))
+    return rounding.close(rounding.relative_to(step, updates), stacked.subtract(updates, expected))
 
 
 def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
@@ -128,7 +128,7 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
     factors = factors[:, np.argsort(step.layer_order())]
     expected = stacked.scale_layers(factors, stacked.scale(-step.step_size, info.grads))
     return rounding.worst(
-        rounding.close(_relative_to(step, info.updates), stacked.subtract(info.updates, expected)),
+        rounding.close(rounding.relative_to(step, info.updates), stacked.subtract(info.updates, expected)),
         rounding.holds(info.elapsed == seconds),
     )
 
@@ -136,7 +136,7 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
 def has_learnt(step: Step) -> Comparison:
     """AD:I1. The new dual is the negative gradient, π_{t+1}^i = -g_t^i, to a few eps of the largest dual."""
     error = stacked.add(step.new_state.duals, step.info.grads)
-    return rounding.close(_relative_to(step, step.state.duals, step.new_state.duals), error)
+    return rounding.close(rounding.relative_to(step, step.state.duals, step.new_state.duals), error)
 
 
 def has_balance(step: Step, *, rows: str, mean: str) -> Comparison:
@@ -271,12 +271,6 @@ def descends(step: Step, *, objective: Measure, smoothness: float) -> Comparison
     change = new_value - value - stacked.vdot(slope, moved)
     scale = rounding.ALLOWANCE * (jnp.abs(value) + jnp.abs(new_value))
     return rounding.at_most(step, change, smoothness / 2 * stacked.norm_sq(moved), scale=scale)
-
-
-def _relative_to(step: Step, *trees: PyTree) -> Step:
-    """Return the step with the largest magnitude in `trees` as the size that rounding errors are relative to."""
-    sizes = jax.tree.unflatten(jax.tree.structure(step.sizes), rounding.largest_in_each(trees))
-    return step._replace(sizes=sizes)
 
 
 def _weighted_updates(step: Step) -> PyTree:

@@ -51,7 +51,7 @@ def check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str
             return Check("EC:I", DIFFERENCE, reason=renamed)
     # variants with the same reason can store different fields, and each check also covers how its fields change
     if reasons <= {view_gaps.CORRECTED} and "schedule" not in declared:
-        return Check("EC:I2", "v = x", _nothing)
+        return Check("EC:I2", "v = x", partial(differs_by, missing=None))
     if reasons == {view_gaps.LATE} and "history" in fields:
         return Check("EC:I2", "v is x of `staleness` steps ago", _past)
     if view_gaps.LATE_LEAVES in reasons <= {view_gaps.LATE_LEAVES, view_gaps.PREDICTED} and "leaf_delays" in declared:
@@ -104,10 +104,6 @@ def _of_undelivered(reasons: frozenset[str], fields: frozenset[str], declared: M
         id = "EC:I10" if declared["barrier"].over == "layers" else substituted or "EC:I2"
         return Check(id, "x - v = what was late at the barrier", messages.late)
     return None
-
-
-def _nothing(step: Step) -> Comparison:
-    return differs_by(step, None)
 
 
 def _past(step: Step) -> Comparison:
@@ -316,8 +312,7 @@ def _unseen(step: Step) -> Comparison:
     unseen = jax.tree.map(lambda write, is_hidden: jnp.where(is_hidden, write, 0), writes, hidden)
     missing = stacked.weighted_sum(jnp.ones(reads.max_delay), unseen)
     if tables.is_large(step, "writes"):
-        sizes = rounding.largest_in_each([step.sizes, writes])
-        step = step._replace(sizes=jax.tree.unflatten(jax.tree.structure(step.sizes), sizes))
+        step = rounding.relative_to(step, step.sizes, writes)
     written = stacked.subtract(step.new_state.params, state.params)
     kept = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
 

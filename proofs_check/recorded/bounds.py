@@ -63,6 +63,10 @@ class Form(NamedTuple):
     divisor: int
     """α <= 1/(divisor · L)."""
 
+    def skipped(self, reason: str) -> Bound:
+        """Return the result for a run to which it does not apply."""
+        return Bound(self.id, self.what, None, None, "", reason)
+
 
 GRADIENTS = Form("EC:X7 gradients", "mean ‖∇f(x_t)‖²", nonconvex.mean_slope_sq, telescoped.sharp_slopes, 1)
 _OF_CONVEX = (
@@ -87,12 +91,12 @@ def _bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
     run = RecordedRun(steps, noise)
     try:
         if reason := next(_violated(steps, noise, run, form), ""):
-            return Bound(form.id, form.what, None, None, "", reason)
+            return form.skipped(reason)
         claimed = float(form.right(run))
     except claims.UnknownError as unknown:
-        return Bound(form.id, form.what, None, None, "", str(unknown))
+        return form.skipped(str(unknown))
     if not np.isfinite(claimed):
-        return Bound(form.id, form.what, None, None, "", "a number that the bound is computed from is not finite")
+        return form.skipped("a number that the bound is computed from is not finite")
     try:
         measured = float(form.left(run))
     except claims.UnknownError:

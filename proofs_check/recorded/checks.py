@@ -113,7 +113,7 @@ def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
         yield Hypothesis("equal weights", not np.ptp(run.weights), "x_t includes the memories with one weight")
     if measure is _is_within_memories and run.memories is not None:
         first = float(np.linalg.norm(run.memories[0].astype(np.float64), axis=1).max())
-        is_small = first <= _longest_memory(steps) + float(steps.rounding(memories=first))
+        is_small = first <= _memory_constant(steps) * steps.longest_update + float(steps.rounding(memories=first))
         yield Hypothesis("the first memories are within the bound", is_small, f"one has length {first:.4g}")
     if measure is _spread_contracts and run.mixing is not None:
         error = float(np.abs(run.mixing.astype(np.float64).sum(axis=2) - 1).max())
@@ -236,24 +236,21 @@ def _is_within_writes(steps: Steps, t: int) -> Sides:
     return Sides(read.distance, read.num_unseen * steps.longest_update, read.slack)
 
 
-def _longest_memory(steps: Steps) -> float:
-    """Return b(γ) α M, which bounds the memory of each worker."""
+def _memory_constant(steps: Steps) -> float:
+    """Return b(γ); the memory of each worker is at most b(γ) α M."""
     kept = steps.run.contraction_factor
     assert kept is not None
-    return float(minkowski_constant(1 - kept) * steps.longest_update)
+    return float(minkowski_constant(1 - kept))
 
 
 def _is_within_memories(steps: Steps, t: int) -> Sides:
     """‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories; n/k times that if workers take turns."""
-    memories, kept = steps.run.memories, steps.run.contraction_factor
+    memories, held = steps.run.memories, _memory_constant(steps)
     assert memories is not None
-    assert kept is not None
     share = float(steps.weights(t).max()) * memories.shape[1]
-    claimed = share * _longest_memory(steps)
+    claimed = share * (held * steps.longest_update)
     # the rounding error of each step is in the memory, like an update
-    rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (
-        1 + minkowski_constant(1 - kept)
-    )
+    rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + held)
     return Sides(float(np.linalg.norm(constant.held_back(steps, t))), claimed, float(rounding))
 
 
