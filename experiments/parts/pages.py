@@ -114,7 +114,7 @@ def _configuration(name: str) -> str:
     sizes, (hours, memory) = experiments.experiment(name).SIZES, catalogue.cost_of_paper(catalogue.read()[name])
     lines = [(f"`{field}`", *map(_escaped, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
-    cost = f"A dry run estimates size `paper` at {hours} hours and {memory} GB on one NVIDIA H100. " * (hours != "–")
+    cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " * (hours != "–")
     return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{table}".strip()
 
 
