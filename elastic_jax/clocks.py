@@ -762,8 +762,7 @@ def _draw_in_a_row(key: Array, workers: Array, numbers: Array, *, clock: Clock, 
 
     total = jnp.zeros(workers.shape, jnp.float32)
     if len(keys) > _MOST_UNROLLED:
-        looped: Array = jax.lax.fori_loop(jnp.int32(0), jnp.int32(len(keys)), add, total)
-        return looped
+        return jax.lax.fori_loop(jnp.int32(0), jnp.int32(len(keys)), add, total)
     for place in range(len(keys)):
         total = add(place, total)
     return total
@@ -856,8 +855,7 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     for problem in _doubts(rows):
         warnings.warn(f"{path}: {problem}", UserWarning, stacklevel=2)
     lists = [descriptions.Deferred(own.tolist) for own in rows]  # run folders record them in this form
-    clock: Clock = descriptions.remember(_replaying(rows), "clocks.recorded", {"times": lists})
-    return clock
+    return descriptions.remember(_replaying(rows), "clocks.recorded", {"times": lists})
 
 
 def _doubts(rows: list[np.ndarray]) -> Iterator[str]:

@@ -208,8 +208,7 @@ def build(config: Config, method: Method, oracle: base.Oracle) -> base.Algorithm
     for kind in ("ring", "exponential"):
         ways[kind] = "gossip_sgd", size, {"mixing": ways_at_equal_bits.KINDS[kind](n), **period}
     variant, own, others = ways[method.kind]
-    algorithm: base.Algorithm = algorithms.variant(variant).build(oracle, num_workers=n, step_size=own, **others)
-    return algorithm
+    return algorithms.variant(variant).build(oracle, num_workers=n, step_size=own, **others)
 
 
 def train(

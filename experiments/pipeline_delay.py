@@ -230,8 +230,7 @@ def trained(
     @jax.jit
     def train(rows: tuple[Array, ...], shards: base.Shards, held_out: list[base.Shards]) -> tuple[Array, Array]:
         one = partial(_train, shards=shards, held_out=held_out, config=config, problem=problem, name=name, delay=delay)
-        result: tuple[Array, Array] = stacked.map_rows(one, *rows, in_turn=config.in_turn)
-        return result
+        return stacked.map_rows(one, *rows, in_turn=config.in_turn)
 
     losses, training_losses = (np.asarray(each, np.float64) for each in train(rows, problem.data, held_out))
     worst = np.log(config.num_subwords)  # of a model that has learnt nothing

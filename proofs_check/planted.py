@@ -43,8 +43,7 @@ class Taken:
 
     def again(self, state: Any = None, **others: Any) -> tuple[Any, Info]:
         """Repeat the step from another state, or with other arguments."""
-        result: tuple[Any, Info] = self._step(self._key, self.state if state is None else state, self._data, **others)
-        return result
+        return self._step(self._key, self.state if state is None else state, self._data, **others)
 
 
 P = ParamSpec("P")

@@ -117,8 +117,7 @@ def optimizer(name: str, value: Any) -> optax.GradientTransformation:
     """Return `value`, which must be an optax optimiser; `optax.MultiSteps` has a class of its own."""
     if isinstance(value, optax.MultiSteps):
         value = value.gradient_transformation()
-    made: optax.GradientTransformation = instance(name, value, optax.GradientTransformation, "e.g. optax.sgd(0.1)")
-    return made
+    return instance(name, value, optax.GradientTransformation, "e.g. optax.sgd(0.1)")
 
 
 def within_record(name: str, value: int, part: str, length: int | None) -> None:

@@ -137,8 +137,7 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
 
 def _fields(value: Any) -> Mapping[str, Any]:
     """Return the fields of a named tuple; one that computes them on demand has a cheaper stand-in for records."""
-    fields: Mapping[str, Any] = getattr(type(value), "_as_recorded", type(value)._asdict)(value)
-    return fields
+    return getattr(type(value), "_as_recorded", type(value)._asdict)(value)
 
 
 def _function(function: Any) -> dict[str, Any]:

@@ -40,8 +40,7 @@ def of_mesh(mesh: Any) -> AbstractContextManager[None]:
     """Return a context in which programs are for the devices of a mesh, unless `tracing_for` has chosen others."""
     if not isinstance(mesh, Mesh) or tracing_for.value or mesh.devices.flat[0].platform == current():
         return nullcontext()
-    context: AbstractContextManager[None] = tracing_for(mesh.devices.flat[0].platform)
-    return context
+    return tracing_for(mesh.devices.flat[0].platform)
 
 
 @contextmanager

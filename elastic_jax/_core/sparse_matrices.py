@@ -94,8 +94,7 @@ def listed(function: Callable[..., Any], *given: Any) -> Entries | None:
     # `functools.wraps` copies the attribute to a function that may return something else
     if listing is None or hasattr(bound.func, "__wrapped__"):
         return None
-    found: Entries | None = listing(*bound.args, *given, **bound.keywords)
-    return found
+    return listing(*bound.args, *given, **bound.keywords)
 
 
 def empty(num_workers: int, dtype: Any) -> np.ndarray:

@@ -177,5 +177,4 @@ def sparse_product(rows: tuple[jax.Array, jax.Array, jax.Array], dense: jax.Arra
     """Return A @ dense, [r, k], for dense [c, k] and A as compressed sparse rows: (data, indices, indptr) of SciPy."""
     from jax.experimental.sparse import BCSR  # slow to import and rarely needed
 
-    product: jax.Array = BCSR(rows, shape=(len(rows[2]) - 1, len(dense))) @ dense
-    return product
+    return BCSR(rows, shape=(len(rows[2]) - 1, len(dense))) @ dense

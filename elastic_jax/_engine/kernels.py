@@ -83,8 +83,7 @@ def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
 
 @partial(jax.jit, static_argnums=1, inline=True)
 def _folded(key: Array, number: int) -> Array:
-    keys: Array = lax.map(partial(jax.random.fold_in, key), np.arange(number, dtype=np.uint32))
-    return keys
+    return lax.map(partial(jax.random.fold_in, key), np.arange(number, dtype=np.uint32))
 
 
 def _row(place: Any, rows: Array) -> Array:

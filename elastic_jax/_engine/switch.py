@@ -48,8 +48,7 @@ def is_on() -> bool:
 def switched(is_wanted: bool | None) -> AbstractContextManager[None]:
     """Return a context in which the engine is on or off in this thread; None leaves it as it is."""
     is_wanted = is_on() if is_wanted is None else is_wanted
-    context: AbstractContextManager[None] = _chosen(None if is_wanted and _by_default() else is_wanted)
-    return context
+    return _chosen(None if is_wanted and _by_default() else is_wanted)
 
 
 def _by_default() -> bool:

@@ -47,8 +47,7 @@ def of_path(name: str, value: Any) -> Callable[[str], int]:
     """Return a function of paths, which may be given as a mapping from parts of paths."""
     if isinstance(value, Mapping):
         return partial(_number_of_part, name=name, parts=dict(value))
-    function: Callable[[str], int] = arguments.function(name, value, "of a leaf's path, or a mapping from parts of it")
-    return function
+    return arguments.function(name, value, "of a leaf's path, or a mapping from parts of it")
 
 
 def _number_of_part(path: str, *, name: str, parts: Mapping[str, int]) -> int:
@@ -91,8 +90,7 @@ def _numbers(name: str, function: Callable[[str], int], paths: list[str], *, hig
 
 def constant_delay(delays: LeafDelays) -> int:
     """Return τ if it is the same for all trees and leaves, else 0, the delay of the last stage."""
-    delay: int = getattr(delays, "keywords", {}).get("delay", 0)
-    return delay
+    return getattr(delays, "keywords", {}).get("delay", 0)
 
 
 def longest(delays: LeafDelays, params: Params) -> int:

@@ -76,8 +76,7 @@ def apply(
     """
     regions = _regions(leaf, longest, divisor)
     if not split.is_split(leaf):
-        replaced: Array = split.whole(partial(_of_leaf, function, regions), leaf, key)
-        return replaced
+        return split.whole(partial(_of_leaf, function, regions), leaf, key)
     bands = split.bands(leaf, (regions[0][0].length, regions[0][1].length))
     return bands.replace(partial(_of_band, function, regions, bands), leaf, key)
 

@@ -61,8 +61,7 @@ def after(before: Array | None, function: Callable[[Array, Array], Array], key: 
         return lax.dynamic_slice_in_dim(changed, lax.axis_index(MODEL_AXIS) * own.shape[axis], own.shape[axis], axis)
 
     specs = (None if before is None else layouts.specs(before, mesh), PartitionSpec(), spec)
-    result: Array = layouts.on_each(of_part, mesh, specs, spec)(before, key, leaf)
-    return result
+    return layouts.on_each(of_part, mesh, specs, spec)(before, key, leaf)
 
 
 def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
@@ -120,8 +119,7 @@ def by_columns(array: Array) -> Array:
     if (mesh := shared_mesh(array)) is None:
         return array
     spec = PartitionSpec(*[PartitionSpec.UNCONSTRAINED] * (array.ndim - 1), MODEL_AXIS)
-    placed: Array = lax.with_sharding_constraint(array, NamedSharding(mesh, spec))
-    return placed
+    return lax.with_sharding_constraint(array, NamedSharding(mesh, spec))
 
 
 def reshaped(array: Array, shape: tuple[int, ...]) -> Array:
@@ -212,8 +210,7 @@ class Bands(NamedTuple):
         return self._along(lax.pad(self._along(matrix, other), jnp.zeros((), matrix.dtype), edges), other)
 
     def _along(self, array: Array, axis: int) -> Array:
-        placed: Array = lax.with_sharding_constraint(array, NamedSharding(self.mesh, self._spec(axis)))
-        return placed
+        return lax.with_sharding_constraint(array, NamedSharding(self.mesh, self._spec(axis)))
 
     def _spec(self, axis: int) -> PartitionSpec:
         return PartitionSpec(*[None] * axis, MODEL_AXIS)
@@ -260,8 +257,7 @@ def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) 
 
 def parts(own: Array) -> Array:
     """In `over_workers`, exchange rows for this device's part of all devices' rows: [r, s] -> [g r, ⌈s/g⌉]."""
-    exchanged: Array = lax.all_to_all(_padded(own), AXIS, 1, 0, tiled=True)
-    return exchanged
+    return lax.all_to_all(_padded(own), AXIS, 1, 0, tiled=True)
 
 
 def own_part(vector: Array) -> Array:

@@ -62,8 +62,7 @@ class Subwords:
 
     def encode(self, texts: Sequence[str], *, has_end: bool) -> list[list[int]]:
         """Return the tokens of each text, followed by `END` if `has_end`."""
-        tokens: list[list[int]] = self._processor.encode(list(texts), add_eos=has_end)
-        return tokens
+        return self._processor.encode(list(texts), add_eos=has_end)
 
     def stream(self, texts: Sequence[str]) -> np.ndarray:
         """Return the concatenated tokens of all texts, each followed by `END`: uint16[...]."""
@@ -79,8 +78,7 @@ class Subwords:
         """Return the texts of rows int[m, t], up to the first `END` or `PADDING`."""
         stops = [np.flatnonzero((row == END) | (row == PADDING)) for row in rows]
         words = [row[: stop[0] if len(stop) else None].tolist() for row, stop in zip(rows, stops, strict=True)]
-        texts: list[str] = self._processor.decode(words)
-        return texts
+        return self._processor.decode(words)
 
 
 def rows(tokens: Sequence[Sequence[int]], length: int) -> np.ndarray:

@@ -62,8 +62,7 @@ class Method(NamedTuple):
         given |= {"oracle": oracle, "num_workers": self.num_workers}
         if self.takes("leaf_order"):  # shapes do not show the forward pass
             given["leaf_order"] = "names"
-        algorithm: Algorithm = by_name.call(self.build, self.bound, what=self.name, **given)
-        return algorithm
+        return by_name.call(self.build, self.bound, what=self.name, **given)
 
 
 def with_clock(part: Any, clock: Clock | None) -> Any:

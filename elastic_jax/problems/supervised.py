@@ -424,8 +424,7 @@ def _values(
         return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)
 
     blocks = lax.map(of_block, jnp.arange(0, m, width, dtype=jnp.int32))
-    values: dict[str, Any] = jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
-    return values
+    return jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
 
 
 def _checked(values: Mapping[str, Any], size: int) -> dict[str, Any]:

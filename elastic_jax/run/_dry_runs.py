@@ -28,8 +28,7 @@ def shapes(program: Program, keys: Array, state: PyTree, data: PyTree) -> Shapes
     kind = "shapes", program, treedef, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
     if kind not in recorder.known:
         recorder.known[kind] = _program.shapes(program, keys, state, data)
-    given: Shapes = recorder.known[kind]
-    return given
+    return recorder.known[kind]
 
 
 def plan(

@@ -26,8 +26,7 @@ def read() -> dict[str, dict[str, Any]]:
 
     `minutes` and `verdicts` are those of the stored run of size small. `paper` is a dry run for `ACCELERATOR`.
     """
-    found: dict[str, dict[str, Any]] = json.loads(FILE.read_text(encoding="utf-8"))
-    return found
+    return json.loads(FILE.read_text(encoding="utf-8"))
 
 
 def of_answers(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

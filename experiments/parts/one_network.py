@@ -159,8 +159,7 @@ def judged(network: Network, found: Mapping[str, np.ndarray]) -> dict[str, np.nd
 
 def _params(network: Network, vector: np.ndarray) -> base.Params:
     example, unravel = ravel_pytree(network.problem.init(jax.random.key(0)))
-    params: base.Params = unravel(jnp.asarray(vector, example.dtype))
-    return params
+    return unravel(jnp.asarray(vector, example.dtype))
 
 
 def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> np.ndarray:

@@ -50,8 +50,7 @@ def take(root: Path, name: str, run_dir: Path) -> None:
 
 
 def _read(folder: Path, name: str) -> dict[str, Any]:
-    answer: dict[str, Any] = json.loads((folder / f"{name}.json").read_text(encoding="utf-8"))
-    return answer
+    return json.loads((folder / f"{name}.json").read_text(encoding="utf-8"))
 
 
 def page(name: str, answer: dict[str, Any], before: str = "") -> str:

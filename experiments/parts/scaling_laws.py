@@ -50,8 +50,7 @@ class Sweep:
         """Build the algorithm at one value of the parameter."""
         variant, arguments = self.parts(value)
         build = algorithms.variant(variant).build
-        algorithm: Algorithm = build(oracle, num_workers=num_workers, step_size=step_size, **arguments)
-        return algorithm
+        return build(oracle, num_workers=num_workers, step_size=step_size, **arguments)
 
     def num_workers(self, value: float, default: int) -> int:
         """Return the number of workers at this value."""

@@ -79,8 +79,7 @@ class Softmax:
     def server(self, variant: str, oracle: Oracle, *, seconds: float, **others: Any) -> Algorithm:
         """Build a variant whose workers need exponential times for a gradient, with this mean."""
         given = {"num_workers": self.num_workers, "clock": clocks.exponential(seconds), **others}
-        built: Algorithm = algorithms.variant(variant).build(oracle, **given)
-        return built
+        return algorithms.variant(variant).build(oracle, **given)
 
     def train(self, algorithm: Algorithm, problem: Problem, steps: np.ndarray) -> dict[str, np.ndarray]:
         """Run all seeds, each from its own starting point; return the fields of a `Path`."""

@@ -85,8 +85,7 @@ class Way:
         if self.family == "elastic":
             others["elasticity"] = self.elasticity(num_workers)
         variant = algorithms.variant("elastic_averaging_sgd" if self.family == "elastic" else f"{self.family}_sgd")
-        algorithm: Algorithm = variant.build(oracle, num_workers=num_workers, period=self.period, **others)
-        return algorithm
+        return variant.build(oracle, num_workers=num_workers, period=self.period, **others)
 
 
 def topology(name: str, num_workers: int) -> topologies.Topology:

@@ -75,5 +75,4 @@ def _shaken(
     statement: Statement, method: Method, family: Family, salt: Array, member: Member, keys: Array, signs: Array
 ) -> Sides:
     sides = partial(evaluation.sides, statement, method, family, keys=keys, signs=signs)
-    found: Sides = rounding.shaken(sides)(member, salt=salt)
-    return found
+    return rounding.shaken(sides)(member, salt=salt)

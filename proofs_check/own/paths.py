@@ -116,8 +116,7 @@ def numbered_keys(num_steps: int, numbers: Array, schedule: Array | None = None,
     """
     roots = jnp.broadcast_to(jax.random.split(quick_key(0))[:, None], (2, len(numbers)))
     own, samples = marked_keys.marked(roots, jnp.stack([numbers + 1, (numbers + 1) * has_samples]), are_numbered=True)
-    keys: Array = trajectory.step_keys(own if schedule is None else schedule, samples, num_steps=num_steps)
-    return keys
+    return trajectory.step_keys(own if schedule is None else schedule, samples, num_steps=num_steps)
 
 
 def horizon(statement: Statement, num_active: int, *, is_random: bool) -> int:

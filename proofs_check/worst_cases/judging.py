@@ -33,8 +33,7 @@ def judged(statement: Statement, instance: Instance, setting: str, tests: Sequen
     def rounding() -> np.ndarray:
         problem = statement, method, instance.family, scans.rows(instance.member, None), chosen
         found = Sides(sides.left[None, : chosen.num_runs], sides.right[None, : chosen.num_runs], sides.second_moment)
-        errors: np.ndarray = accuracy.errors(*problem, found, seed=instance.seed)[0]
-        return errors
+        return accuracy.errors(*problem, found, seed=instance.seed)[0]
 
     known = checks.Known(rounding, partial(facts.is_one_sided, statement, method))
     judge = partial(checks.judged, statement, method.name, setting, tests, chosen=chosen)

@@ -134,8 +134,7 @@ def constrained(statement: Statement, variables: Variables) -> Member:
 
 @partial(jit_fast_compile, static_argnums=0)
 def _constrained(statement: Statement, variables: Variables) -> Member:
-    made: Member = jax.vmap(partial(members.constrained, statement))(variables)
-    return made
+    return jax.vmap(partial(members.constrained, statement))(variables)
 
 
 def rows(tree: Any, chosen: Any) -> Any:

@@ -245,14 +245,12 @@ def drawn_targets(num_workers: int = NUM_WORKERS, *, seed: int = 0, size: float 
 
 def slope(points: np.ndarray, targets: np.ndarray) -> np.ndarray:
     """Return ∇f_i at each point for the target with the same index: [..., d] and [..., d] -> [..., d]."""
-    gradients: np.ndarray = np.tanh(points - targets) / np.sqrt(targets.shape[-1])
-    return gradients
+    return np.tanh(points - targets) / np.sqrt(targets.shape[-1])
 
 
 def mean_slope(points: np.ndarray, targets: np.ndarray) -> np.ndarray:
     """Return ∇F at each point: [..., d] and [n, d] -> [..., d]."""
-    slopes: np.ndarray = slope(points[..., None, :], targets).mean(axis=-2)
-    return slopes
+    return slope(points[..., None, :], targets).mean(axis=-2)
 
 
 SMOOTHNESS = 1 / np.sqrt(DIM)

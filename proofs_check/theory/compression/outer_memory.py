@@ -73,21 +73,18 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 def outer_params(run: Watched) -> np.ndarray:
     """Return z before each round and after the last one, float64[S, R + 1, d]."""
-    found: np.ndarray = run.outer_params[:, ::PERIOD]
-    return found
+    return run.outer_params[:, ::PERIOD]
 
 
 def memories(run: Watched) -> np.ndarray:
     """Return ē at the same times."""
-    found: np.ndarray = run.outer_memories[:, ::PERIOD].mean(axis=2)
-    return found
+    return run.outer_memories[:, ::PERIOD].mean(axis=2)
 
 
 def moves(run: Watched) -> np.ndarray:
     """Return d̄ of each round, float64[S, R, d]: α times the sum of its gradients."""
     grads = run.grads.mean(axis=2)
-    found: np.ndarray = cases.STEP_SIZE * grads.reshape(len(grads), NUM_ROUNDS, PERIOD, DIM).sum(axis=2)
-    return found
+    return cases.STEP_SIZE * grads.reshape(len(grads), NUM_ROUNDS, PERIOD, DIM).sum(axis=2)
 
 
 def virtual(run: Watched) -> np.ndarray:
@@ -118,8 +115,7 @@ def in_turns(run: Watched) -> np.ndarray:
 def leak(run: Watched) -> np.ndarray:
     """Return -ε d (1 - β^r)/(1 - β)."""
     decay = run.error_feedback
-    found: np.ndarray = -OUTER_STEP_SIZE * moves(run)[:, :1] * (1 - decay ** (1 / KEPT)) / (1 - decay)
-    return found
+    return -OUTER_STEP_SIZE * moves(run)[:, :1] * (1 - decay ** (1 / KEPT)) / (1 - decay)
 
 
 CLAIMS = (

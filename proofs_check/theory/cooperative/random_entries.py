@@ -53,16 +53,14 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 def distances_sq(run: Watched) -> np.ndarray:
     """Return ‖x_t - v_t^i‖², float64[S, T, n]."""
-    found: np.ndarray = ((run.params[:, :-1, None] - run.views) ** 2).sum(axis=-1)
-    return found
+    return ((run.params[:, :-1, None] - run.views) ** 2).sum(axis=-1)
 
 
 def steady(run: Watched) -> np.ndarray:
     """Return α² ‖ḡ - g^i‖² Σ_{s=1..t} (2 s - 1) (1 - p)^s, [T, n]."""
     ages = np.arange(1, run.views.shape[1])
     factors = np.cumsum([0.0, *(2 * ages - 1) * (1 - FRACTION) ** ages])
-    found: np.ndarray = cases.STEP_SIZE**2 * factors[:, None] * ((GRADS - GRADS.mean(axis=0)) ** 2).sum(axis=1)
-    return found
+    return cases.STEP_SIZE**2 * factors[:, None] * ((GRADS - GRADS.mean(axis=0)) ** 2).sum(axis=1)
 
 
 def bound(run: Watched) -> float:

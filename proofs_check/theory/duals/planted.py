@@ -62,8 +62,7 @@ def at_own_params(step: Taken) -> Any:
 
     def elsewhere(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
         del views
-        evaluated: tuple[Array, PyTree] = oracle(keys, state.kept, data, workers)
-        return evaluated
+        return oracle(keys, state.kept, data, workers)
 
     new_state, info = step.again(state.right, oracle=elsewhere)
     own = state.right.params[None] + (new_state.duals - state.right.duals) / step.bound["penalty"]

@@ -146,8 +146,7 @@ def _watched(method: str, clock: Clock | None, is_replayed: bool, is_silent: boo
         given["clock"] = clock
     setting = (SILENT if is_silent else SETTING)._replace(variant=variant)
     algorithm = runs.built(setting, **given)
-    found: Watched = runs.watch(method, algorithm, setting, num_runs=NUM_RUNS, num_steps=NUM_STEPS).runs
-    return found
+    return runs.watch(method, algorithm, setting, num_runs=NUM_RUNS, num_steps=NUM_STEPS).runs
 
 
 def applied_params(both: Sequence[Watched], place: int) -> np.ndarray:

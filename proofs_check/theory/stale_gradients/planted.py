@@ -61,5 +61,4 @@ def _shorter(
 def _one_sample(
     keys: Array, views: PyTree, data: PyTree, workers: Array, *, right: Callable[..., Any]
 ) -> tuple[Array, PyTree]:
-    evaluated: tuple[Array, PyTree] = right(keys[jnp.zeros_like(workers)], views, data, workers)
-    return evaluated
+    return right(keys[jnp.zeros_like(workers)], views, data, workers)

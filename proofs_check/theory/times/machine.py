@@ -132,8 +132,7 @@ def by_clock(names: tuple[str, str, str], left: Side, right: Side) -> tuple[Clai
 
 def make(rule: str, num_awaited: int, clock: Clock, **given: int) -> Schedule:
     """Return the schedule of this name for `NUM_WORKERS` workers."""
-    built: Schedule = getattr(schedules, rule)(NUM_WORKERS, num_awaited=num_awaited, clock=clock, **given)
-    return built
+    return getattr(schedules, rule)(NUM_WORKERS, num_awaited=num_awaited, clock=clock, **given)
 
 
 def roll(schedule: Schedule, num_rounds: int, num_seeds: int = 1) -> Run:

@@ -118,8 +118,7 @@ def _at_speeds(schedule: Schedule, speeds: tuple[float, ...]) -> Schedule:
 
 
 def _clock(schedule: Schedule) -> clocks.Clock:
-    clock: clocks.Clock = schedule.next_round.keywords["clock"]  # type: ignore[attr-defined]
-    return clock
+    return schedule.next_round.keywords["clock"]  # type: ignore[attr-defined]
 
 
 def _given(function: Callable[..., Any], **given: Any) -> Callable[..., Any]:
