@@ -35,7 +35,7 @@ import jax.numpy as jnp
 
 from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
-from proofs_check.theory.pathwise.descent import largest_value
+from proofs_check.theory.pathwise.descent import largest_value as largest_value
 from proofs_check.theory.rates import steps
 
 ID = "EC:X2"
