@@ -14,11 +14,12 @@ NEAR = 0.005
 
 def tell(figure: Figure) -> Figure:
     """Add a line to the title of each panel for each curve that a later one hides, and return the figure."""
+    drawn = [line for axis in figure.axes for line in axis.get_lines()]
     for axis in figure.axes:
         axis.autoscale_view()
         curves = [line for line in axis.get_lines() if line.get_linestyle() != "None" and len(_points(line)) > 2]
         notes = (
-            f"{_name(line)} lies under {_name(cover)}"
+            f"{_name(line, drawn)} lies under {_name(cover, drawn)}"
             for place, line in enumerate(curves)
             if (cover := next((other for other in curves[:place:-1] if _covers(other, line)), None))
         )
@@ -28,9 +29,12 @@ def tell(figure: Figure) -> Figure:
     return figure
 
 
-def _name(line: Line2D) -> str:
-    label = str(line.get_label())
-    return "a line" if label.startswith("_") else f"“{label}”"
+def _name(line: Line2D, curves: list[Line2D]) -> str:
+    """Return the label of a line, or else that of one with the same look, which may be in another panel."""
+    look = line.get_color(), line.get_linestyle()
+    alike = [each for each in curves if (each.get_color(), each.get_linestyle()) == look]
+    labels = (str(each.get_label()) for each in (line, *alike))
+    return next((f"“{label}”" for label in labels if not label.startswith("_")), "a line")
 
 
 def _points(line: Line2D) -> np.ndarray:

@@ -283,6 +283,17 @@ def test_a_curve_that_lies_under_another_is_named():
     assert axis.get_title() == "loss\n“first” lies under “second”"
 
 
+def test_a_hidden_curve_without_a_label_is_named_as_in_the_legend():
+    with figures.paper():
+        figure, [[left, right]] = figures.panels(1, 2, height=2)
+        for number, label in enumerate(("first", "second")):
+            left.plot([1, 2, 3], [number, 2, 3], color=figures.COLORS[number], label=label)
+            right.plot([1, 2, 3], [1, 2, 3], color=figures.COLORS[number])
+        hidden.tell(figure)
+        pyplot.close(figure)
+    assert (left.get_title(), right.get_title()) == ("", "“first” lies under “second”")
+
+
 def test_a_verdict_does_not_depend_on_the_words_of_its_rule():
     values, rule = np.array([0.5, 1.0, 2.0]), judging.at_least(1, "high")
     worded = [judging.claim("", values, rule._replace(text=text)) for text in (">= 1", "no smaller than one", "<= 9")]
