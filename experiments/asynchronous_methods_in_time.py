@@ -41,9 +41,7 @@ from experiments.parts.judging import Claim, at_most, below, claim
 from experiments.parts.training_at_times import Course
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = (
-    "Ringmaster with stops if compute times have heavy tails, plain asynchronous SGD if some workers are always slow."
-)
+ANSWER = "Ringmaster with stops. If some workers are always slow, it is not significantly faster than asynchronous SGD."
 SLOWEST = 30.0
 """Speed of the first worker / speed of the last one."""
 TAIL = 1.2
