@@ -200,6 +200,7 @@ def fallen(run: runs.Run) -> Array:
 
 _NOT, _CONVEX, _STRONG = (Constants(smoothness=1.0, strong_convexity=c, heterogeneity=0.0) for c in (None, 0.0, 0.1))
 _BOUNDED = _NOT._replace(grad_second_moment=1.0)
+_ONLY_BOUNDED = Constants(grad_second_moment=1.0)
 _UNLIKE, _UNLIKE_CONVEX = (constants._replace(heterogeneity=1.0) for constants in (_NOT, _CONVEX))
 
 
@@ -229,7 +230,7 @@ _MEMORY = {"compressor": compressors.top_k(0.25), "error_feedback": True}
 _SYNC = {"num_awaited": 2, "step_size": 0.5}
 _PAIRS = {"topology": topologies.complete(4), "local_steps": 1, "step_size": 0.1}
 _ELASTIC = _at_limit("elastic_averaging_sgd", {"period": 2}, network_error.largest_step_size)
-_of_swarm = partial(Rate, variant="swarm_sgd", given=_PAIRS, num_workers=4, averages_schedules=True)
+_of_swarm = partial(Rate, num_workers=4, averages_schedules=True)
 
 RATES = (
     *_forms("EC:T2.1", "parameter_server_sgd", _SINGLE, (0, 1.0, _NOT), (1, 1 / 6, _NOT)),
@@ -277,9 +278,11 @@ RATES = (
     ),
     Rate("SG:T1", "K-sync", "k_sync_sgd", _SYNC, _STRONG, left=last_value, right=contracted_value),
     Rate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NOT, left=mean_slope_sq, right=mean_square),
-    _of_swarm("SW:E1", "closed form", constants=Constants(grad_second_moment=1.0), left=spread, right=closed_spread),
-    _of_swarm("SW:E1", "of the paper", constants=Constants(grad_second_moment=1.0), left=spread, right=spread_of_paper),
-    _of_swarm("SW:T1", "closed form", constants=_BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm),
-    _of_swarm("SW:T1", "Γ measured", constants=_BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm_measured),
+    _of_swarm("SW:E1", "closed form", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=closed_spread),
+    _of_swarm("SW:E1", "of the paper", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=spread_of_paper),
+    _of_swarm("SW:T1", "closed form", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm),
+    _of_swarm(
+        "SW:T1", "Γ measured", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm_measured
+    ),
 )
 """The rates, each with exact gradients unless it averages over schedules."""
