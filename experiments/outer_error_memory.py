@@ -31,7 +31,7 @@ from experiments.parts.language_training import ALIKE, DIFFERENT, LANGUAGES, LAR
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "At equal bits, it lowers the perplexity by 10 to 16 % if it replaces outer momentum. With momentum, and in the "
+    "At equal bits, it lowers the perplexity by 10 to 17 % if it replaces outer momentum. With momentum, and in the "
     "first rounds, it can hurt."
 )
 
@@ -212,7 +212,7 @@ def plot(results: Results, config: Config) -> Figure:
         look = {"color": figures.COLORS[4 + number], "shift": 0.3 * number - 0.15, "label": SPLITS[split]}
         panels.bars(effects, Band(*map(np.array, zip(*found, strict=True))), names, **look)
     effects.axvline(1, color=figures.GREY, linewidth=0.8)
-    effects.set(xlabel="perplexity / without memory")
+    effects.set(xlabel="perplexity with / without\nerror feedback")
     curves[0].set_ylabel("perplexity on held-out text")
     figures.legend(figure, axes, columns=6)
     return figure
