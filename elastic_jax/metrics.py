@@ -201,8 +201,8 @@ def grad_variance(every: int) -> Metric:
         ζ² = mean over t of (1/n) Σ_i ⟨d_s^i, d_t^i⟩,    σ² = mean over t of 1/(n - 1) Σ_i ‖d_t^i‖² - ζ² n/(n - 1)
 
     The noise of two steps is independent, so that only differences between the f_i remain in ζ². The proof is in
-    `elastic_jax._metrics.noise`. Bands come from the means of 10 to 20 blocks of steps, and are NaN before there are
-    10. They do not cover these biases:
+    `elastic_jax._metrics.noise`. Intervals come from the means of 10 to 20 blocks of steps, and are NaN before there
+    are 10. They do not cover these biases:
 
     - Both assume that ∇f_i - ∇f hardly changes from s to t. With a large step size, or long rounds of local steps, it
       does: ζ² is then too small and σ² too large.
@@ -460,7 +460,10 @@ def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
     if "leaf_delays" in bound:
         late = jax.tree.map(lambda leaf, delay: delay * stacked.num_bytes(leaf), params, bound["leaf_delays"](params))
         names["late_P"] = sum(jax.tree.leaves(late))
-    value = _evaluate_formula(ast.parse(" ".join(sentence[1].split()), mode="eval").body, names)
+    try:
+        value = _evaluate_formula(ast.parse(" ".join(sentence[1].split()), mode="eval").body, names)
+    except SyntaxError:
+        raise ValueError(f"the formula of bytes {sentence[1]!r} must be written as in Python: P + n * P") from None
     if not isinstance(value, numbers.Integral):
         raise ValueError(f"a formula of bytes gives {value!r}; it must give an integer")
     return int(value)

@@ -68,7 +68,7 @@ def largest_step_size(
         if algorithm.update_rule is not None:
             raise ValueError(f"{UNDEFINED}: updates are {algorithm.update_rule}")
         if _is_lossy(algorithm):
-            raise ValueError(f"{UNDEFINED}: messages are compressed, which loses nothing of a single number x")
+            raise ValueError(f"{UNDEFINED}: messages are compressed, and in one dimension that has no effect")
         trajectories = jax.jit(jax.vmap(partial(_trajectory, algorithm), (None, 0)))
         one, other = (trajectories(jax.random.key(seed), np.outer(np.full(NUM_TRIED, 0.01), own)) for seed in (0, 1))
         if not np.allclose(one, other, rtol=1e-9, atol=1e-12 * START):

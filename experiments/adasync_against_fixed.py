@@ -26,7 +26,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from experiments.parts import images, panels, record, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
@@ -154,7 +154,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     seeds = jax.random.split(jax.random.key(config.seed + 1), config.num_seeds)
     for clock in config.clocks:
         for waiting in config.waiting:
-            page().print(f"{WAITING[waiting]}, {TITLES[clock]}")
+            report(f"{WAITING[waiting]}, {TITLES[clock]}")
             start = best_start(config, problem, clock, waiting, run_dir)
             for k in (*config.fixed, 0):
                 algorithm = build(config, problem, clock, waiting, k, start=start)

@@ -31,7 +31,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, data, figures, schedules
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import logistic
 from experiments.parts import averaging_time, record, sweeps, tables, training_at_times
@@ -138,7 +138,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     problem, rows = build_problem(config), []
     for clock in config.clocks:
         for method in config.methods:
-            page().print(f"{clock}: {method}")
+            report(f"{clock}: {method}")
             kept = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
             course = Course(**{name: kept[name] for name in Course._fields})
             labels = {"clock": clock, "method": method, "step_size": float(kept["step_size"])}

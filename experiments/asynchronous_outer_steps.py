@@ -13,7 +13,7 @@ The two differ in several ways at once, so each is changed alone, at equal numbe
 - steps: slower workers take fewer of them, so that all jobs take equally long;
 - the inner learning rate: constant instead of falling, or larger.
 
-All workers draw from the same data, and each job has a new AdamW state. Bands are over paired seeds.
+All workers draw from the same data, and each job has a new AdamW state. Intervals are over paired seeds.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from jax import Array
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, clocks, figures, metrics
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import fedbuff_sgd, outer_optimizer_sgd
 from elastic_jax.base import Algorithm, Oracle, Problem, PyTree
 from elastic_jax.problems import mlp
@@ -190,7 +190,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         compute = partial(train, built, made, seed=config.seed, num_steps=num_steps, metrics=measured)
         kept = record.kept_seeds(run_dir, setting.piece, config.num_seeds, compute)
         rows.append({"name": name, **setting._asdict(), **kept})
-        page().print(f"{name}: loss {kept['loss'].mean():.4f}")
+        report(f"{name}: loss {kept['loss'].mean():.4f}")
     return Results(rows)
 
 

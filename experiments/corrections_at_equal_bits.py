@@ -14,8 +14,8 @@ gap f(x) - f* on all training data, for SCAFFOLD of the server's model, is measu
     bits        copies of the parameters that a worker sends, on average
     fast, slow  seconds, if a gradient takes 1 s and sending a copy takes 0.1 or 10 s, without overlap
 
-Each method has its own best step size for each budget, from a grid and on separate splits. Bands are over splits, which
-all methods share.
+Each method has its own best step size for each budget, from a grid and on separate splits. Intervals are over splits,
+which all methods share.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from jax import Array
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, compressors, data, dry_run, figures, stacked
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import curves, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
@@ -146,7 +146,7 @@ def measure(config: Config, run_dir: Path) -> Results:
                 kept = record.kept(run_dir, name, partial(trace, config, traced, own, least[alpha]["values"]))
                 labels = {"method": way, "examples": batch_size, "alpha": alpha}
                 rows += [{**labels, "budget": budget, **reported(config, kept, budget)} for budget in BUDGETS]
-            page().print(f"{way} with {batch_size} examples is done")
+            report(f"{way} with {batch_size} examples is done")
     return Results(rows)
 
 

@@ -12,8 +12,8 @@ First, quadratics h_i x²/2 on three workers, of which the slow one has 10 times
 step size is each method stable? Then multinomial logistic regression on digits, with a Dirichlet split over eight
 workers, of which one is slow. Its images have the same contrast as the others, or 3 times the contrast, and then more
 than half of the curvature. The gap f(x) - f* is measured in the last tenth of a run, in which the slow worker computes
-60 gradients. Each method has its own best step size from a grid, found on separate splits. Bands are over splits, which
-all methods share; gaps are geometric means over them.
+60 gradients. Each method has its own best step size from a grid, found on separate splits. Intervals are over splits,
+which all methods share; gaps are geometric means over them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from jax import Array
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, data, dry_run, figures, stability
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
@@ -154,7 +154,7 @@ def measure(config: Config, run_dir: Path) -> Results:
                 kept = record.kept(run_dir, name, partial(run, reported, both))
                 labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best}
                 rows += judged(config, kept, least[contrast][reported], labels)
-            page().print(f"{method}, {slowdown:g} times slower: done")
+            report(f"{method}, {slowdown:g} times slower: done")
     return Results(rows)
 
 

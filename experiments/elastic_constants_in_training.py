@@ -32,7 +32,7 @@ from jax import Array
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, compressors, figures, metrics, stacked
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import synchronous_sgd
 from experiments.parts import curves, panels, record, relaxations, runs, tables
 from experiments.parts.experiment import Result, Results, experiment
@@ -96,13 +96,13 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Train under all relaxations; the first result is synchronous SGD, whose gradients give σ²."""
     images = Images(config.dataset, config.reduction, config.channels, config.num_examples)
     problem = images.problem(num_workers=config.num_workers, batch_size=config.batch_size)
-    page().print(f"{SYNCHRONOUS}, for σ² and the loss")
+    report(f"{SYNCHRONOUS}, for σ² and the loss")
     reference = record.kept(run_dir, SYNCHRONOUS, partial(train, config, problem, None, run_dir))
     losses = curves.in_stretches(reference["losses"], config.num_points)
     rows: list[Result] = [{"relaxation": SYNCHRONOUS, "loss": losses}]
     for relaxation in relaxations.relaxations():
         if not config.rows or relaxation.name in config.rows:
-            page().print(relaxation.title)
+            report(relaxation.title)
             kept = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
             rows.append(result(config, problem, relaxation, kept, largest_mean(reference["variances"])))
     return Results(rows)

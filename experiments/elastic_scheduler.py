@@ -28,7 +28,7 @@ import optax
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, barriers, base, dry_run, figures, metrics
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import elastic_scheduling_sgd
 from elastic_jax.problems import flax_modules, resnet
 from experiments.parts import arrangements, curves, layered_time, layers, panels, record, runs, sweeps, tables
@@ -144,13 +144,13 @@ def measure(config: Config, run_dir: Path) -> Results:
         return float(curves.last_quarter(ends.history["losses"][1]).mean())
 
     step_size = sweeps.best(sweeps.kept_search(run_dir, "search", cost, config.step_size))
-    page().print(f"control: α = {step_size:g}, {len(costs.order)} layers")
+    report(f"control: α = {step_size:g}, {len(costs.order)} layers")
     trained = []
     for kind, share in settings(config):
         name = f"{kind.partition('-')[0]}_{share:g}"
         own = control if share == 1 else runner(config, problem, kind, share)
         trained.append(record.kept(run_dir, name, partial(train, config, problem, own, step_size)))
-        page().print(f"{kind}, β = {share:g} is done")
+        report(f"{kind}, β = {share:g} is done")
     dry_run.end()
     sizes = zip(range(len(costs.order)), costs.elements.tolist(), costs.operations.tolist(), strict=True)
     tables.save_csv(run_dir / "layers.csv", ("layer", "elements", "operations"), sizes)

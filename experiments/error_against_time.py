@@ -32,7 +32,7 @@ from scipy import optimize
 
 from elastic_jax import bands, base, clocks, data, dry_run, figures
 from elastic_jax._core import platforms
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import curves, panels, published, ratios, record, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment
@@ -111,7 +111,7 @@ def measure(config: Config, run_dir: Folder) -> Results:
         minimum = float(record.kept(run_dir, "minimum", lambda: found_minimum(config, problem()))["minimum"])
     rows = []
     for way in WAYS:
-        page().print(way)
+        report(way)
         path = Path(**record.kept(run_dir, way, partial(compute, way)))
         rows.append({"way": way, "minimum": minimum, "excess": path.losses - minimum, **path.as_result()})
     return Results(rows)

@@ -28,7 +28,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, compressors, data, figures, metrics, reads, run
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import shared_memory_sgd, synchronous_sgd
 from elastic_jax.base import Algorithm
 from elastic_jax.problems import logistic
@@ -193,7 +193,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             "accuracies": kept["accuracy_curves"],
         }
         rows.append({**labels, "step_size": best[setting], "bits": int(kept["num_bits"]), **measured})
-        page().print(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best[setting]:g}")
+        report(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best[setting]:g}")
     Results(tried).save(run_dir / "searches.csv")
     if config.num_convex_seeds:
         for setting in settings(replace(config, fractions=config.convex_fractions, delays=config.convex_delays)):

@@ -25,7 +25,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from experiments.parts import (
     averaging_time,
     cooperative_figures,
@@ -138,7 +138,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     rows = []
     for problem in ("quadratic",) if config.model == VGG else PROBLEMS:
         for family in config.families:
-            page().print(f"{problem}, {family}")
+            report(f"{problem}, {family}")
             for way in ways(config, family):
                 rows += run_one(config, problem, way, run_dir)
     return Results(rows + (on_vgg(config, run_dir) if config.model == VGG else []))

@@ -23,7 +23,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures, metrics
 from elastic_jax._core import arguments, platforms
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import fedbuff_sgd
 from elastic_jax.base import Problem
 from elastic_jax.problems import logistic
@@ -78,7 +78,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         build = partial(logistic.build, dataset=examples, reg=1 / len(labels), split="in_order", batch_size=None)
         problem, whole = build(num_workers=config.num_workers), build(num_workers=1)
         for steps in config.local_steps:
-            page().print(f"H = {steps}")
+            report(f"H = {steps}")
             rows.append({"H": steps, **record.kept(run_dir, f"{steps}", partial(train, problem, whole, config, steps))})
     return Results(rows)
 

@@ -29,7 +29,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from experiments.parts import one_network, ratios, record, tables, ways_at_equal_bits
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import LARGE, TINY, Images
@@ -43,7 +43,7 @@ KINDS = ("local", "federated", "ring", "exponential", "elastic", "overlap")
 EQUAL = 1e-3
 """Tolerance of the bits of one budget."""
 SMALL = 0.02
-"""Training loss that a method may lose if shards are alike."""
+"""Training loss that a method may lose if shards are i.i.d."""
 
 
 @dataclass(frozen=True)
@@ -222,7 +222,7 @@ def train(
     compiled: dict[tuple[str, int], base.Algorithm] = {}
     trained = {}
     for method in methods(config):
-        page().print(f"{method.title}, {method.num_steps} steps")
+        report(f"{method.title}, {method.num_steps} steps")
         algorithm = build(config, method, network.problem.oracle)
         algorithm = compiled.setdefault((method.kind, method.period), algorithm)
         given = {"num_steps": method.num_steps, "seed": config.seed}

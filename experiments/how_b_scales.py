@@ -31,7 +31,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures, metrics, stacked
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import nonconvex_logistic
 from experiments.parts import identical_workers, panels, record, runs, scaling_laws, tables
@@ -87,7 +87,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Run all sweeps on all problems; then some on the logistic one with several step sizes, `STEP_SIZE`."""
     rows = []
     for sweep in chosen(config):
-        page().print(f"{sweep.title}, {sweep.symbol}: B = {sweep.law}")
+        report(f"{sweep.title}, {sweep.symbol}: B = {sweep.law}")
         for value in sweep.values[: config.num_values]:
             rows += at(config, sweep, value, run_dir)
     return Results(rows + [row for sweep in chosen(config) for row in at_step_sizes(config, sweep, run_dir)])

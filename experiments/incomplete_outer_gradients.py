@@ -29,7 +29,7 @@ from jax.flatten_util import ravel_pytree
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, compressors, figures, run
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import outer_optimizer_sgd, synchronous_sgd
 from elastic_jax.bands import Band
 from experiments.parts import language_training, ratios, record, tables
@@ -119,7 +119,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         name = f"{setting.changed or 'usual'}_{setting.value:g}"
         one = partial(train, config, stages, setting, run_dir)
         rows.append({**setting._asdict(), **record.kept_seeds(run_dir, name, config.num_seeds, one)})
-        page().print(f"{setting.title}: perplexity {np.exp(rows[-1]['loss'].mean()):.4g}")
+        report(f"{setting.title}: perplexity {np.exp(rows[-1]['loss'].mean()):.4g}")
     return Results(rows)
 
 

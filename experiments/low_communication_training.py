@@ -30,7 +30,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, clocks, dry_run, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import curves, language_training, panels, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
@@ -127,13 +127,13 @@ def measure(config: Config, run_dir: Path) -> Results:
     trainer, rates = Trainer(config, partial(server, config), seed=config.seed), {}
     for way in config.ways:
         rates[way] = best_rates(config, trainer, way, run_dir)
-        page().print(f"{way}: rates {rates[way].inner:.3g}, {rates[way].outer or 1:.3g}")
+        report(f"{way}: rates {rates[way].inner:.3g}, {rates[way].outer or 1:.3g}")
     trained = {}
     for own, split in keys(config):
         compute = partial(train, trainer, own, rates[own.way], split)
         kept = record.kept_seeds(run_dir, piece(own, split), config.num_seeds, compute)
         trained[own, split] = Trained(**kept)
-        page().print(f"{piece(own, split)}: perplexity {np.exp(kept['losses'][:, -1].mean()):.4g}")
+        report(f"{piece(own, split)}: perplexity {np.exp(kept['losses'][:, -1].mean()):.4g}")
     dry_run.end()  # the clocks of thousands of steps run on the host
     rows = []
     for (own, split), runs in trained.items():

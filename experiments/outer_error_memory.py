@@ -22,7 +22,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, compressors, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import language_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
@@ -100,7 +100,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             one = partial(train, config, trainer, own, split, rate)
             kept = record.kept_seeds(run_dir, f"{split}_{piece(name)}", config.num_seeds, one)
             rows.append({"split": split, "outer": outer, "memory": memory, "rate": rate, **kept})
-            page().print(f"{split}, {name}, rate {rate:g}: perplexity {np.exp(kept['loss'][:, -1].mean()):.4g}")
+            report(f"{split}, {name}, rate {rate:g}: perplexity {np.exp(kept['loss'][:, -1].mean()):.4g}")
     return Results(rows)
 
 

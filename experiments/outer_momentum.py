@@ -5,9 +5,9 @@ and average only every H steps send 1/H as much, but end at a higher loss: the g
 over a round as a gradient. How much of the gap does it close, with equally many steps and examples?
 
 Plain averaging, DiLoCo's Nesterov momentum, SlowMo and Adam are compared on a convolutional network for CIFAR-10, with
-alike or different shards. In further runs the inner states are kept, averaged or reset, and messages are sent in
+i.i.d. or different shards. In further runs the inner states are kept, averaged or reset, and messages are sent in
 fragments, late, and in four bits. The measure is the held-out loss after the last step: of the server's model if there
-is an outer optimiser, else of x. Bands are over paired seeds: a seed is one split and one order of examples for all
+is an outer optimiser, else of x. Intervals are over paired seeds: a seed is one split and one order of examples for all
 methods.
 
 All learning rates are tuned at H = 50, by doubling and halving until both sides are worse, on separate seeds and other
@@ -27,7 +27,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import outer_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
@@ -122,7 +122,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             compute = partial(train, config, trainer, alpha, setting, own)
             rows.append(result(config, alpha, setting, own, record.kept(run_dir, f"{alpha:g}_{setting.name}", compute)))
             loss = rows[-1]["loss"].mean()
-            page().print(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {loss:.4f}")
+            report(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {loss:.4f}")
     return Results(rows)
 
 

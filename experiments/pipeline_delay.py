@@ -35,7 +35,7 @@ from matplotlib.figure import Figure
 from optax.contrib import MuonDimensionNumbers
 
 from elastic_jax import bands, base, data, dry_run, figures, run, stacked
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms import pipeline_sgd
 from elastic_jax.base import Problem, PyTree
 from experiments.parts import language_training, ratios, record, tables
@@ -157,7 +157,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         fresh = record.kept(run_dir, f"{name}_0", partial(searched, config, train, OPTIMIZERS[name].start))
         best = fresh["rates"][chosen(fresh)]
         rows.append(result(name, 0, 0.0, FROM_FRESH, fresh, chosen(fresh)))
-        page().print(f"{name}: rate {best:.3g}, loss {rows[-1]['loss'].mean():.4g}")
+        report(f"{name}: rate {best:.3g}, loss {rows[-1]['loss'].mean():.4g}")
         rates = best / OPTIMIZERS[name].factor ** np.arange(config.num_rates)
         for delay in config.delays:
             runs = record.kept(run_dir, f"{name}_{delay}", partial(train, rates, delay))
@@ -165,7 +165,7 @@ def measure(config: Config, run_dir: Path) -> Results:
                 own = {key: value if key == "rates" else value[:, place] for key, value in runs.items()}
                 rows.append(result(name, delay, prediction, FROM_FRESH, own, 0))
                 rows.append(result(name, delay, prediction, OWN, own, chosen(own)))
-            page().print(f"{name}, τ = {delay}: " + ", ".join(f"{row['loss'].mean():.4g}" for row in rows[-4:]))
+            report(f"{name}, τ = {delay}: " + ", ".join(f"{row['loss'].mean():.4g}" for row in rows[-4:]))
     return Results([{**row, "frequencies": frequencies} for row in rows])
 
 

@@ -25,7 +25,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, compressors, figures, links
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.compressors import Compressor
 from experiments.parts import averaging_time, panels, record, swarm_training, tables
@@ -122,7 +122,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         name = "_".join(kind.replace(",", "").split())
         rows.append(result(config, kind, record.kept_seeds(run_dir, name, config.num_seeds, compute)))
         mean, node = (rows[-1][place].mean() for place in ("accuracy", "accuracy_of_node"))
-        page().print(f"{kind}: {mean:.2f} %, one node {node:.2f} %")
+        report(f"{kind}: {mean:.2f} %, one node {node:.2f} %")
     return Results(rows)
 
 

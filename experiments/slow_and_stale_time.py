@@ -37,7 +37,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from elastic_jax import bands, clocks, figures, keys, schedules
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.clocks import Clock
 from elastic_jax.schedules import Schedule
@@ -126,7 +126,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Record the seconds of all schedules for each `x`, P in figure 5 and K in figure 6; then compute the bounds."""
     rows: list[Result] = []
     for times in TIMES:
-        page().print(times)
+        report(times)
         for n in config.num_workers:
             piece = f"speed_up_{TIMES.index(times)}_{n}"
             kept = record.kept(run_dir, piece, partial(speed_up_seconds, config, times, n))["seconds"]

@@ -25,7 +25,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures, mixings, topologies
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from experiments.parts import panels, record, swarm_training, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
@@ -164,7 +164,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             best[setting.way] = rows[-1]["step_size"]
             mean, node = (rows[-1][place].mean() for place in ("accuracy", "accuracy_of_node"))
             title = f"{setting.way}, n = {num_workers}, epochs × {setting.multiplier:g}"
-            page().print(f"{title}: {mean:.2f} %, one node {node:.2f} %")
+            report(f"{title}: {mean:.2f} %, one node {node:.2f} %")
     return Results(rows)
 
 

@@ -33,7 +33,7 @@ from jax import Array, lax
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, compressors, dry_run, figures, links
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.algorithms.decentralized import _exchanges
 from elastic_jax.bands import Band
 from elastic_jax.problems import quadratic
@@ -142,7 +142,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     dry_run.end()  # the simulation runs on the host
     rows: list[Result] = []
     for setting in settings(config):
-        page().print(setting.name)
+        report(setting.name)
         for n in config.num_workers:
             piece = f"{setting.bandwidth:g}_{setting.randomness:g}_{n}"
             kept = record.kept(run_dir, piece, partial(seconds, config, setting, n))

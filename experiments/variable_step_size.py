@@ -28,7 +28,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, data, figures
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from experiments.parts import panels, published, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, above, below, claim
@@ -104,7 +104,7 @@ def measure(config: Config, run_dir: Folder) -> Results:
 
     rows = []
     for way in WAYS:
-        page().print(way)
+        report(way)
         for multiple in sorted(config.multiples):
             kept = record.kept(run_dir, f"{way}_{multiple:g}", partial(compute, way, multiple))
             rows.append(result(config, way, multiple, Path(**kept)))

@@ -30,7 +30,7 @@ from typing import cast
 
 from elastic_jax._io import files
 
-_OF_OTHERS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]), "<frozen")
+_OF_OTHERS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]), "<")
 """Beginnings of the paths of files that the user has not written."""
 
 
@@ -131,13 +131,15 @@ def _imported(name: str, what: str) -> ModuleType:
             name=error.name,
         ) from error
     except Exception as error:
-        places = traceback.extract_tb(error.__traceback__)
-        own = [(frame.filename, frame.lineno) for frame in places if not frame.filename.startswith(_OF_OTHERS)]
-        reason = str(error)
-        if isinstance(error, SyntaxError):  # its traceback does not include the wrong line
-            own, reason = [(error.filename or what, error.lineno)] if error.lineno else [], error.msg
-        where = f" ({Path(own[-1][0]).name}, line {own[-1][1]})" if own else ""
-        raise ImportError(f"{what} cannot be imported: {type(error).__name__}: {reason}{where}") from error
+        raise ImportError(f"{what} cannot be imported: {with_users_line(error)}") from error
+
+
+def with_users_line(error: Exception) -> str:
+    """Return the type and message of an error, and the last line of the user's own code that led to it."""
+    own = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_OF_OTHERS)]
+    is_placed = isinstance(error, SyntaxError) or not own  # the message of a SyntaxError ends with its line
+    where = "" if is_placed else f" ({Path(own[-1].filename).name}, line {own[-1].lineno})"
+    return f"{type(error).__name__}: {error}{where}"
 
 
 def _add_to_path(folder: Path) -> None:

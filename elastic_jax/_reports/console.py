@@ -19,6 +19,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.text import Text
 
 from elastic_jax._io import texts
+from elastic_jax._reports import terms
 
 SHOW_AFTER_SECONDS = 2.0
 """Seconds before a bar appears."""
@@ -45,6 +46,11 @@ class Console(rich.console.Console):
 def page() -> Console:
     """Return the console for tables: as wide as the terminal; in a file or a log, wide enough for their rows."""
     return Console(width=None if Console().is_terminal else PAGE)
+
+
+def report(text: str) -> None:
+    """Print a line of an experiment's progress, in the field's terms."""
+    page().print(terms.spelled(text))
 
 
 @contextmanager

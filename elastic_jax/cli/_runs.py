@@ -422,7 +422,7 @@ def _record(
     for remark in filter(None, remarks):
         console.print(remark, highlight=False)
     console.print(
-        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation; all of it is in "
+        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation; the results are in "
         f"{run_dir}"
     )
     with counting_seconds("collecting measurements"):

@@ -324,7 +324,7 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path, lowest: float | None
     else:
         _print_line("every run has diverged; try smaller steps")
     _print_line(
-        f"{len(labels)} points, {result.num_programs} compiled, {result.seconds:.1f} s; all of it is in {run_dir}"
+        f"{len(labels)} points, {result.num_programs} compiled, {result.seconds:.1f} s; the results are in {run_dir}"
     )
     return record
 

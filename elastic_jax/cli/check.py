@@ -93,11 +93,12 @@ class Check:
             of_law = [finding for finding in findings if finding.law == law]
             verdicts = [finding.verdict for finding in of_law]
             counts = [verdicts.count(verdict) for verdict in (laws.HOLDS, laws.BROKEN, laws.UNMET)]
-            notes = dict.fromkeys(
-                f"{finding.case}: {finding.reason}" for finding in of_law if finding.verdict == laws.BROKEN
-            )
-            notes = notes or dict.fromkeys(finding.reason for finding in of_law if finding.verdict == laws.UNMET)
-            explanation = "\n  ".join([of_law[0].claim, *notes])
+            notes: dict[str, str] = {}  # each reason once, with the first setting that has it
+            for finding in of_law:
+                if finding.verdict == laws.BROKEN:
+                    notes.setdefault(finding.reason, f"{finding.case}: {finding.reason}")
+            notes = notes or {finding.reason: finding.reason for finding in of_law if finding.verdict == laws.UNMET}
+            explanation = "\n  ".join([of_law[0].claim, *notes.values()])
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
         if not self.at_scale and (warning := _of_cost(module)):

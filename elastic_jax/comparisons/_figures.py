@@ -36,7 +36,7 @@ def draw(
 ) -> Figure:
     """Draw metrics against steps, and against gradients, bits and simulated seconds if these were measured.
 
-    Bands are for 95 % of the mean over seeds. Gradients, bits and seconds are averaged over the seeds of a run.
+    Shaded are 95 % confidence intervals. Gradients, bits and seconds are averaged over the seeds of a run.
 
     Args:
         runs: {label: run}, of `read`, or others with the same fields.

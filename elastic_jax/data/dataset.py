@@ -117,11 +117,10 @@ def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable
     for candidate in [*candidates, *deeper]:
         if candidate.is_dir() and is_here(candidate):
             return candidate
-    present = [candidate for candidate in candidates if candidate.is_dir()]
-    contents = "; ".join(f"{folder} holds {_listing(folder)}" for folder in present)
+    contents = "; ".join(f"{folder} holds {_listing(folder)}" for folder in candidates if folder.is_dir())
     raise FileNotFoundError(
-        f"{name}: none of {', '.join(folders)} in {root} holds its files, nor does that folder itself "
-        f"({contents}); {fetch_hint(name, root)}"
+        f"{name} is not in {root}; {fetch_hint(name, root)} (it may also be in a folder {' or '.join(folders)} there; "
+        f"{contents})"
     )
 
 

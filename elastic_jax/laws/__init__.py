@@ -45,6 +45,7 @@ from weakref import WeakSet
 
 import jax
 
+from elastic_jax._core.registry import with_users_line
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax.laws._contract import TOLERANCES as TOLERANCES
 from elastic_jax.laws._contract import law_bytes as law_bytes
@@ -162,7 +163,7 @@ def _finding(law: Callable[[Case], Any], case: Case, refusal: str | None = None)
     except AssertionError as error:
         verdict, reason = BROKEN, str(error)
     except Exception as error:  # an error in the variant is reported like a broken law
-        verdict, reason = BROKEN, f"{type(error).__name__}: {error}"
+        verdict, reason = BROKEN, with_users_line(error)
     claim = (law.__doc__ or "").partition("\n")[0]
     return Finding(law.__name__.removeprefix("law_").replace("_", " "), claim, case.name, verdict, reason)
 

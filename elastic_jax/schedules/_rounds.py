@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import layouts
+from elastic_jax._core import arguments, layouts
 from elastic_jax.base import PyTree
 from elastic_jax.schedules._schedule import Round, Schedule
 
@@ -72,6 +72,19 @@ class Compensation(NamedTuple):
     """α > 0."""
     is_adaptive: bool = True
     """Always True: the step size of a gradient depends on computed values."""
+
+    @classmethod
+    def of(cls, limit: float | None, size: Any, step_size: Any, optimizer: Any) -> Compensation | None:
+        """Check a variant's `staleness_compensation`; `size` is what `base.make_optimizer` made of its step size."""
+        if limit is None:
+            return None
+        limit = arguments.real("staleness_compensation", limit, above=0.0)
+        if not isinstance(size, float):
+            raise ValueError(
+                f"staleness_compensation = {limit} needs plain SGD with a constant step size, not "
+                f"step_size = {step_size!r}, optimizer = {optimizer!r}"
+            )
+        return cls(limit, size)
 
     def shares(self, distances_sq: Array) -> Array:
         """Return α_k/α, float[K], given ‖x - v^k‖²."""

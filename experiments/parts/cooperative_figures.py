@@ -35,7 +35,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures, metrics
 from elastic_jax._core import arguments
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from elastic_jax.problems import vgg
 from experiments.parts import published, record, runs, tables, workers_and_mean
 from experiments.parts.experiment import Result, Results
@@ -108,7 +108,7 @@ def train(config: Network, shown: Mapping[str, Sequence[Run]], run_dir: Path) ->
     rows: list[Result] = []
     for figure, own in shown.items():
         for way, step_size in own:
-            page().print(f"VGG-16, figure {figure}: {way.title}, step size {step_size:g}")
+            report(f"VGG-16, figure {figure}: {way.title}, step size {step_size:g}")
             compute = trainer(config, problem, way, step_size, epoch_length)
             kept = record.kept_seeds(run_dir, f"vgg_{way.name}_{step_size:g}", config.num_network_seeds, compute)
             labels = {"problem": VGG, "figure": figure, "curve": curve_name(way, n)}

@@ -158,42 +158,31 @@ def asking(
     is_busy = [False] * num_workers
     # stored at both workers: which worker waits, since which turn, and for which
     queues: list[dict[int, tuple[int, int]]] = [{} for _ in range(num_workers)]
-    events = [(next(times), worker, -1) for worker in range(num_workers)]  # (time, worker, partner; -1: it computes)
-    heapq.heapify(events)
-    first, last = (num_workers * turn for turn in span.turns(num_steps))
-    num_turns, num_meetings, began, met_before = 0, 0, 0.0, 0
+    events = [(next(times), worker, -1) for worker in range(num_workers)]
 
     def start(now: float, worker: int, other: int) -> None:
         if is_exclusive:
             is_busy[worker] = is_busy[other] = True
         heapq.heappush(events, (now + exchange, worker, other))
 
-    while True:
-        now, worker, other = heapq.heappop(events)
-        if other < 0:
-            num_turns += 1
-            if num_turns == first:
-                began, met_before = now, num_meetings
-            if num_turns == last:
-                per_batch = (last - first) * num_steps / num_workers
-                return Timed((now - began) / per_batch, (num_meetings - met_before) / per_batch)
-            other = next(others)
-            other += other >= worker
-            if is_busy[worker] or is_busy[other]:
-                queues[worker][worker] = queues[other][worker] = (num_turns, other)
-            else:
-                start(now, worker, other)
-            continue
-        num_meetings += 1
+    def after_steps(now: float, worker: int, turn: int) -> None:
+        other = next(others)
+        other += other >= worker
+        if is_busy[worker] or is_busy[other]:
+            queues[worker][worker] = queues[other][worker] = (turn, other)
+        else:
+            start(now, worker, other)
+
+    def after_meeting(now: float, worker: int, other: int) -> None:
         heapq.heappush(events, (now + next(times), worker, -1))
-        if not is_exclusive:
-            continue
         is_busy[worker] = is_busy[other] = False
-        asked = {**queues[worker], **queues[other]}
+        asked = {**queues[worker], **queues[other]}  # nobody waits unless meetings are exclusive
         for who, (_, whom) in sorted(asked.items(), key=lambda item: item[1][0]):
             if not (is_busy[who] or is_busy[whom]):
                 del queues[who][who], queues[whom][who]
                 start(now, who, whom)
+
+    return _simulate(events, after_steps, after_meeting, span, num_steps)
 
 
 def waiting(
@@ -219,9 +208,6 @@ def waiting(
     free = list(range(num_workers))  # workers that compute and are not picked
     places = list(range(num_workers))  # in `free`
     events = [(next(times), worker, -1) for worker in range(num_workers)]
-    heapq.heapify(events)
-    first, last = (num_workers * turn for turn in span.turns(num_steps))
-    num_turns, num_meetings, began, met_before = 0, 0, 0.0, 0
     shares = _endless(lambda: random.random(BLOCK))
 
     def take(worker: int) -> None:
@@ -229,6 +215,34 @@ def waiting(
         if moved != worker:
             free[places[worker]], places[moved] = moved, places[worker]
 
+    def after_steps(now: float, worker: int, _: int) -> None:
+        if waits_for_it[worker] >= 0:
+            heapq.heappush(events, (now + exchange, waits_for_it[worker], worker))
+            waits_for_it[worker] = -1
+        else:
+            take(worker)
+            chosen = free[int(next(shares) * len(free))]
+            take(chosen)
+            waits_for_it[chosen] = worker
+
+    def after_meeting(now: float, *pair: int) -> None:
+        for one in pair:
+            places[one] = len(free)
+            free.append(one)
+            heapq.heappush(events, (now + next(times), one, -1))
+
+    return _simulate(events, after_steps, after_meeting, span, num_steps)
+
+
+_Handler = Callable[[float, int, int], None]
+
+
+def _simulate(events: list[Any], after_steps: _Handler, after_meeting: _Handler, span: Span, num_steps: int) -> Timed:
+    """Handle events (time, worker, partner; -1: it computes) in order; at first there is one for each worker."""
+    num_workers = len(events)
+    heapq.heapify(events)
+    first, last = (num_workers * turn for turn in span.turns(num_steps))
+    num_turns, num_meetings, began, met_before = 0, 0, 0.0, 0
     while True:
         now, worker, other = heapq.heappop(events)
         if other < 0:
@@ -238,20 +252,10 @@ def waiting(
             if num_turns == last:
                 per_batch = (last - first) * num_steps / num_workers
                 return Timed((now - began) / per_batch, (num_meetings - met_before) / per_batch)
-            if waits_for_it[worker] >= 0:
-                heapq.heappush(events, (now + exchange, waits_for_it[worker], worker))
-                waits_for_it[worker] = -1
-            else:
-                take(worker)
-                chosen = free[int(next(shares) * len(free))]
-                take(chosen)
-                waits_for_it[chosen] = worker
-            continue
-        num_meetings += 1
-        for one in (worker, other):
-            places[one] = len(free)
-            free.append(one)
-            heapq.heappush(events, (now + next(times), one, -1))
+            after_steps(now, worker, num_turns)
+        else:
+            num_meetings += 1
+            after_meeting(now, worker, other)
 
 
 def expected_together(compute: Compute, link: Link, *, num_workers: int, period: int) -> float:

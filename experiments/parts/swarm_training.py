@@ -2,7 +2,7 @@
 
 Each worker uses SGD with momentum. All methods share one rule for its step size in the worker's step t of T:
 
-    α_t = α (n b/B)^p min((t + 1)/(w T), (1 + cos(π t/T))/2)
+    α_t = α (n b/b₀)^p min((t + 1)/(w T), (1 + cos(π t/T))/2)
 
 It rises over the share w of a run and then falls as a cosine. n workers with b examples each use n b in a round, α is
 the step size for B examples, and p = 1 is the linear scaling of Goyal et al., arXiv 1706.02677 (recalled). A worker's
@@ -29,7 +29,7 @@ from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, metrics, stacked
 from elastic_jax._core.arguments import integer
-from elastic_jax._reports.console import page
+from elastic_jax._reports.console import report
 from experiments.parts import images, record, runs, sweeps
 
 PLACES = ("x", "one node")
@@ -60,7 +60,7 @@ class Network(images.Images):
     step_size: float = 0.02
     """α, the highest, for `reference_batch` examples in a round."""
     reference_batch: int = 64
-    """B, examples in a round for which the step size is α."""
+    """b₀, examples in a round for which the step size is α."""
     scaling: float = 0.5
     """p: the step size grows with this power of the examples in a round."""
     momentum: float = 0.9
@@ -111,7 +111,7 @@ class Comparison:
     def measure(self, run_dir: Path, name: str, variant: str, **arguments: Any) -> dict[str, Any]:
         """Return the best step size, and for each seed the test accuracy of x (%) and the models sent per gradient."""
         integer("num_validation", self.num_validation, low=1)
-        page().print(name)
+        report(name)
         name = "_".join(name.replace(",", "").split())
         shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}
         problem, tuning = (build_problem(self.network, held, **shards) for held in (0, self.num_validation))
@@ -168,7 +168,7 @@ def num_turns(network: Network, *, epochs: float, num_workers: int, local_steps:
 
 
 def highest_step_size(network: Network, num_workers: int) -> float:
-    """Return α (n b/B)^p."""
+    """Return α (n b/b₀)^p."""
     share = num_workers * network.batch_size / network.reference_batch
     return float(network.step_size * share**network.scaling)
 

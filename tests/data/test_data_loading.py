@@ -227,7 +227,7 @@ def test_fashion_mnist_is_not_taken_for_mnist(tmp_path, six_and_four, monkeypatc
         data.load("mnist", tmp_path)
     # a folder with files of another set counts as missing, not as damaged
     (tmp_path / "mnist").rename(tmp_path / "fashion_mnist")
-    with pytest.raises(FileNotFoundError, match="mnist: none of mnist"):
+    with pytest.raises(FileNotFoundError, match="mnist is not in "):
         data.load("mnist", tmp_path)
     monkeypatch.setattr(checksums, "CONTENT_SHA256", {})
     assert data.load("mnist", tmp_path).name == "mnist"

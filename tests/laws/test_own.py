@@ -249,6 +249,16 @@ def test_a_path_that_is_not_a_python_file_gets_a_suggestion(given, message, tmp_
         algorithms.variant(given)
 
 
+def test_an_error_in_a_step_is_shown_with_its_line_and_once_for_each_law(tmp_path, capsys):
+    lines = (EXAMPLES / "local.py").read_text(encoding="utf-8").replace(").samples", ").data").splitlines()
+    (tmp_path / "typo_sgd.py").write_text("\n".join(lines), encoding="utf-8")
+    number = next(number for number, line in enumerate(lines, 1) if ").data" in line)
+    assert exit_status("check", tmp_path / "typo_sgd.py") == 1
+    output = capsys.readouterr().out
+    assert f"typo_sgd: AttributeError: 'Keys' object has no attribute 'data' (typo_sgd.py, line {number})" in output
+    assert output.count("typo_sgd(period=") == 1  # in the limit of synchronous SGD
+
+
 def test_a_name_without_its_suffix_gets_a_suggestion(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "votes.py").write_text("", encoding="utf-8")

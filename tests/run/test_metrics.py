@@ -178,7 +178,9 @@ def test_states_hold_the_bytes_they_promise(name: str, num_workers: int, key: ja
         assert metrics.promised_state_bytes(algorithm, params) == stacked.num_bytes(state)
 
 
-@pytest.mark.parametrize("formula", ["n.__class__", "open('x')", "n ** 9", "[n]", "unknown", "'n'", "n if n else P"])
+@pytest.mark.parametrize(
+    "formula", ["n.__class__", "open('x')", "n ** 9", "[n]", "unknown", "'n'", "n if n else P", "P + n P"]
+)
 def test_formulas_only_contain_arithmetic(formula: str) -> None:
     """Anything but sums, products and known names is refused, and the error shows it."""
     algorithm = local_sgd.build(ORACLE, num_workers=2)

@@ -195,15 +195,8 @@ def build(
     schedule = schedules.k_batch_async(num_workers, num_awaited, clock=clock)
     link = links.check(link)
     schedule = schedule.with_link(link)
-    compensation = None
-    if staleness_compensation is not None:
-        staleness_compensation = arguments.real("staleness_compensation", staleness_compensation, above=0.0)
-        if not isinstance(size, float):
-            raise ValueError(
-                f"staleness_compensation = {staleness_compensation} needs plain SGD with a constant step size, not "
-                f"step_size = {step_size!r}, optimizer = {optimizer!r}"
-            )
-        compensation = schedules.Compensation(staleness_compensation, size)
+    compensation = schedules.Compensation.of(staleness_compensation, size, step_size, optimizer)
+    limit = None if compensation is None else compensation.limit
     clock = clocks.check(clock, num_workers=num_workers)
     return base.bind(
         (init, step, global_params, consistency_bound),
@@ -214,5 +207,5 @@ def build(
         link=link,
         compensation=compensation,
         step_size=size,
-        asked={"num_awaited": schedule.num_awaited, "clock": clock, "staleness_compensation": staleness_compensation},
+        asked={"num_awaited": schedule.num_awaited, "clock": clock, "staleness_compensation": limit},
     )

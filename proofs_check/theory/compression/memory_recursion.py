@@ -85,8 +85,8 @@ ASSUMED = ("plain", "oblivious", "contraction")
 CLAIMS = (
     Claim("Young", "upper", next_memories_sq, young, ASSUMED),
     Claim("Minkowski", "tight", next_memories_sq, minkowski, ASSUMED, applies_to=lambda case: case.trajectory.is_exact),
-    Claim("factors", "equality", ratio, lambda _: 1 + EXCESS, axes=("γ",)),
-    Claim("constants", "tight", lambda paper: 1 / ratio(paper), lambda _: 1.0, axes=("γ",)),
+    Claim("factors", "equality", ratio, lambda _: 1 + EXCESS, axes=("index of γ",)),
+    Claim("constants", "tight", lambda paper: 1 / ratio(paper), lambda _: 1.0, axes=("index of γ",)),
 )
 
 

@@ -164,7 +164,7 @@ def _any_rows(p: float, drawn: np.ndarray, others: np.ndarray) -> Comparison:
     vectors = [*np.eye(NUM_ROWS), *rows.far_apart(NUM_ROWS).T]
     each = [_worst(others), *(np.tile(vector, (drawn.shape[1], 1)) for vector in vectors)]
     measured = np.stack([_left(drawn, one) for one in each], axis=2)
-    return statistics.at_most(measured, 1 - p, is_exact=len(drawn) == 1, scale=1.0, axes=("k", "x"))
+    return statistics.at_most(measured, 1 - p, is_exact=len(drawn) == 1, scale=1.0, axes=("k", "vector"))
 
 
 def _worst_rows(p: float, drawn: np.ndarray, others: np.ndarray) -> Comparison:

@@ -120,8 +120,8 @@ def _formulas(*, extra: int = 0) -> list[Check]:
     averaged, gossiped = np.broadcast_arrays(noise_of(H + extra, 1.0), noise_of(1, 1 - zeta_sq))
     is_above = zeta_sq > crossing
     less, more = np.where(is_above, averaged, gossiped), np.where(is_above, gossiped, averaged)
-    same = partial(statistics.equal, noise_of(H + extra, 1.0), noise_of(1, 1 - crossing), axes=("H",))
-    ordered = partial(statistics.at_most, less[None], more[None], is_exact=True, axes=("H", "ζ"))
+    same = partial(statistics.equal, noise_of(H + extra, 1.0), noise_of(1, 1 - crossing), axes=("H - 2",))
+    ordered = partial(statistics.at_most, less[None], more[None], is_exact=True, axes=("H - 2", "100 ζ²"))
     return [
         _record("crossing", "equality", "the formulas, H = 2 to 50", [], same),
         _record("criterion", "upper", "the formulas, H = 2 to 50", [], ordered),

@@ -121,7 +121,7 @@ def bounds() -> Iterator[Recording]:
 
 CLAIMS = (
     Claim("any schedule", "tight", distance, largest_distance, in_every_run=True, axes=("t",)),
-    Claim("mean over schedules", "upper", lambda places: places[0], lambda places: places[1], axes=("size",)),
+    Claim("mean over schedules", "upper", lambda places: places[0], lambda places: places[1], axes=("row",)),
 )
 
 

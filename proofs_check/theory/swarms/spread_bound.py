@@ -111,7 +111,7 @@ CLAIMS = (
     Claim("fixed point", "upper", spread_after, fixed_point, ASSUMED),
     Claim("closed form", "upper", spread_after, closed_form, (*ASSUMED, is_regular)),
     Claim("of the paper", "upper", spread_after, of_the_paper, (*ASSUMED, is_regular)),
-    Claim("steps", "equality", powers_of_steps, expected_powers, of_means=True, axes=("power",)),
+    Claim("steps", "equality", powers_of_steps, expected_powers, of_means=True, axes=("power - 1",)),
 )
 
 

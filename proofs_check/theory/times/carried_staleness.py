@@ -104,7 +104,7 @@ def all_ages(seen: Seen) -> np.ndarray:
 CLAIMS = (
     Claim("views", "equality", lambda seen: seen.ages[:, None], declared_ages, axes=("by", "t", "k")),
     Claim("seconds", "equality", lambda seen: seen.elapsed, lambda seen: seen.seconds),
-    Claim("conserved", "equality", all_ages, lambda seen: seen.num_each * np.arange(1, NUM_STEPS + 1), axes=("J",)),
+    Claim("conserved", "equality", all_ages, lambda seen: seen.num_each * np.arange(1, NUM_STEPS + 1), axes=("J - 1",)),
 )
 
 

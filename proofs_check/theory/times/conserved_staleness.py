@@ -150,9 +150,9 @@ def has_limit(run: Run) -> bool:
     return run.rule.endswith("async")
 
 
-JOBS = Claim("ages of jobs", "equality", with_jobs, all_ages, axes=("J",))
-SLOTS = Claim("ages of what is kept", "equality", with_slots, all_ages, applies_to=has_slots, axes=("J",))
-MEAN = Claim("mean", "upper", means, limit, in_every_run=True, applies_to=has_limit, axes=("J",))
+JOBS = Claim("ages of jobs", "equality", with_jobs, all_ages, axes=("J - 1",))
+SLOTS = Claim("ages of what is kept", "equality", with_slots, all_ages, applies_to=has_slots, axes=("J - 1",))
+MEAN = Claim("mean", "upper", means, limit, in_every_run=True, applies_to=has_limit, axes=("J - 1",))
 LONG_RUN = Claim("long run", "lower", lambda run: means(run)[:, -1:], lambda run: 0.98 * limit(run))
 CLAIMS = (JOBS, SLOTS, MEAN)
 

@@ -84,7 +84,9 @@ def moments(rule: str, num_awaited: int, plant: Plant = machine.right) -> np.nda
 
 def form(name: str, kind: str) -> Claim:
     """Return the claim about the sides of this name, which holds in every run."""
-    return Claim(name, kind, lambda sides: sides[name][0], lambda sides: sides[name][1], in_every_run=True, axes=("J",))
+    return Claim(
+        name, kind, lambda sides: sides[name][0], lambda sides: sides[name][1], in_every_run=True, axes=("J - 1",)
+    )
 
 
 CLAIMS = (
