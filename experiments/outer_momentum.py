@@ -50,7 +50,7 @@ from experiments.parts.outer_training import (
 from experiments.parts.splits import IID
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "SlowMo closes about half of it if shards are i.i.d.; if they differ, averaging the AdamW states does."
+ANSWER = "Not on these images. With i.i.d. shards SlowMo may; if they differ, averaging the AdamW states halves it."
 
 ALLOWED = 0.01
 """Share of the loss that fragments, late messages or four bits may cost."""
