@@ -351,7 +351,7 @@ def plot(results: Results, config: Config) -> Figure:
     figure, axes = figures.panels(1, len(config.optimizers), height=2.9, sharey=True)
     for axis, name in zip(axes.flat, config.optimizers, strict=True):
         draw(axis, results, config, name)
-    axes[0, 0].set_ylabel("loss minus that without delay")
+    axes[0, 0].set_ylabel("cost of the delay (nats per token)")
     figures.legend(figure, axes, columns=5)
     return figure
 
