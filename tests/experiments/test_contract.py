@@ -66,6 +66,18 @@ def test_points_that_have_moved_ask_for_a_new_run(old, new, said, tmp_path):
         smoke_points.check("name", tmp_path, tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "has_moved"),
+    [("0.25", "0.26", False), ("0.25", "0.27", True), ("0,\n", "0,0\n", True), ("gossip,0", "swarm,0", True)],
+)
+def test_an_unstable_experiment_is_judged_by_the_means_of_its_columns(old, new, has_moved, tmp_path):
+    assert set(smoke_points.UNSTABLE) < set(experiments.names())
+    (tmp_path / "translation.csv").write_text(STORED)
+    (tmp_path / "points.csv").write_text(STORED.replace(old, new))
+    with pytest.raises(AssertionError, match="Run it again") if has_moved else contextlib.nullcontext():
+        smoke_points.check("translation", tmp_path, tmp_path)
+
+
 def test_rounding_and_a_new_column_move_nothing_but_points_must_be_stored(tmp_path):
     (tmp_path / "points.csv").write_text(STORED.replace("0.25", "0.250001").replace("\n", ",new\n"))
     with pytest.raises(AssertionError, match=r"no points of size smoke are stored\. Run it again"):
