@@ -24,15 +24,15 @@ UNSTABLE = {
     "quantised_swarm": 0.02,
     "swarm_all_at_once": 0.02,
     "swarm_spread": 0.02,  # the slowest direction of a symmetric graph is not unique, and LAPACK picks one
-    "translation": 0.02,
+    "translation": 0.05,
     "variable_step_size": 0.02,
 }
 """Experiments that amplify rounding, so that single points depend on the processor; and the share by which the mean
 magnitude of one of their columns may move.
 
 All experiments were run with AVX-512 and with AVX (`XLA_FLAGS=--xla_cpu_max_isa=AVX OPENBLAS_CORETYPE=Sandybridge`),
-which has no fused multiply-add. The points of the others moved by at most 0.05 of the tolerance. These means moved by
-at most 0.5 %, and those of `elastic_scheduler` by 18 %.
+which has no fused multiply-add. The points of the others moved by at most 0.05 of the tolerance. With AVX and AVX2,
+these means moved by at most 0.5 %; those of `translation` by 1.8 %, and those of `elastic_scheduler` by 19 %.
 """
 
 

@@ -72,10 +72,10 @@ def test_points_that_have_moved_ask_for_a_new_run(old, new, said, tmp_path):
 )
 def test_an_unstable_experiment_is_judged_by_the_means_of_its_columns(old, new, has_moved, tmp_path):
     assert set(smoke_points.UNSTABLE) < set(experiments.names())
-    (tmp_path / "translation.csv").write_text(STORED)
+    (tmp_path / "swarm_spread.csv").write_text(STORED)
     (tmp_path / "points.csv").write_text(STORED.replace(old, new))
     with pytest.raises(AssertionError, match="Run it again") if has_moved else contextlib.nullcontext():
-        smoke_points.check("translation", tmp_path, tmp_path)
+        smoke_points.check("swarm_spread", tmp_path, tmp_path)
 
 
 def test_rounding_and_a_new_column_move_nothing_but_points_must_be_stored(tmp_path):

@@ -279,12 +279,12 @@ BUGS = {
         TestSchedules.test_first_come_first_served,
     ),
     "the partner restarts": (
-        "heapq.heappush(events, (now + next(times), worker, -1))\n        if not",
-        "heapq.heappush(events, (now + next(times), other, -1))\n        if not",
+        "heapq.heappush(events, (now + next(times), worker, -1))\n        is_busy",
+        "heapq.heappush(events, (now + next(times), other, -1))\n        is_busy",
         TestSchedules.test_first_come_first_served,
     ),
     "two wait for one": (
-        "                take(chosen)\n",
+        "            take(chosen)\n",
         "",
         TestSchedules.test_who_waits_meets_the_one_it_waits_for,
     ),
