@@ -75,7 +75,7 @@ class Compensation(NamedTuple):
 
     @classmethod
     def of(cls, limit: float | None, size: Any, step_size: Any, optimizer: Any) -> Compensation | None:
-        """Check a variant's `staleness_compensation`; `size` is what `base.make_optimizer` made of its step size."""
+        """Check a variant's `staleness_compensation`; `size` is the step size from `base.make_optimizer`."""
         if limit is None:
             return None
         limit = arguments.real("staleness_compensation", limit, above=0.0)

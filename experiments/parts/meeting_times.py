@@ -176,7 +176,7 @@ def asking(
     def after_meeting(now: float, worker: int, other: int) -> None:
         heapq.heappush(events, (now + next(times), worker, -1))
         is_busy[worker] = is_busy[other] = False
-        asked = {**queues[worker], **queues[other]}  # nobody waits unless meetings are exclusive
+        asked = {**queues[worker], **queues[other]}  # no worker waits unless meetings are exclusive
         for who, (_, whom) in sorted(asked.items(), key=lambda item: item[1][0]):
             if not (is_busy[who] or is_busy[whom]):
                 del queues[who][who], queues[whom][who]
