@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import figures
 from elastic_jax._core import arguments, platforms
-from elastic_jax._reports.console import report
+from elastic_jax._reports.console import page
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.bands import Band
 from elastic_jax.base import PyTree, Shards
@@ -66,7 +66,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     loaded = [regressions.examples(name) for name in config.datasets]  # report a missing one at once
     rows = []
     for number, (name, examples) in enumerate(zip(config.datasets, loaded, strict=True)):
-        report(f"{name}: {steps[-1]:,} steps")
+        page().print(f"{name}: {steps[-1]:,} steps")
         with platforms.float64_on_cpu():
             gaps = record.kept(run_dir, f"{number}", partial(descend, config, examples, steps))["gaps"]
         for period, gap in zip(periods, gaps, strict=True):
