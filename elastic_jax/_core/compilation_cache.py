@@ -19,6 +19,7 @@ the folder is read-only, or cannot be created         no cache
 `XDG_CACHE_HOME` is a relative path                   it is ignored
 the command runs in several processes, with           no cache. Only process 0 would write to it, and GPU jobs are
   `--distributed` or `--coordinator`                  reported to hang when only some of their processes find a program
+the command is `bench`                                no cache, since it measures compilation
 a run uses several CPU devices                        its program is not cached, also in your own scripts: loaded from
                                                       the cache, it can deadlock in JAX 0.10.2
 """

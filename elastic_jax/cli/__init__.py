@@ -169,7 +169,8 @@ def main(argv: Sequence[str] | None = None) -> None:
 
     warnings.formatwarning = _format_warning
     # Only process 0 would write to the cache, and GPU jobs are reported to hang if only some processes find a program.
-    if not (isinstance(command, Distributed) and command.is_multiprocess()):
+    # A benchmark would report the time to load a program as the time to compile it.
+    if not (isinstance(command, Bench) or (isinstance(command, Distributed) and command.is_multiprocess())):
         compilation_cache.keep_by_default()
     gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects

@@ -98,9 +98,7 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
     _measure_each("relaxations", labels, partial(row, relaxed.measure), console, failures)
     missed = [row.limit is not None and row.ratio > row.limit for row in rows]
     title = "one step of all workers, compared with the best hand-written loop"
-    console.print(_table(title, GRID_COLUMNS, map(_grid_cells, rows), missed))
-    if busy := [f"{row.algorithm} on {row.problem}" for row in rows if grid.is_disturbed(row, rows)]:
-        console.print(f"the machine was busy, so these ratios may be too high: {'; '.join(busy)}")
+    console.print(_table(title, GRID_COLUMNS, [_grid_cells(row, rows) for row in rows], missed), *_footnotes(rows))
     if flat_rates:
         missed += (missed_rates := [not rate.is_met for rate in flat_rates])
         console.print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, flat_rates), missed_rates))
@@ -199,13 +197,20 @@ def _measure_each(
             failures.append(Failure(what, f"{type(error).__name__}: {error}"))
 
 
-def _grid_cells(row: grid.Row) -> tuple[str, ...]:
-    limit = "" if row.limit is None else f"{row.limit:g}"
-    times = f"{row.step_ms:.3g}", f"{row.ideal_ms:.3g}", f"{row.ratio:.2f}", limit, f"{row.compile_s:.1f}"
+def _footnotes(rows: Sequence[grid.Row]) -> list[str]:
+    note = "† This loop was much faster in another row: the machine was busy, so the ratio may be too high."
+    return [note] if any(grid.is_disturbed(row, rows) for row in rows) else []
+
+
+def _grid_cells(row: grid.Row, rows: Sequence[grid.Row]) -> tuple[str, ...]:
+    name = row.algorithm.replace(", memory)", ", error feedback)")  # programs know the case by its name in JSON
+    limit = "" if row.limit is None else f"{row.limit:.3g}"
+    ideal = f"{row.ideal_ms:.3g}" + "†" * grid.is_disturbed(row, rows)
+    times = f"{row.step_ms:.3g}", ideal, f"{row.ratio:.2f}", limit, f"{row.compile_s:.1f}"
     sizes = row.num_workers, row.num_devices, row.state_bytes, row.formula_bytes
     num_workers, num_devices, state_bytes, formula_bytes = map(str, sizes)
     num_devices += f", {row.devices_per_worker} a worker" * (row.devices_per_worker > 1)
-    return row.algorithm, row.problem, num_workers, num_devices, *times, state_bytes, formula_bytes
+    return name, row.problem, num_workers, num_devices, *times, state_bytes, formula_bytes
 
 
 def _rate_cells(rate: rates.Rate) -> tuple[str, ...]:
@@ -235,20 +240,15 @@ def _table(
 
 def _markdown(rows: Sequence[grid.Row], measured: Sequence[rates.Rate]) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in provenance.versions().items())
-    return "\n".join(
-        [
-            "# Benchmark tables",
-            "",
-            "Made by `elastic-jax bench --markdown FILE`. Ratios are of medians, taken in turn.",
-            "",
-            f"Machine: {provenance.machine()}. Commit {provenance.commit()}. {versions}.",
-            "",
-            *markdown_table(GRID_COLUMNS, map(_grid_cells, rows)),
-            "",
-            *markdown_table(RATE_COLUMNS, map(_rate_cells, measured)),
-            "",
-        ]
-    )
+    paragraphs = [
+        "# Benchmark tables",
+        "Made by `elastic-jax bench --markdown FILE`. Ratios are of medians, taken in turn.",
+        f"Machine: {provenance.machine()}. Commit {provenance.commit()}. {versions}.",
+        "\n".join(markdown_table(GRID_COLUMNS, [_grid_cells(row, rows) for row in rows])),
+        *_footnotes(rows),
+        "\n".join(markdown_table(RATE_COLUMNS, map(_rate_cells, measured))),
+    ]
+    return "\n\n".join(paragraphs) + "\n"
 
 
 def markdown_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:

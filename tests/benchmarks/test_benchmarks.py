@@ -78,9 +78,12 @@ def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monk
     rows = [grid.Row("local_sgd", "cnn", 8, "cpu", 1, 35.0, ideal, 1.0, 8, 1.0, 0, 0, None) for ideal in ideals]
     monkeypatch.setattr(grid, "measure", lambda *_, **__: rows.pop(0))
     flags = "--workloads cnn --algorithms local_sgd cooperative_sgd --num-workers 8 --num-devices 1"
-    assert exit_status("bench", *flags.split(), "--no-relaxed", "--no-rates", "--json", tmp_path / "b.json") == 0
+    files = "--json", tmp_path / "b.json", "--markdown", tmp_path / "b.md"
+    assert exit_status("bench", *flags.split(), "--no-relaxed", "--no-rates", *files) == 0
     assert [row["ideal_ms"] for row in json.loads((tmp_path / "b.json").read_text())["rows"]] == [30, kept]
-    assert ("the machine was busy" in capsys.readouterr().out) == (kept == 47)
+    for shown in (capsys.readouterr().out, (tmp_path / "b.md").read_text(encoding="utf-8")):
+        assert ("the machine was busy" in shown) == (kept == 47)
+        assert [line.count("47†") for line in shown.splitlines() if "local_sgd" in line] == [0, kept == 47]
 
 
 def test_every_timed_relaxation_can_be_built():

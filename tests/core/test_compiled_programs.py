@@ -219,3 +219,9 @@ def test_several_processes_have_no_cache_by_default(flags, kept, monkeypatch):
     monkeypatch.setattr(processes, "start", stop)
     assert exit_status("train", "--algorithm", "none", "--problem", "quadratic", *flags) == (130 if flags else 2)
     assert ("JAX_COMPILATION_CACHE_DIR" in os.environ) == (not flags)
+
+
+def test_benchmarks_have_no_cache_by_default(kept):
+    """A row that was measured before would show the time to load its program as the time to compile it."""
+    assert exit_status("bench", "--rounds", 0) == 2
+    assert "JAX_COMPILATION_CACHE_DIR" not in os.environ
