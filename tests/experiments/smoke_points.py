@@ -33,6 +33,7 @@ magnitude of one of their columns may move.
 All experiments were run with AVX-512 and with AVX (`XLA_FLAGS=--xla_cpu_max_isa=AVX OPENBLAS_CORETYPE=Sandybridge`),
 which has no fused multiply-add. The points of the others moved by at most 0.05 of the tolerance. With AVX and AVX2,
 these means moved by at most 0.5 %; those of `translation` by 1.8 %, and those of `elastic_scheduler` by 19 %.
+The points that were stored on an Intel Xeon also pass on an AMD EPYC (Zen 3).
 """
 
 
