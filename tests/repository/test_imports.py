@@ -74,6 +74,7 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     assert text == {*of_help, "elastic_jax.problems", *(f"elastic_jax.cli{name}" for name in COMMANDS)}
     assert listed == {
         "elastic_jax._reports.console",
+        "elastic_jax._reports.terms",
         "elastic_jax._core.compilation_cache",
         "elastic_jax._core.limits",
     }
