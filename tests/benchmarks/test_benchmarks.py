@@ -86,6 +86,15 @@ def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monk
         assert [line.count("47†") for line in shown.splitlines() if "local_sgd" in line] == [0, kept == 47]
 
 
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [("synchronous_sgd (top 1 %, memory)", "synchronous_sgd (top 1 %, error feedback)"), ("coins", "coins")],
+)
+def test_tables_say_error_feedback_and_keep_the_names_of_users(name, shown):
+    row = grid.Row(name, "p", 4, "cpu", 1, 1.0, 1.0, 1.0, 4, 1.0, 8, 8, None)
+    assert f"| {shown} | p |" in _benchmarks._markdown([row], [])
+
+
 def test_every_timed_relaxation_can_be_built():
     """Each is built on the problem that it is timed on."""
     problem = quadratic.build(num_workers=8)
