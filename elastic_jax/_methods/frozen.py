@@ -46,6 +46,12 @@ def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Par
     return decorate
 
 
+def zero_frozen_leaves(optimizer: optax.GradientTransformation, params: Params, tree: PyTree) -> PyTree:
+    """Return a tree like the parameters, with 0 in the leaves that the optimiser freezes."""
+    are_frozen = _find(optimizer, params)
+    return _chosen(are_frozen, stacked.zeros(tree, is_wide=False), tree) if are_frozen else tree
+
+
 def _around_step(
     fields: tuple[str, ...],
     step: Step,

@@ -481,7 +481,7 @@ class Proofs:
 
         self._live, self._run_dir, self._has_details = live, run_dir, has_details
         self._checks = live.checks(algorithm, params, problem)
-        self._summary = partial(live.summary.of_run, algorithm, params)
+        self._summary = partial(live.summary.of_run, algorithm, params, problem=problem)
         self.metrics: dict[str, Metric] = {PROOFS: live.metric(self._checks, every)}
         self.bounds: list[dict[str, Any]] = []
         self._rate = partial(live.rate, algorithm) if {"curvature", "grad_variance"} <= set(more) else None

@@ -11,7 +11,7 @@ The same in parts:
 
 Each check compares two sides of a statement within one step, from x_t, x_{t+1}, both states, the step's `Info` and its
 key. Only a small record per check is carried through the run: its worst step so far and the first that violated it.
-The fields of the state and the variant's declared arguments decide which checks apply; the others are skipped, with
+The fields of the state, the variant's arguments and its route decide which checks apply; the others are skipped, with
 the reason. For statements that need many runs, or ∇f on all data at every view, use `elastic-jax prove`.
 
 Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
@@ -33,7 +33,8 @@ views that come from a table                    in that step: bit for bit agains
                                                 of the row as it was written, or up to rounding if
                                                 they are a worker's own parameters
 idle rows of snapshots, rings and error         against their fingerprints: one row per step in turn,   within r steps
-  memories                                      and all after the last step
+  memories; with a route, also of the workers'  and all after the last step
+  own parameters
 sums over all rows: x in a swarm, in            every ⌈r/k⌉ steps and after the last step, for all      within ⌈r/k⌉
   asynchronous gossip and EASGD, and in a       steps since the time before                             steps
   shared memory with error feedback; the mean
@@ -98,7 +99,9 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
 
     A resumed run continues with the checks that it began with, also if this version of the library has others.
     """
-    made = _metric(checks, every, [carry.DISTANCES, *(check.label for check in checks if check.measure is not None)])
+    made = _metric(
+        checks, every, [carry.DISTANCES, carry.SUMS, *(check.label for check in checks if check.measure is not None)]
+    )
     made.resumed = lambda leaves: _metric(checks, every, [leaf.partition(".")[0] for leaf in leaves])
     return cast(Metric, made)
 
@@ -109,9 +112,11 @@ def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
     given: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
+    if carry.SUMS in labels:
+        given["variant"] = next((each.variant for each in measures.values() if isinstance(each, carry.Measure)), None)
     n = max((check.num_workers for check in checks), default=1)
     start: Any = partial(carry.start_with_summary, num_workers=n) if carry.DISTANCES in labels else carry.start
-    running = Running(partial(start, **given), partial(carry.update, **given, every=every), plan and carry.read)
+    running = Running(partial(start, **given), partial(carry.update, **given, every=every), carry.read)
     asked = {"checks": sorted(measures), "every": every}
     made: Any = descriptions.remember(metrics.metric(running, every), "live.metric", asked)
     made.begun = plan and partial(carry.begun, plan=plan)
@@ -182,7 +187,7 @@ def check_run(
     chosen = checks(algorithm, params, problem)
     measured = {**(options.pop("metrics", None) or {}), NAME: metric(chosen, every)}
     result = run.run(algorithm, params, data, metrics=measured, **{"watch": Watch(chosen)} | options)
-    summary = _summary_of(algorithm, params, result, verdicts(chosen, result.history[NAME][1]))
+    summary = _summary_of(algorithm, params, result, verdicts(chosen, result.history[NAME][1]), problem)
     if options.get("run_dir") is not None:
         summary.save(options["run_dir"])
     return summary

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,9 +14,12 @@ from jax import Array
 from elastic_jax import stacked
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
-from proofs_check.live import rounding, tables
+from elastic_jax.routes._route import open_accounts
+from proofs_check import cases
+from proofs_check.live import rounding, routed, sums, tables
 from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.variant import Variant
 
 
 class Check(NamedTuple):
@@ -37,6 +41,27 @@ class Check(NamedTuple):
     def label(self) -> str:
         """The key of this check in carried records, measurements and run folders: letters, digits and underscores."""
         return _as_label(f"{self.id} {self.what}")
+
+
+@dataclass(frozen=True, eq=False)
+class Measure:
+    """The `measure` of a check of the library: a comparison, and the variant whose arguments it gets."""
+
+    compare: Callable[[Step], Comparison]
+    variant: Variant
+
+    def __call__(self, step: Step) -> Comparison:
+        """Compare both sides in one step."""
+        # a resumed run keeps the order of the layers that it began with, which the checks could not know
+        running = {} if step.algorithm is None else cases.declared(step.algorithm)
+        kept = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
+        return self.compare(step._replace(declared={**self.variant.declared, **kept, **step.declared}))
+
+
+def needs_route(measure: Any) -> bool:
+    """Return whether a check's `measure` reads what `routed.advance` adds to a step."""
+    compare = getattr(measure, "compare", None)
+    return getattr(compare, "func", compare) in (routed.follows_route, routed.is_within_accounts)
 
 
 def _as_label(text: str) -> str:
@@ -86,17 +111,32 @@ MOST_WORKERS = 32
 """Largest number of entries of `DISTANCES`; the last one also stands for all further workers."""
 
 
-def start_with_summary(*, num_workers: int, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
-    """Return `start` with `DISTANCES` and `RESOLUTIONS`."""
-    return start(measures=measures, plan=plan) | {
+SUMS, ACCOUNTS = "sums", "accounts"
+"""Keys of `sums`, and of the accounts of a route, which are not recorded either. Runs of version 0.3 have neither."""
+
+
+def start_with_summary(
+    *, num_workers: int, measures: Measures, plan: Plan | None = None, variant: Variant | None = None
+) -> dict[str, PyTree]:
+    """Return `start` with `DISTANCES` and `RESOLUTIONS`; given the variant, also with `SUMS` and `ACCOUNTS`."""
+    carried: dict[str, PyTree] = {
         DISTANCES: jnp.full(min(num_workers, MOST_WORKERS), -1, jnp.float32),
         RESOLUTIONS: {label: jnp.full((), jnp.inf, jnp.float32) for label in measures},
     }
+    if variant is not None:
+        carried[SUMS] = {name: jnp.zeros(()) for name in sums.NAMES}
+        if any(map(needs_route, measures.values())):
+            carried[ACCOUNTS] = tuple(open_accounts(variant.route, variant.algorithm, variant.params) for _ in range(2))
+    return start(measures=measures, plan=plan, has_route=ACCOUNTS in carried) | carried
 
 
-def start(*, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
+def start(*, measures: Measures, plan: Plan | None = None, has_route: bool = False) -> dict[str, PyTree]:
     """Return the records before the first step. Each has its own arrays, so that all buffers can be donated."""
-    shapes = {} if plan is None else {LEDGER: jax.eval_shape(partial(tables.ledger_of, plan), plan.state)}
+    shapes = (
+        {}
+        if plan is None
+        else {LEDGER: jax.eval_shape(partial(tables.ledger_of, plan, has_route=has_route), plan.state)}
+    )
     return {
         **jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes),
         "largest_grad": jnp.zeros((), jnp.float32),
@@ -115,11 +155,17 @@ def start(*, measures: Measures, plan: Plan | None = None) -> dict[str, PyTree]:
 
 def begun(carried: dict[str, PyTree], state: PyTree, *, plan: Plan) -> dict[str, PyTree]:
     """Return what `start` made with the ledger of the first state, so that the first step is checked like any other."""
-    return {**carried, LEDGER: jax.jit(partial(tables.ledger_of, plan))(state)}
+    return {**carried, LEDGER: jax.jit(partial(tables.ledger_of, plan, has_route=ACCOUNTS in carried))(state)}
 
 
 def update(
-    carried: dict[str, PyTree], moment: Moment, *, measures: Measures, plan: Plan | None = None, every: int = 1
+    carried: dict[str, PyTree],
+    moment: Moment,
+    *,
+    measures: Measures,
+    plan: Plan | None = None,
+    every: int = 1,
+    variant: Variant | None = None,
 ) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
     so_far = carried["largest_grad"], carried["drift"]
@@ -127,11 +173,22 @@ def update(
         step, ledger = rounding.measure_step(moment, *so_far), None
     else:
         step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *so_far)
-    found = {label: measure(step) for label, measure in measures.items() if measure is not None}
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
+    has_flow = ACCOUNTS in carried and moment.key is not None
+    is_after_measurement = (moment.num_steps - 1) % every == 0
+    if variant is not None:
+        if has_flow:
+            step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
+        terms = sums.of_step(step, variant)
+        new[SUMS] = {name: jnp.where(is_after_measurement, 0, old) + terms[name] for name, old in carried[SUMS].items()}
+    found = {
+        label: measure(step)
+        for label, measure in measures.items()
+        if measure and (has_flow or not needs_route(measure))
+    }
     new |= {label: _updated(carried[label], comparison, moment.num_steps) for label, comparison in found.items()}
     if DISTANCES in carried:
-        new[DISTANCES] = _farthest(jnp.where((moment.num_steps - 1) % every == 0, -1, carried[DISTANCES]), step)
+        new[DISTANCES] = _farthest(jnp.where(is_after_measurement, -1, carried[DISTANCES]), step)
         finest = {label: jnp.where(each.is_measured, each.resolution, jnp.inf) for label, each in found.items()}
         new[RESOLUTIONS] = jax.tree.map(jnp.fmin, carried[RESOLUTIONS], carried[RESOLUTIONS] | finest)
     if ledger is not None:
@@ -150,7 +207,7 @@ def _farthest(so_far: Array, step: Step) -> Array:
 
 def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
     """Return what a measurement records."""
-    return {name: value for name, value in carried.items() if name != LEDGER}
+    return {name: value for name, value in carried.items() if name not in (LEDGER, ACCOUNTS)}
 
 
 def _updated(record: Record, comparison: Comparison, num_steps: Array) -> Record:

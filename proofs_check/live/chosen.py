@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, cast
 
@@ -11,17 +11,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import compressors, metrics, stacked
+from elastic_jax import metrics, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import view_gaps
-from elastic_jax.base import Algorithm, Constants, Params, Problem, module_of
-from elastic_jax.compressors import Compressor
-from elastic_jax.metrics import Measure
-from proofs_check import cases, missing_messages
-from proofs_check.live import ledger, steps, views
-from proofs_check.live.carried import Check
+from elastic_jax.base import Algorithm, Params, Problem, module_of
+from elastic_jax.routes._route import UNDECLARED
+from proofs_check import missing_messages
+from proofs_check.live import ledger, optimizers, routed, steps, views
+from proofs_check.live.carried import Check, Measure
 from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.variant import Variant, promised
 
 NEVER = {
     "EC:P2, P3, P9": "need ∇f on all training data at every view",
@@ -32,49 +32,12 @@ NEVER = {
 MOST_DATA = 2**16
 """The descent lemma is checked if the training data have at most this many numbers, so that f and ∇f are cheap."""
 
-NEVER_ENDING = 10**9
-"""Staleness in steps, so large that a bound covers it only if it holds for every schedule, not just on average."""
-
-IN_EXPECTATION = "the compressor is a contraction in expectation only"
-"""Why checks of single steps are skipped for random compressors."""
-
 BALANCES = {
     "trackers": ("old_grads", "Σ_i y^i = Σ_i g^i"),
     "controls": ("mean_control", "Σ_i q^i = n q"),
     "duals": ("", "Σ_i π^i = 0"),
 }
 """{field: (field with the same mean, or "" if it is 0, claim)} for corrections that must not change the mean of x."""
-
-
-class Variant:
-    """The properties of an algorithm that determine its checks."""
-
-    def __init__(self, algorithm: Algorithm, params: Params) -> None:
-        """Read the algorithm's declared arguments and the shapes of its state."""
-        self.algorithm, self.params = algorithm, params
-        # variants without these two arguments behave as if they had these values
-        self.declared = {
-            "substitute": False,
-            "quantize_first": True,
-            **algorithm.arguments,
-            **cases.declared(algorithm),
-        }
-        self.state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
-        names = getattr(self.state, "_fields", ())
-        self.fields = frozenset(name for name in names if jax.tree.leaves(getattr(self.state, name)))
-        self.reasons = view_gaps.with_params(algorithm, params)
-        is_sgd = isinstance(self.declared.get("step_size"), float)
-        self.not_sgd = "" if is_sgd else "the optimiser is not SGD with a constant step size"
-        self.compressor = self.declared.get("compressor")
-        self.declared["lost"], self.not_contracted = _loss(self.compressor, params)
-
-
-def _loss(compressor: Compressor | None, params: Params) -> tuple[float, str]:
-    """Return γ, the largest fraction of a squared norm that is lost, and why it does not bound that of each message."""
-    lost = 0.0 if compressor is None else compressors.residual_fraction(compressor, params)
-    if lost is None:
-        return math.inf, "the compressor is not a contraction"
-    return lost, "" if compressor is None or compressor.is_pathwise else IN_EXPECTATION
 
 
 def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tuple[Check, ...]:
@@ -91,15 +54,15 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
         *_corrections(variant),
         of_views,
         *_kept(variant),
-        _bound(variant),
+        _unless(variant.no_route, "route", "updates reach the views as declared", routed.follows_route),
+        *_optimizers(variant),
+        *_bounds(variant),
         _descent(problem),
         *(Check(id, "not checked during a run", reason=reason) for id, reason in NEVER.items()),
     ]
     n = algorithm.num_workers
     return tuple(
-        check._replace(measure=partial(_measured, check.measure, variant.declared), plan=plan, num_workers=n)
-        if check.measure
-        else check
+        check._replace(measure=Measure(check.measure, variant), plan=plan, num_workers=n) if check.measure else check
         for check in checks
     )
 
@@ -140,13 +103,6 @@ def _num_active(variant: Variant, problem: Problem | None) -> int:
         return len(jax.eval_shape(step, jax.random.key(0), variant.state, data)[1].workers)
     except Exception:  # a step that reads the data itself, or takes no oracle; any k gives valid checks
         return 1
-
-
-def _measured(measure: Callable[[Step], Comparison], declared: Mapping[str, Any], step: Step) -> Comparison:
-    # a resumed run keeps the order of the layers that it began with, which the checks could not know
-    running = {} if step.algorithm is None else cases.declared(step.algorithm)
-    kept: dict[str, Any] = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
-    return measure(step._replace(declared={**declared, **kept}))
 
 
 def _unless(reason: str, id: str, what: str, measure: Callable[[Step], Comparison]) -> Check:
@@ -242,30 +198,30 @@ def _kept(variant: Variant) -> Iterator[Check]:
         yield Check("FS:I1", "mean of the tables", steps.has_mean_of_tables)
 
 
-def _bound(variant: Variant) -> Check:
-    """Check the variant's `consistency_bound`, with M the largest ‖g‖ so far, unless it only holds on average."""
-    # the id of EC:X1 in checkpoints and records, see `verdict.STATEMENTS`
-    id, what = "EC:P4", "‖x - v‖² <= bound of the variant, M = max ‖g‖ so far"
+def _optimizers(variant: Variant) -> Iterator[Check]:
+    """Check the workers' optimiser states, if a variant with a route has an argument that says what becomes of them."""
+    declared = variant.declared
+    if variant.no_route != UNDECLARED and "opt_states" in variant.fields and optimizers.ARGUMENTS & declared.keys():
+        is_shared = declared.get("warmup_steps") or declared.get("group_size", 1) > 1
+        reason = "workers average their gradients before their optimisers" if is_shared else ""
+        yield _unless(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
+
+
+def _bounds(variant: Variant) -> Iterator[Check]:
+    """Check the variant's `consistency_bound`, unless it only holds on average, and the bound of its route.
+
+    In checkpoints and records, the first bound that a run has is EC:P4; see `Verdict.statement`.
+    """
+    what = "‖x - v‖² <= bound of the variant, M = max ‖g‖ so far"
     bound = promised(variant)
-    if isinstance(bound, str):
-        return Check(id, what, reason=bound)
     has_drift = view_gaps.UNDELIVERED in variant.reasons
-    return Check(id, what, partial(steps.is_bounded, bound=bound, has_drift=has_drift))
-
-
-def promised(variant: Variant) -> float | str:
-    """Return the variant's bound on ‖x - v‖² in every run for M = 1, or why there is none."""
-    if variant.compressor is not None and not variant.compressor.is_pathwise:
-        return IN_EXPECTATION
-    if averaged := cases.averages_over(variant.algorithm, NEVER_ENDING):
-        return f"the bound is an average over `{averaged[0]}`; EC:E2 has one for a single schedule"
-    bound_of = variant.algorithm.consistency_bound
-    small, large = (bound_of(Constants(grad_second_moment=moment), variant.params) for moment in (1.0, 4.0))
-    if small is None or large is None:
-        return "the variant does not have a bound that depends on M alone"
-    if not math.isclose(4 * small, large, rel_tol=1e-9):
-        return "the bound is not proportional to M²"
-    return float(small)
+    if not isinstance(bound, str):
+        yield Check("EC:P4", what, partial(steps.is_bounded, bound=bound, has_drift=has_drift))
+    elif variant.no_route:
+        yield Check("EC:P4", what, reason=bound)
+    if not variant.no_route:
+        id = "EC:P4" if isinstance(bound, str) else "EC:P11"
+        yield Check(id, routed.BOUND, partial(routed.is_within_accounts, has_drift=has_drift))
 
 
 def _descent(problem: Problem | None) -> Check:
@@ -275,5 +231,5 @@ def _descent(problem: Problem | None) -> Check:
     num_numbers = sum(leaf.size for leaf in jax.tree.leaves(problem.data))
     if num_numbers > MOST_DATA:
         return Check(id, what, reason=f"computing ∇f on {num_numbers} numbers of data in every step is too expensive")
-    objective = cast(Measure, metrics.objective(problem, 1).measure)
+    objective = cast(metrics.Measure, metrics.objective(problem, 1).measure)
     return Check(id, what, partial(steps.descends, objective=objective, smoothness=problem.constants.smoothness))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from elastic_jax.base import Algorithm, Params, PyTree
-from proofs_check.live.chosen import Variant, promised
+from proofs_check.live.variant import Variant, promised
 
 
 def constant(algorithm: Algorithm, params: Params, distances_sq: np.ndarray, values: PyTree) -> str:

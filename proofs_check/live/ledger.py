@@ -21,6 +21,9 @@ MOST_ROWS = 8
 OF_ROWS = ("history", "snapshots", "downloaded_params", "read_params", "writes", "memories")
 """Fields of a state in which a row keeps its bits until a step writes it."""
 
+OF_MEETINGS = ("local_params", "base_params", "last_batches")
+"""Likewise, but only a route knows which rows a step writes."""
+
 
 class Plan(NamedTuple):
     """The large tables of a variant."""

@@ -67,7 +67,8 @@ class Step(NamedTuple):
     drift: Array
     """float32[], parameter units. The largest rounding error so far of a sum that is updated in every step."""
     declared: Mapping[str, Any] = {}
-    """The arguments that are bound in the variant's functions, and γ of its compressor as `lost`."""
+    """The arguments that are bound in the variant's functions, γ of its compressor as `lost`, and what `routed.advance`
+    adds."""
     audit: Audit | None = None
     """None without large tables; see `tables`."""
     largest_update: Any = np.float32(0)
@@ -204,6 +205,31 @@ def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float
         ratios = jnp.where(measured <= 0, 0.0, measured / allowed).astype(jnp.float32)
     is_finite = jnp.all(jnp.isfinite(allowed))
     return Comparison(jnp.max(ratios), is_finite & jnp.any((measured != 0) | (claimed != 0)), {}, np.float32(relative))
+
+
+def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0, params: PyTree = ()) -> Comparison:
+    """Compare any two trees: integers exactly, floats up to rounding, and keys not at all.
+
+    Args:
+        actual: a tree of arrays.
+        expected: its leaves can be broadcast to those of `actual`.
+        sources: trees from which it was computed; rounding is relative to the largest finite magnitude in a leaf.
+        num_terms: of the sums in that computation.
+        params: the parameters, if the computation was only as precise as they are.
+    """
+    ratios = [jnp.zeros((), jnp.float32)]
+    for leaf, *others in zip(*map(jax.tree.leaves, (actual, expected, *sources)), strict=True):
+        if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+            continue
+        wanted = jnp.asarray(others[0]).astype(leaf.dtype)
+        errors: Any = jnp.inf
+        if jnp.issubdtype(leaf.dtype, jnp.floating):
+            size = _greatest([_largest(jnp.where(jnp.isfinite(values), values, 0)) for values in (wanted, *others[1:])])
+            tiny = max(float(jnp.finfo(dtype).tiny) for dtype in (leaf.dtype, jnp.float32))
+            allowed = (ALLOWANCE + 2 * num_terms) * eps((leaf, size, params)) * size + 1e3 * tiny
+            errors = jnp.where(jnp.isnan(wanted), 0, leaf - wanted).astype(jnp.float32) / allowed
+        ratios.append(_largest(jnp.where(leaf == wanted, 0, errors)))
+    return Comparison(_greatest(ratios), jnp.ones((), bool))
 
 
 def holds(is_so: Array) -> Comparison:

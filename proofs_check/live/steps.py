@@ -230,20 +230,32 @@ def has_mean_of_tables(step: Step) -> Comparison:
 
 
 def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
-    """EC:X1. ‖x_t - v_t^i‖² <= `bound` · max ‖g‖² over the run so far.
+    """EC:X1. ‖x_t - v_t^i‖² <= `bound` · max ‖g‖² over the run so far, with the variant's α² B² for M = 1."""
+    claimed = jnp.sqrt(bound * step.largest_grad)
+    # a bound of 0 cannot be the unit of a violation
+    return is_within(step, claimed, claimed if bound else longest_update(step), has_drift=has_drift)
 
-    The right side also allows for rounding: a few eps of ‖x_t‖, and with `has_drift` the error accumulated so far in
-    each of the d numbers.
+
+def longest_update(step: Step) -> Array:
+    """Return the largest ‖u‖ of the step, float32[]."""
+    updates = rounding.only_used(step.info.workers, step.info.updates)
+    return jnp.sqrt(jnp.max(stacked.norms_sq(updates).astype(jnp.float32)))
+
+
+def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack: Any = 0.0) -> Comparison:
+    """‖x_t - v_t^i‖ <= `claimed`, up to rounding: a few eps of ‖x_t‖.
 
     Args:
         step: the step.
-        bound: α² B², the bound of the variant for M = 1.
-        has_drift: x and v are sums that are updated separately, in every step.
+        claimed: float[] or float[k], parameter units.
+        unit: float[], the length to which the resolution is relative.
+        has_drift: x and v are sums that are updated separately, in every step, so that errors accumulate in each of
+            the d numbers.
+        slack: parameter units, further errors of rounding.
     """
     params = step.params
     distances = jnp.where(step.info.workers < 0, 0, stacked.distances_sq(step.info.views, params))
-    claimed = jnp.sqrt(bound * step.largest_grad)
-    slack = (
+    slack += (
         rounding.ALLOWANCE * rounding.eps(params) * (jnp.sqrt(stacked.norm_sq(params).astype(jnp.float32)) + claimed)
     )
     if has_drift:
@@ -252,10 +264,7 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
         sizes = [leaf.size * size**2 for leaf, size in zip(*map(jax.tree.leaves, (params, step.sizes)), strict=True)]
         slack += step.audit.plan.period * rounding.eps(params) * jnp.sqrt(sum(sizes))
     comparison = rounding.at_most(step, distances, jnp.broadcast_to((claimed + slack) ** 2, distances.shape))
-    # a bound of 0 cannot be the unit of a violation
-    updates = stacked.norms_sq(rounding.only_used(step.info.workers, step.info.updates)).astype(jnp.float32)
-    unit = claimed if bound else jnp.sqrt(jnp.max(updates))
-    return comparison._replace(resolution=comparison.resolution + (slack / unit).astype(jnp.float32))
+    return comparison._replace(resolution=comparison.resolution + (jnp.max(slack) / unit).astype(jnp.float32))
 
 
 def descends(step: Step, *, objective: Measure, smoothness: float) -> Comparison:

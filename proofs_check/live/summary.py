@@ -1,9 +1,8 @@
-"""The answer to "is this run elastically consistent?": a short table, a sentence and a figure."""
+"""The answer to "is this run elastically consistent?": a short table, three paragraphs and a figure."""
 
 from __future__ import annotations
 
 import textwrap
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,18 +12,18 @@ import jax
 import numpy as np
 
 from elastic_jax._io import files, texts
-from elastic_jax.base import Algorithm, Params
+from elastic_jax.base import Algorithm, Constants, Params, Problem
 from elastic_jax.run import Result
 from proofs_check import listing
 from proofs_check.live import carried
-from proofs_check.live.chosen import Variant, promised
+from proofs_check.live.answer import Answer
+from proofs_check.live.variant import Variant, promised
 from proofs_check.live.verdict import Verdict, as_json
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 WIDTH = 80
-BOUND = "EC:P4"
 TITLES = {
     "finite": "parameters and views are finite",
     "weights": "each gradient has its proper weight",
@@ -32,16 +31,12 @@ TITLES = {
     "EC:P8": "delays and faults are within limits",
     "EC:I1": "x moves by the weighted updates",
     "EC:I11": "no update is lost or counted twice",
-    BOUND: "views stay within the bound",
+    "route": "updates take the declared route",
+    "optimizers": "optimiser states change as declared",
+    "EC:X1": "views stay within the declared bound",
+    "EC:P11": "missed updates bound the distance",
 }
-"""{id: row of the table}; other checks have the name of their statement."""
-COUNTED = {
-    "holds": ("check holds", "checks hold"),
-    "violated": ("is violated", "are violated"),
-    "undecided": ("is hidden by rounding", "are hidden by rounding"),
-    "vacuous": ("has nothing to compare", "have nothing to compare"),
-    "skipped": ("does not apply", "do not apply"),
-}
+"""{statement: row of the table}; other checks have the name of their statement."""
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -61,6 +56,23 @@ class Summary:
     """float[m], gradient units: the B that the variant guarantees, with M the largest ‖g‖ so far."""
     reason: str
     """Why `bounds` is None."""
+    answer: Answer | None = None
+    """The three paragraphs under the table."""
+
+    @property
+    def is_consistent(self) -> bool:
+        """Whether the run is shown to be elastically consistent. False does not mean that it is shown not to be."""
+        return self.answer is not None and self.answer.is_consistent
+
+    @property
+    def distance_in_updates(self) -> float | None:
+        """√(Σ_t ‖x - v‖² / Σ_t ‖u‖²), with means over workers; None for a run that version 0.3 or earlier began."""
+        return float(self.answer.root_ratio("distance_sq").middle) if self.answer and self.answer.sums else None
+
+    @property
+    def bound_in_updates(self) -> float | None:
+        """The `distance_in_updates` that the variant's route allows; None without one."""
+        return float(self.answer.root_ratio("bound_sq").middle) if self.answer and self.answer.has_bound else None
 
     @property
     def constant(self) -> float | None:
@@ -75,52 +87,43 @@ class Summary:
     def __repr__(self) -> str:
         lines = [f"{'checked in every step':<40}{'verdict':<26}would notice", "-" * WIDTH]
         for each in self.verdicts:
-            title = textwrap.shorten(TITLES.get(each.id) or listing.name(each.statement) or each.what, 39)
+            title = textwrap.shorten(TITLES.get(each.statement) or listing.name(each.statement) or each.what, 39)
             verdict = each.verdict + f" from step {each.first_violated} on" * (each.first_violated is not None)
             percent = float(f"{100 * (each.resolution or 0):.2g}")
             size = "" if each.resolution is None else f"{percent:g} %" if percent else "any error"
             lines += [f"{title:<39} {verdict:<25} {size}".rstrip()] * (each.verdict != "skipped")
-        counts = Counter(each.verdict for each in self.verdicts)
-        counted = [f"{counts[name]} {words[counts[name] != 1]}" for name, words in COUNTED.items() if counts[name]]
-        return "\n".join([*lines, "", *textwrap.wrap(f"{self._answer()} {', '.join(counted)}.", WIDTH)])
-
-    def _answer(self) -> str:
-        verdicts = {each.id: each.verdict for each in self.verdicts}
-        if self.result.divergence is not None or verdicts["finite"] == "violated":
-            return "This run has diverged, so it does not have a constant B."
-        is_whole = carried.DISTANCES in self.result.history[carried.NAME][1]
-        where = f"In all {self.result.num_steps} steps" if is_whole else f"In the {len(self.steps)} measured steps"
-        if self.constant is None:
-            return f"{where}, ‖x − v‖ ≤ {np.nanmax(self.distances, initial=0):.3g}. There is no B: {self.reason}."
-        measured = f"{where}, ‖x − v‖ ≤ αB with B = {self.constant:.3g}."
-        if self.bound is None:
-            return f"{measured} The theory does not bound B in a single run: {self.reason}."
-        if verdicts[BOUND] == "violated":
-            return f"{measured} Views exceed what the theory allows for the gradients up to their step."
-        allowed = f"{measured} The theory allows {self.bound:.3g}"
-        if self.constant > self.bound and verdicts[BOUND] != "holds":
-            return f"{allowed}; this run cannot show whether the excess is only rounding."
-        if "violated" in verdicts.values():
-            return f"{allowed}, but the run violates what that bound assumes."
-        return f"{allowed}{', up to rounding' * (self.constant > self.bound)}, so this run is elastically consistent."
+        for question, answer in (self.answer.parts() if self.answer else {}).items():
+            lines += ["", question]
+            for paragraph in answer.splitlines():
+                lines += [f"  {line}" for line in textwrap.wrap(paragraph, WIDTH - 2, break_on_hyphens=False)]
+        return "\n".join(lines)
 
     def draw(self) -> Figure:
-        """Draw ‖x - v‖ / α of each worker over the steps, under its bound; without a constant α, ‖x - v‖."""
+        """Draw ‖x - v‖ over the steps: of each worker under the declared bound, and in the mean under the route's."""
         from elastic_jax import figures  # Matplotlib is slow to import
 
-        figure, (axis,) = figures.flat_panels(1, height=2.8)
+        answer = self.answer if self.answer and self.answer.has_bound else None
+        figure, axes = figures.flat_panels(2 if answer else 1, height=2.8)
+        if answer:
+            for name, label, style in (
+                ("distance_sq", "all workers", "-"),
+                ("bound_sq", "bound by missed updates", "--"),
+            ):
+                axes[1].plot(self.steps, np.sqrt(answer.per_step(name)), style, color="0.35", label=label)
+            axes[1].set(
+                xlabel="steps", ylabel="‖x − v‖ (parameter units)", title="root mean square since the previous point"
+            )
+        axis = axes[0]
         num_shown = self.distances.shape[1]
         for worker, own in enumerate(self.distances.T / (self.step_size or 1)):
             look = figures.CURVES[worker] if num_shown <= 8 else {"color": figures.COLORS[0], "alpha": 0.4}
             label = f"worker {worker}" if num_shown <= 8 else "workers"
             axis.plot(self.steps[~np.isnan(own)], own[~np.isnan(own)], label=label, **{**look, "linewidth": 0.8})
         if self.bounds is not None:
-            axis.plot(
-                self.steps, self.bounds, color="black", linewidth=2, label="bound, for the largest gradient so far"
-            )
+            axis.plot(self.steps, self.bounds, color="black", linewidth=2, label="declared bound")
         unit = " / α (gradient units)" if self.step_size else " (parameter units)"
         axis.set(xlabel="steps", ylabel=f"‖x − v‖{unit}", title="largest distance since the previous point")
-        figures.legend(figure, [axis], columns=5)
+        figures.legend(figure, axes, columns=4)
         return figure
 
     def save(self, folder: Path | str) -> None:
@@ -129,14 +132,17 @@ class Summary:
 
         if jax.process_index() == 0:
             place = files.expanded(folder)
-            answer = {"constant": self.constant, "bound": self.bound, "reason": self.reason}
+            names = "constant", "bound", "reason", "distance_in_updates", "bound_in_updates", "is_consistent"
+            answer = {name: getattr(self, name) for name in names}
             with figures.paper():
                 figures.save_twice(self.draw(), place / "consistency")
             record = {"proofs": as_json(self.verdicts), "consistency": answer}
             (place / "proofs.json").write_text(texts.as_json(record), encoding="utf-8")
 
 
-def of_run(algorithm: Algorithm, params: Params, result: Result, verdicts: Sequence[Verdict]) -> Summary:
+def of_run(
+    algorithm: Algorithm, params: Params, result: Result, verdicts: Sequence[Verdict], problem: Problem | None = None
+) -> Summary:
     """Return the summary of a run with `live.metric`; of `params`, only the shapes matter."""
     steps, values = result.history[carried.NAME]
     if carried.DISTANCES in values:
@@ -150,8 +156,10 @@ def of_run(algorithm: Algorithm, params: Params, result: Result, verdicts: Seque
     step_size = None if variant.not_sgd else variant.declared["step_size"]
     bound = variant.not_sgd or promised(variant)
     distances = np.sqrt(np.where(squares < 0, np.nan, squares))
+    constants = Constants() if problem is None else problem.constants
+    answer = Answer(variant, result, verdicts, float(np.nanmax(distances, initial=0)), constants)
     if isinstance(bound, str) or not step_size:
         reason = bound if isinstance(bound, str) else "α is 0"
-        return Summary(result, verdicts, steps, distances, step_size, None, reason)
+        return Summary(result, verdicts, steps, distances, step_size, None, reason, answer)
     moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
-    return Summary(result, verdicts, steps, distances, step_size, np.sqrt(bound * moments) / step_size, "")
+    return Summary(result, verdicts, steps, distances, step_size, np.sqrt(bound * moments) / step_size, "", answer)

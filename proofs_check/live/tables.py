@@ -28,12 +28,15 @@ from proofs_check.live.ledger import Audit, Ledger, Plan
 from proofs_check.live.rounding import Comparison, Step
 
 
-def ledger_of(plan: Plan, state: PyTree) -> Ledger:
+def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
     """Return the ledger of a state, from all its rows."""
+    fields = plan.fields.intersection(ledger.OF_ROWS)
+    if has_route and "local_params" in plan.fields:
+        fields = fields.union(ledger.OF_MEETINGS)
     fingerprints = {
         ledger.name(field, rows): lax.map(ledger.fingerprint, ledger.leaves(state, field, rows))
-        for field in plan.fields.intersection(ledger.OF_ROWS)
-        for rows in {leaf.shape[0] for leaf in jax.tree.leaves(getattr(state, field))}
+        for field in fields
+        for rows in {leaf.shape[0] for leaf in jax.tree.leaves(getattr(state, field, ()))}
     }
     params, sizes = _mean(plan, state) if plan.has_mean else ((), [])
     error = ledger.mean_error(state) if "tables" in plan.fields else ()
@@ -79,7 +82,9 @@ def _is_last(moment: Moment) -> Array | bool:
 
 def is_large(step: Step, field: str) -> bool:
     """Return whether a field of the state is a large table."""
-    return step.audit is not None and field in step.audit.plan.fields
+    return (
+        step.audit is not None and ("local_params" if field in ledger.OF_MEETINGS else field) in step.audit.plan.fields
+    )
 
 
 def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:

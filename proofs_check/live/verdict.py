@@ -10,7 +10,7 @@ import numpy as np
 from rich.table import Table
 
 from proofs_check import listing
-from proofs_check.live import rounding
+from proofs_check.live import rounding, routed
 from proofs_check.live.carried import Check, Record
 
 CAPTION = f"""\
@@ -48,7 +48,7 @@ class Verdict(NamedTuple):
     @property
     def statement(self) -> str:
         """The id of the statement that is checked, as in `elastic-jax prove`."""
-        return STATEMENTS.get(self.id, self.id)
+        return "EC:P11" if self.what == routed.BOUND else STATEMENTS.get(self.id, self.id)
 
 
 def verdict(check: Check, record: Record | None, resolution: float = math.inf) -> Verdict:

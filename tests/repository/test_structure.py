@@ -30,7 +30,7 @@ FILES = list(MODULES.values())
 
 PARTS = (
     "_methods _metrics barriers clocks compensations compressors crashes data deadlines delays devices drops links "
-    "members mixings oracles periods problems reads schedules shares topologies"
+    "members mixings oracles periods problems reads routes schedules shares topologies"
 )
 PROOFS = (
     "evidence record statistics",

@@ -43,9 +43,12 @@ from jax import Array, lax
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds
+from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.buffered_server
 
 LIGHTER_BY = ("growth",)
 """Gradients that wait in the buffer have weight 0, and the last one of an update has 1/K."""

@@ -25,13 +25,15 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compensations, stacked
+from elastic_jax import base, compensations, routes, stacked
 from elastic_jax import delays as delay_models
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"delays": delay_models.constant(0)}
+
+ROUTE = routes.delayed
 
 
 class State(NamedTuple):

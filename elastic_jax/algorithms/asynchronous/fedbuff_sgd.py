@@ -38,13 +38,15 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, links, routes, schedules, stacked
 from elastic_jax._core import arguments, arrays, limits
 from elastic_jax._methods import bounds, frozen, options
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled
 
 LIGHTER_BY = ("staleness_exponent",)
 """Updates from old parameters have a smaller weight."""

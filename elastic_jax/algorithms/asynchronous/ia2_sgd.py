@@ -30,7 +30,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds, mean_grads
 from elastic_jax.base import (
@@ -48,6 +48,8 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.server
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

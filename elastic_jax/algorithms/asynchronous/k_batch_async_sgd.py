@@ -30,12 +30,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled
 
 LIGHTER_BY = ("compensation",)
 """With compensation, gradients that were computed far away from x have a smaller weight."""

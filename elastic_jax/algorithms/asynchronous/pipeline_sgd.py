@@ -32,6 +32,7 @@ from jax import Array
 from elastic_jax import base, compensations, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, stages, worker_optimizers
+from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -46,6 +47,8 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT: Mapping[str, Any] = {"leaf_delays": 0}
+
+ROUTE = _routes.pipeline
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument took the order of the layers from their names."""

@@ -37,6 +37,7 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds, mean_grads
+from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -52,6 +53,8 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.server_with_rounds
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

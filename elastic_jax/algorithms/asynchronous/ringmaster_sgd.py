@@ -34,9 +34,12 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds
+from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.server_with_threshold
 
 LIGHTER_BY = ("largest_delay",)
 """Older gradients have weight 0."""

@@ -38,9 +38,12 @@ from elastic_jax import base, compressors, stacked
 from elastic_jax import reads as read_models
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen
+from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unseen, Unsent
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1, "reads": read_models.whole(0)}
+
+ROUTE = _routes.shared_memory
 
 _WORKER = 1 << 30
 """Folded into the schedule's key to draw i_t. Read models fold in the index of a leaf, which is smaller."""

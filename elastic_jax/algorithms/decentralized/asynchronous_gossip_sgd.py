@@ -36,6 +36,7 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen
+from elastic_jax.algorithms.decentralized import _routes
 from elastic_jax.base import (
     Algorithm,
     Begun,
@@ -52,6 +53,8 @@ from elastic_jax.base import (
 
 SGD_LIMIT = None
 """A step is one gradient, which enters x with weight 1/n. With one worker, there is no partner to average with."""
+
+ROUTE = _routes.gossip_in_turn
 
 
 class State(NamedTuple):

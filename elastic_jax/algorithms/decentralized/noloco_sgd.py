@@ -38,9 +38,12 @@ from jax import Array
 from elastic_jax import base, mixings, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
+from elastic_jax.algorithms.decentralized import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] | None = None  # pairs do not average all workers
+
+ROUTE = _routes.pairs_with_momentum
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     (

@@ -38,9 +38,12 @@ from elastic_jax import base, stacked
 from elastic_jax import shares as share_models
 from elastic_jax._core import arguments, products
 from elastic_jax._methods import bounds, communications
+from elastic_jax.algorithms.decentralized import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pushed, PyTree, Stacked, StackedSlots, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"shares": share_models.all_to_all, "delay": 0}
+
+ROUTE = _routes.push_sum
 
 BITS_BESIDE = 32
 """Bits of each message in addition to the parameters: the weight."""

@@ -53,10 +53,12 @@ from jax import Array
 from elastic_jax import base, compressors, stacked, topologies
 from elastic_jax._core import arguments, sparse_matrices
 from elastic_jax._methods import bounds, frozen, options
-from elastic_jax.algorithms.decentralized import _exchanges, _meetings
+from elastic_jax.algorithms.decentralized import _exchanges, _meetings, _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
+
+ROUTE = _routes.swarm
 
 ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
 """A message that was decoded wrongly is sent again."""

@@ -34,6 +34,7 @@ from jax import Array
 from elastic_jax import base, clocks, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen, timetables
+from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import (
     Algorithm,
     Anchored,
@@ -51,6 +52,8 @@ from elastic_jax.base import (
 SGD_LIMIT = None
 """Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form is
 `elastic_averaging_sgd`."""
+
+ROUTE = _routes.anchor_in_turn
 
 
 class State(NamedTuple):

@@ -31,12 +31,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
+
+ROUTE = routes.local
 
 
 class State(NamedTuple):

@@ -34,9 +34,12 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
+from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.late_average
 
 
 class State(NamedTuple):

@@ -36,11 +36,14 @@ from jax import Array
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
+from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
 """There is no limit at the same α, because x moves by α n/(n + 1) times the mean gradient. In general, this is
 `cooperative_sgd` with one auxiliary row."""
+
+ROUTE = _routes.anchor
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 2}, lambda n: {"period": 2, "num_auxiliary": 1, "mixing": mixings.elastic(n)}),

@@ -41,10 +41,12 @@ from jax import Array
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import bounds, frozen, options, timetables
-from elastic_jax.algorithms.local import _servers
+from elastic_jax.algorithms.local import _routes, _servers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Served, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
+
+ROUTE = _routes.sampled_rounds
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 3}, lambda n: {"period": 3, "mixing": mixings.average(n)}),

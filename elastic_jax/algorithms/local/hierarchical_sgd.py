@@ -41,6 +41,7 @@ from jax import Array
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arguments, products, sparse_matrices
 from elastic_jax._methods import averagings, bounds, frozen, timetables
+from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -56,6 +57,8 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
+
+ROUTE = _routes.two_levels
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     (

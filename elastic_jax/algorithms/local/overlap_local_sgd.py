@@ -37,11 +37,14 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
+from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
 """There is no limit at the same α, because one worker with H = 1 takes steps of (1 - a) α. `cocod_sgd` is similar and
 has a limit."""
+
+ROUTE = _routes.late_anchor
 
 
 class State(NamedTuple):

@@ -31,9 +31,12 @@ from jax import Array
 from elastic_jax import base, compressors, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen
+from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"fraction": 1.0}
+
+ROUTE = _routes.random_entries
 
 
 class State(NamedTuple):

@@ -39,9 +39,12 @@ from elastic_jax import base, stacked
 from elastic_jax import crashes as crash_models
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
+from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
+
+ROUTE = _routes.crashes
 
 _FEW = 32
 """Number of workers up to which n sums of n updates cost less than a condition that avoids them."""

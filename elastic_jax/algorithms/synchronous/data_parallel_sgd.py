@@ -35,12 +35,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, stacked
+from elastic_jax import base, compressors, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax.algorithms.synchronous import _hooks
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {}
+
+ROUTE = routes.fresh
 
 
 class State(NamedTuple):

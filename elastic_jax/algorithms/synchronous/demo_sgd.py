@@ -37,13 +37,15 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, stacked
+from elastic_jax import base, compressors, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import communications, senders
 from elastic_jax.algorithms.synchronous import _dct
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
+
+ROUTE = routes.fresh
 
 CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
 """Runs that were stored without this argument divided every frequency by n."""

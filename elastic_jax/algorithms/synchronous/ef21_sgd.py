@@ -32,12 +32,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, stacked
+from elastic_jax import base, compressors, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import communications
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"compressor": compressors.identity(), "momentum": 0.0}
+
+ROUTE = routes.fresh
 
 EXACT: tuple[Mapping[str, Any], ...] = (
     {"compressor": compressors.top_k(0.5)},

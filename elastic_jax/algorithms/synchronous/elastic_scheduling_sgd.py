@@ -36,9 +36,12 @@ from elastic_jax import barriers as barrier_models
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import layers, worker_optimizers
+from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
 SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
+
+ROUTE = _routes.barrier
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument took the order of the layers from their names."""

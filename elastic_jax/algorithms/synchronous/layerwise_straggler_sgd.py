@@ -42,13 +42,15 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, routes, stacked
 from elastic_jax import deadlines as deadline_models
 from elastic_jax._core import arguments
 from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
+
+ROUTE = routes.fresh
 
 BY_LAYERS = "is_corrected"
 """Updates are -α g times a factor for each layer. With this argument of `build`, they are -α g on average."""

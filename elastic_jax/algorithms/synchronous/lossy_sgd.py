@@ -46,6 +46,7 @@ from elastic_jax import base, stacked
 from elastic_jax import drops as drop_models
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
+from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -61,6 +62,8 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT: Mapping[str, Any] = {"drops": drop_models.none()}
+
+ROUTE = _routes.drops
 
 
 class State(NamedTuple):

@@ -40,10 +40,13 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
+from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 from elastic_jax.compressors import low_rank
 
 SGD_LIMIT: Mapping[str, Any] = {"rank": 2**20}
+
+ROUTE = _routes.shared_factors
 
 
 class State(NamedTuple):

@@ -31,12 +31,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, stacked
+from elastic_jax import base, compressors, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import communications, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 
 SGD_LIMIT: Mapping[str, Any] = {}
+
+ROUTE = routes.error_feedback
 
 
 class State(NamedTuple):

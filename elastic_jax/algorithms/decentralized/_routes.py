@@ -1,0 +1,126 @@
+"""Routes of single decentralised variants. They stand apart from the steps, so that a mistake is not made in both."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from elastic_jax import compressors, schedules, stacked, topologies
+from elastic_jax._methods import timetables
+from elastic_jax.algorithms.decentralized import _exchanges, _meetings
+from elastic_jax.routes import Flow, Step, route
+from elastic_jax.routes._averaging import local_steps as take_local_steps
+from elastic_jax.routes._averaging import measure_mixing, mix_to
+from elastic_jax.routes._route import include_idle, length
+
+
+@route("next_workers")
+def swarm(
+    step: Step,
+    *,
+    meeting: _meetings.Meetings,
+    local_steps: int,
+    distribution: str,
+    mode: str,
+    quantizer: compressors.Compressor | None,
+    resend: bool,
+    step_weights: tuple[float, ...] | None,
+    num_workers: int,
+) -> Flow:
+    """After their local steps, partners average what `mode` says, as `quantizer` decodes it. Idle rows are not read."""
+    state = step.state
+    workers = state.next_workers
+    partners = state.next_partners
+    views, bases, batches, radii = (
+        stacked.take_rows(table, None if meeting.all_active else workers)
+        for table in (state.local_params, state.base_params, state.last_batches, state.distances)
+    )
+    if step_weights is not None:
+        step = replace(step, updates=stacked.scale_rows(jnp.asarray(step_weights)[workers], step.updates))
+    stepped = stacked.add(views, step.updates)
+    radii = _exchanges.moved(radii, step.updates, quantizer=quantizer)
+    unmet = {"local_params": stepped, "base_params": bases, "last_batches": batches}
+
+    def meet() -> dict[str, Any]:
+        own = stepped if mode == "blocking" else bases
+        sent = stacked.subtract(own, batches) if mode == "lagged" else own
+        keys = stacked.worker_keys(step.keys.messages, workers)
+        is_resent = resend and _exchanges.has_distances(quantizer)
+        received = _exchanges.exchange(keys, sent, own, radii, partners, quantizer=quantizer, resend=is_resent).rows
+        mean = stacked.scale(0.5, stacked.add(own, received))
+        if mode == "blocking":
+            return unmet | {"local_params": mean}
+        batch = stacked.subtract(stepped, bases)
+        rows = stacked.add(mean, batch)
+        if mode == "lagged":
+            return {"local_params": rows, "base_params": rows, "last_batches": batch}
+        commits = _meetings.pick_one_per_pair(jax.random.fold_in(step.keys.schedule, 2), partners)
+        return unmet | {"local_params": rows, "base_params": stacked.where_rows(commits, rows, mean)}
+
+    longest = jnp.max(state.remaining_steps)
+    fields = stacked.if_due(longest == 1, meet, lambda: unmet)
+    return Flow(
+        [include_idle(measure_mixing(step, views, fields["local_params"]), workers, num_workers, length(step.move))],
+        params=fields if meeting.all_active else {},
+        rows={} if meeting.all_active else {name: (workers, rows) for name, rows in fields.items()},
+        schedule=_meetings.advance(step.keys.schedule, state, meeting, local_steps, distribution)[2],
+        info={"workers": jnp.where(state.remaining_steps == longest, workers, -1)},
+    )
+
+
+@route("read_params")
+def gossip_in_turn(step: Step, *, topology: topologies.Topology, num_workers: int) -> Flow:
+    """The worker whose job ends first averages with a random neighbour, adds its update, and reads the result."""
+    worker = schedules.next_done(step.state.jobs)[0]
+    degrees = jnp.asarray(topologies.degrees(topology), jnp.int32)
+    choice = jax.random.randint(jax.random.fold_in(step.keys.schedule, 1), (), 0, degrees[worker], jnp.int32)
+    neighbours = jnp.asarray(np.concatenate(topologies.neighbours(topology)), jnp.int32)
+    pair = jnp.stack([worker, neighbours[(jnp.cumsum(degrees) - degrees)[worker] + choice]])
+    mean = stacked.broadcast(stacked.worker_mean(stacked.take_rows(step.state.local_params, pair)), 1)
+    own = stacked.add(mean, step.updates)
+    views, _ = stacked.take_rows((step.state.read_params, step.state.read_steps), worker[None])
+    return Flow(
+        [include_idle(measure_mixing(step, views, own), worker[None], num_workers, length(step.move))],
+        rows={"local_params": (pair, stacked.concatenate(own, mean))},
+        info={"workers": worker},
+    )
+
+
+@route("pushed_params")
+def push_sum(step: Step, *, shares: Any, delay: int) -> Flow:
+    """Numerators and weights are pushed alike, and arrive `delay` steps later. A view is their quotient."""
+    state = step.state
+    stepped = stacked.add(state.pushed_params, step.updates), state.push_weights
+    kept, sent = shares.push(step.keys.schedule, step.num_steps, stepped)
+    in_flight = state.messages, state.message_weights
+    slot = step.num_steps % max(delay, 1)
+    numerators, weights = stacked.add(kept, stacked.take_row(in_flight, slot) if delay else sent)
+    messages, message_weights = stacked.put_row(in_flight, slot, sent) if delay else in_flight
+    views = stacked.scale_rows(1 / state.push_weights, state.pushed_params)
+    return Flow(
+        [measure_mixing(step, views, stacked.scale_rows(1 / weights, numerators))],
+        params={"pushed_params": numerators, "messages": messages},
+        schedule={"message_weights": message_weights},
+    )
+
+
+@route("outer_params", "velocities")
+def pairs_with_momentum(
+    step: Step, *, pairs: Any, period: int, first_exchange: int | None, outer_step_size: float, momentum: float
+) -> Flow:
+    """Every H steps, a worker moves from the start of its round towards the mean with its partner, with momentum."""
+    state = step.state
+    stepped = take_local_steps(step)
+    means = pairs.mix(step.keys.schedule, timetables.num_exchanges(step.num_steps, period, first_exchange), stepped)
+    forces = stacked.scale(outer_step_size, stacked.subtract(means, state.outer_params))
+    velocities = stacked.add(stacked.scale(momentum, state.velocities), forces)
+    rows = stacked.add(state.outer_params, velocities)
+    is_due = timetables.is_due(step.num_steps + 1, period, first_exchange)
+    rows, starts, velocities = stacked.where(
+        is_due, (rows, rows, velocities), (stepped, state.outer_params, state.velocities)
+    )
+    return mix_to(step, rows, outer_params=starts, velocities=velocities)

@@ -1,0 +1,37 @@
+"""Routes: how the updates of a method reach the views, whatever optimiser has made them.
+
+A variant declares its route with one line in its module:
+
+    ROUTE = routes.local
+
+`train --prove` then checks that every step passes the updates on as declared, and bounds ‖x - v‖ by the updates that a
+view misses. A route follows from the variant's arguments, the key, the earlier state and the updates. It never calls
+the step, and does not see the new state.
+
+What views miss is kept in accounts z^r, which start at 0. If a step keeps at most the share ρ of an account's length,
+and adds at most a, then by the triangle inequality, in every run:
+
+    x_t - v_t^i = Σ_r c_t^ir z_t^r              ‖z_{t+1}‖ <= ρ_t ‖z_t‖ + a_t
+    ‖x_t - v_t^i‖ <= Σ_r |c_t^ir| D_t^r         D_{t+1} = ρ_t D_t + a_t,  D_0 = 0
+
+Only the numbers D are carried through the run. For delays, messages and plain averaging, ρ follows from the arguments
+and the schedule. For graphs and compressors it is *measured*: the share that the declared mixing or compressor leaves
+of what the account holds in this step. Such a bound is known only during the run, and says nothing about a longer one.
+
+Source: ours.
+"""
+
+from elastic_jax.routes._averaging import gossip as gossip
+from elastic_jax.routes._averaging import local as local
+from elastic_jax.routes._averaging import outer as outer
+from elastic_jax.routes._delays import delayed as delayed
+from elastic_jax.routes._delays import fresh as fresh
+from elastic_jax.routes._delays import scheduled as scheduled
+from elastic_jax.routes._delays import server as server
+from elastic_jax.routes._messages import error_feedback as error_feedback
+from elastic_jax.routes._route import Accounts as Accounts
+from elastic_jax.routes._route import Flow as Flow
+from elastic_jax.routes._route import Route as Route
+from elastic_jax.routes._route import Step as Step
+from elastic_jax.routes._route import lengths as lengths
+from elastic_jax.routes._route import route as route

@@ -1,0 +1,133 @@
+"""Routes on which a view is a worker's own parameters x^i. Its account is x - x^i, to which a step adds ū - u^i."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+from jax.typing import ArrayLike
+
+from elastic_jax import mixings, stacked
+from elastic_jax._methods import averagings, membership, timetables
+from elastic_jax.base import Params, PyTree
+from elastic_jax.routes._route import Accounts, Flow, Step, distances, measure_contraction, route
+
+
+def local_steps(step: Step) -> PyTree:
+    """Return y^i = x^i + u^i: [n, ...]."""
+    return stacked.add(step.state.local_params, step.updates)
+
+
+def add_to_all(rows: PyTree, params: Params) -> PyTree:
+    """Add `params` [...] to each of `rows` [n, ...]."""
+    return stacked.add(rows, stacked.broadcast(params, stacked.num_rows(rows)))
+
+
+def pull(share: ArrayLike, rows: PyTree, target: Params) -> PyTree:
+    """Return share · (target - row) for each of `rows` [n, ...]."""
+    return stacked.scale(share, add_to_all(stacked.scale(-1.0, rows), target))
+
+
+def measure_mixing(step: Step, views: PyTree, next_views: PyTree) -> Accounts:
+    """Return the accounts of the active workers, which go from `views` to `next_views` [k, ...] in this step."""
+    new_params = stacked.add(step.move, step.params)
+    before = distances(stacked.add(views, step.updates), new_params)
+    return measure_contraction(distances(step.updates, step.move), before, distances(next_views, new_params))
+
+
+def mix_to(step: Step, rows: PyTree, **others: PyTree) -> Flow:
+    """Return the flow of a step after which workers have the parameters `rows` [n, ...], with a measured ρ."""
+    views = step.state.local_params
+    return Flow([measure_mixing(step, views, rows)], views, {"local_params": rows, **others})
+
+
+def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = False, merge: float = 0.0) -> Flow:
+    """Return the flow of a step after which, if it is due, x^i = b y^i + (1 - b) Σ_j p_j y^j + shift; so ρ = b."""
+    stepped = local_steps(step)
+    merged = stacked.add(stepped, pull(1 - merge, stepped, stacked.weighted_sum(weights, stepped)))
+    rows = stacked.where(is_due, add_to_all(merged, step.shift) if has_shift else merged, stepped)
+    kept = jnp.where(is_due, merge, 1.0)
+    drift = Accounts(kept, kept * distances(step.updates, stacked.weighted_sum(weights, step.updates)))
+    return Flow([drift], step.state.local_params, {"local_params": rows}, info={"weights": weights})
+
+
+def read_timetable(step: Step, period: Any, first_exchange: int | None) -> tuple[Array, dict[str, Array]]:
+    """Return whether an averaging is due, bool[] or bool[n], and the state's new counter if the period varies."""
+    counter = getattr(step.state, "next_averaging", ())
+    is_due, counter = averagings.is_due(period, step.num_steps + 1, counter, first_exchange)
+    return is_due, {"next_averaging": counter} if jax.tree.leaves(counter) else {}
+
+
+def uncovered_options(members: Any = membership.ALWAYS, warmup_steps: int = 0, group_size: int = 1) -> dict[str, Any]:
+    """Return the options with which a worker's parameters do not move by the update that `Info` reports."""
+    return {
+        "members": getattr(members, "is_changing", members),
+        "warmup_steps": warmup_steps,
+        "group_size": group_size > 1,
+    }
+
+
+@route("local_params", uncovered=uncovered_options)
+def local(
+    step: Step,
+    *,
+    period: Any,
+    num_workers: int,
+    first_exchange: int | None = None,
+    worker_weights: tuple[float, ...] | None = None,
+    num_sampled: int | None = None,
+) -> Flow:
+    """Workers add their updates to their `local_params`, and average these every `period` steps.
+
+    ρ is 0 at an averaging and otherwise 1. It is measured if only some take part: a sample, or by their own periods.
+    """
+    weights = jnp.asarray(worker_weights or (1 / num_workers,) * num_workers)
+    is_due, counters = read_timetable(step, period, first_exchange)
+    if num_sampled is not None:
+        is_due &= mixings.draw_sample(step.keys.schedule, num_workers=num_workers, num_sampled=num_sampled)
+    if not is_due.ndim:
+        return replace(average(step, is_due, weights), schedule=counters)
+    stepped = local_steps(step)
+    means = stacked.broadcast(stacked.weighted_sum(averagings.shares_of(is_due, weights), stepped), num_workers)
+    return replace(mix_to(step, stacked.where_rows(is_due, means, stepped)), schedule=counters)
+
+
+@route("local_params", uncovered=uncovered_options)
+def outer(step: Step, *, period: Any, num_workers: int, first_exchange: int | None = None, merge: float = 0.0) -> Flow:
+    """As `local`, but every `period` steps x^i = b y^i + (1 - b) s, with b = `merge` and the same s for all workers.
+
+    s cancels in x - x^i, so ρ = b for any outer optimiser. How s is computed is not checked.
+    """
+    is_due, counters = read_timetable(step, period, first_exchange)
+    flow = average(step, is_due, jnp.full(num_workers, 1 / num_workers), has_shift=True, merge=merge)
+    return replace(flow, schedule=counters)
+
+
+@route("local_params")
+def gossip(
+    step: Step,
+    *,
+    mixing: mixings.Mixing,
+    num_workers: int,
+    period: int = 1,
+    first_exchange: int | None = None,
+    combine_first: bool = False,
+) -> Flow:
+    """Every `period` steps, `local_params` become W (x + u), or W x + u with `combine_first`. ρ is measured.
+
+    If `mixing` has more rows than there are workers, the others are `auxiliary_params`.
+    """
+    rows = step.state.local_params if combine_first else local_steps(step)
+    has_auxiliary = mixing.num_rows > num_workers
+    if has_auxiliary:
+        rows = stacked.concatenate(stacked.pool(rows), step.state.auxiliary_params)
+    mixed = mixing.mix(step.keys.schedule, timetables.num_exchanges(step.num_steps, period, first_exchange), rows)
+    rows = stacked.where(timetables.is_due(step.num_steps + 1, period, first_exchange), mixed, rows)
+    others = {}
+    if has_auxiliary:
+        rows, others["auxiliary_params"] = stacked.split(rows, num_workers)
+        rows = stacked.unpool(rows)
+    return mix_to(step, stacked.add(rows, step.updates) if combine_first else rows, **others)

@@ -1,0 +1,82 @@
+"""Routes on which a view is x_t or an earlier x, so that it misses the last moves of x."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from elastic_jax import links, schedules, stacked
+from elastic_jax.delays import DelayModel
+from elastic_jax.routes._route import Accounts, Flow, Step, length, lengths, route
+
+
+@route(shapes=list)
+def fresh(step: Step) -> Flow:
+    """Views miss nothing: v_t^i = x_t."""
+    return Flow(views=stacked.broadcast(step.params, stacked.num_rows(step.updates)))
+
+
+def recent_moves(step: Step, size: int, newest: Array, missed: Callable[[Array], Array]) -> Accounts:
+    """Return a ring of accounts, one for each of the last moves.
+
+    Args:
+        step: the step.
+        size: the number of accounts.
+        newest: float[], the length of this step's move.
+        missed: `missed(ages int32[1, size]) -> [k, size]`, the factor with which a view misses a move of age >= 1.
+    """
+    ages = (step.num_steps - 1 - jnp.arange(size)) % size + 1
+    is_oldest = ages == size
+    return Accounts(~is_oldest, is_oldest * newest, lambda moves: jnp.sum(missed(ages[None]) * moves[None], axis=1))
+
+
+@route("history", shapes=lambda delays: [delays.max_delay + 1])
+def delayed(step: Step, *, delays: DelayModel, num_workers: int) -> Flow:
+    """All workers read an earlier x from the ring `history`: v_t^i = x_{t - τ}, with τ drawn from `delays`."""
+    drawn = delays.draw(step.keys.schedule, step.num_steps, jnp.arange(num_workers, dtype=jnp.int32))
+    moves = recent_moves(step, delays.max_delay + 1, length(step.move), lambda ages: ages <= drawn[:, None])
+    return Flow([moves], info={"staleness": jnp.minimum(drawn, step.num_steps), "weights": 1 / num_workers})
+
+
+def is_arriving(step: Step) -> Array:
+    """Return bool[n], true for the worker whose job ends first."""
+    return jnp.arange(len(step.state.read_steps)) == schedules.next_done(step.state.jobs)[0]
+
+
+def serve(step: Step, is_reading: Array, **counters: Array) -> Flow:
+    """Return the flow of an arrival, after which the workers in `is_reading`, bool[n], read x_{t+1}."""
+    workers = jnp.argmax(is_arriving(step), keepdims=True)
+    unread = Accounts(~is_reading, ~is_reading * length(step.move), lambda accounts: accounts[workers])
+    read_steps = jnp.where(is_reading, step.num_steps + 1, step.state.read_steps)
+    return Flow([unread], schedule={"read_steps": read_steps, **counters}, info={"workers": workers})
+
+
+@route("snapshots", "read_steps", "jobs")
+def server(step: Step) -> Flow:
+    """The worker whose job ends first arrives, and reads x_{t+1}. Its view misses all moves since its last arrival."""
+    return serve(step, is_arriving(step))
+
+
+@route("schedule_state", shapes=lambda schedule: [max(schedule.num_slots, 1)])
+def scheduled(
+    step: Step, *, schedule: schedules.Schedule, link: links.Link, local_steps: int | tuple[int, ...] = 1
+) -> Flow:
+    """`schedule` says who reads when. A view misses all moves since, and x misses the worker's `local_steps`."""
+    t = step.num_steps
+    seconds = links.round_trip_seconds(link, step.params)
+    schedule_state, done = schedule.next_round(step.keys.schedule, step.state.schedule_state, t, seconds)
+
+    # a slot that is written twice keeps the later parameters
+    is_written = jnp.arange(max(schedule.num_slots, 1))[:, None] == done.kept_slots[None]
+    read_steps = jnp.max(jnp.where(is_written, done.next_reads[None], -1), axis=1, initial=-1)
+    own_steps = lengths(step.updates).reshape(-1, np.max(local_steps))
+
+    def read(slots: Array) -> Array:
+        unread = jnp.where(done.read_steps < t, slots[done.slots], 0)
+        return jnp.cumsum(jnp.column_stack([unread, own_steps[:, :-1]]), axis=1).ravel()
+
+    slots = Accounts(read_steps < 0, (read_steps <= t) * length(step.move), read)
+    return Flow([slots], schedule={"schedule_state": schedule_state})

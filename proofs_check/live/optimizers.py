@@ -1,0 +1,87 @@
+"""The check of the workers' optimiser states, for variants whose arguments say what becomes of them.
+
+A route cannot see a fault in these states, since it takes the updates as they come.
+"""
+
+from __future__ import annotations
+
+import jax
+import jax.numpy as jnp
+
+from elastic_jax import base, mixings, stacked
+from elastic_jax._core import opt_states
+from elastic_jax._methods import averagings, timetables
+from elastic_jax.base import PyTree
+from proofs_check.live import rounding
+from proofs_check.live.rounding import Comparison, Step
+
+ARGUMENTS = frozenset({"opt_states_at_averaging", "opt_states_at_joining", "opt_states_at_return"})
+
+
+def has_declared_states(step: Step) -> Comparison:
+    """An active worker's state takes one step of the optimiser, and is kept, averaged, reset or copied as declared."""
+    info = step.info
+    rows = None if len(info.workers) == stacked.num_rows(step.state.opt_states) else step.state.participants
+    before = _states_at_start(step, stacked.take_rows(step.state.opt_states, rows))
+    grads = info.grads
+    if step.declared.get("proximal") is not None:
+        server = stacked.broadcast(step.state.server_params, len(info.workers))
+        grads = stacked.add(grads, stacked.scale(step.proximal, stacked.subtract(info.views, server)))
+    _, stepped = stacked.update_optimizers(step.optimizer, grads, before, info.views, info.losses)
+    actual = stacked.take_rows(step.new_state.opt_states, rows)
+    expected = stacked.where_rows(info.workers >= 0, _states_at_end(step, stepped), actual)
+    return rounding.same(actual, expected, before, stepped, num_terms=len(info.workers), params=step.params)
+
+
+def _reset(step: Step, rows: PyTree, num_steps: jax.Array) -> PyTree:
+    """Return new states for the parameters `rows`, whose schedules continue at `num_steps`."""
+    states = stacked.init_optimizers(step.optimizer, rows, base.split_key(step.key).samples)
+    return stacked.at_step(states, num_steps, step.optimizer, step.params)
+
+
+def _states_at_start(step: Step, states: PyTree) -> PyTree:
+    """Return the states with which workers take the step, if they join a round or return from an absence."""
+    t = step.num_steps
+    if rule := step.declared.get("opt_states_at_joining"):
+        is_reset = timetables.is_due(t, step.period, step.declared.get("first_exchange")) & (rule == "reset")
+        kept = stacked.at_step(states, t, step.optimizer, step.params)
+        return stacked.where(is_reset, _reset(step, step.info.views, t), kept)
+    if not getattr(step.state, "membership", ()):
+        return states
+    was_present = step.state.membership.is_present
+    returning = _reset(step, step.info.views, t) if step.opt_states_at_return == "reset" else states
+    if step.opt_states_at_return == "copied":
+        stays = was_present & (step.info.workers >= 0)
+        copies = stacked.broadcast(stacked.take_row(states, jnp.argmax(stays)), len(stays))
+        returning = stacked.where(jnp.any(stays), copies, states)
+        returning = opt_states.with_own_keys(returning, base.split_key(step.key).samples)
+    return stacked.where_rows(was_present, states, stacked.at_step(returning, t, step.optimizer, step.params))
+
+
+def _states_at_end(step: Step, states: PyTree) -> PyTree:
+    """Return the states after the averaging, if one is due."""
+    rule = step.declared.get("opt_states_at_averaging", "kept")
+    if rule == "kept":
+        return states
+    n = len(step.info.workers)
+    counter = getattr(step.state, "next_averaging", ())
+    is_due, _ = averagings.is_due(step.period, step.num_steps + 1, counter, step.declared.get("first_exchange"))
+    is_due = is_counted = jnp.broadcast_to(is_due, n)
+    if getattr(step.state, "membership", ()):
+        is_counted = step.state.membership.is_counted & (step.info.workers >= 0)
+        is_due &= jnp.sum(is_counted) >= step.min_members
+    elif step.declared.get("num_sampled"):
+        is_due = is_counted = is_due & mixings.draw_sample(
+            step.schedule_key, num_workers=n, num_sampled=step.num_sampled
+        )
+    if rule == "reset":
+        return stacked.where_rows(is_due, _reset(step, step.new_state.local_params, step.num_steps + 1), states)
+    shares = averagings.shares_of(is_counted, jnp.asarray(step.declared.get("worker_weights", (1.0,) * n)))
+
+    def average(leaf: jax.Array) -> PyTree:
+        if not jnp.issubdtype(leaf.dtype, jnp.floating):
+            return leaf
+        return stacked.broadcast(stacked.weighted_sum(shares, stacked.only_rows(is_counted, leaf)), n)
+
+    moments, put_back = opt_states.split_hyperparams(states, step.optimizer, step.params)
+    return stacked.where_rows(is_due, put_back(jax.tree.map(average, moments)), states)

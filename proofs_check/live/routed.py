@@ -1,0 +1,90 @@
+"""Checks of a step against the route that its variant declares; see `elastic_jax.routes`.
+
+`views` checks that x - v is what the state says is missing. Here the new state is compared with what the route makes of
+the old one, entry by entry. So a view misses exactly the declared updates, and rounding errors of earlier steps do not
+weaken the comparison.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax import routes, stacked
+from elastic_jax._methods import frozen
+from elastic_jax.base import PyTree
+from elastic_jax.routes._route import arguments_of, follow, length, settle
+from proofs_check.live import rounding, steps, tables
+from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.variant import Variant
+
+BOUND = "‖x - v‖ <= lengths of the updates that v misses"
+"""The claim of `is_within_accounts`."""
+
+
+def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTree]:
+    """Follow the route for one step.
+
+    Args:
+        step: the step.
+        variant: one with a route.
+        accounts: D_t twice: as the lemma has it, and with the rounding errors that each step can add.
+
+    Returns:
+        the step with its `flow`, and `bounds` and `rounded_bounds` on ‖x - v‖; and the new accounts.
+    """
+    # in a sweep, the step is that of another point than the checks were made for
+    arguments = arguments_of(variant.algorithm) | arguments_of(step.algorithm or variant.algorithm)
+    flow = follow(variant.route, arguments, step.moment)
+    views, updates = rounding.only_used(step.info.workers, (step.info.views, step.info.updates))
+    size = length(step.params) + jnp.max(routes.lengths(views) + routes.lengths(updates))
+    bounds, exact = settle(flow, accounts[0])
+    rounded_bounds, rounded = settle(flow, accounts[1], 2 * rounding.eps(step.params) * size)
+    return step._replace(declared={"flow": flow, "bounds": bounds, "rounded_bounds": rounded_bounds}), (exact, rounded)
+
+
+def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
+    """EC:P11. ‖x_t - v_t^i‖ <= Σ_r |c_t^ir| D_t^r; `has_drift` is that of `steps.is_within`."""
+    # x can be a sum over k workers, and the squares of entries below √tiny vanish in the lengths of updates
+    slack = len(step.info.workers) * rounding.eps(step.params) * length(step.params)
+    slack += 1e3 * (stacked.num_elements(step.params) * float(jnp.finfo(jnp.float32).tiny)) ** 0.5
+    slack += step.rounded_bounds - step.bounds
+    with jax.numpy_dtype_promotion("standard"):
+        unit = jnp.maximum(jnp.max(step.bounds), steps.longest_update(step))
+        return steps.is_within(step, step.bounds, unit, has_drift=has_drift, slack=slack)
+
+
+def follows_route(step: Step) -> Comparison:
+    """The new state, the views and `Info` are as the route says."""
+    flow: routes.Flow = step.flow
+    comparisons = [rounding.same(getattr(step.new_state, name), value) for name, value in flow.schedule.items()]
+    comparisons += [rounding.same(getattr(step.info, name), value) for name, value in flow.info.items()]
+    if flow.views is not None:
+        comparisons.append(_compare(step, *rounding.only_used(step.info.workers, (step.info.views, flow.views))))
+    params = {name: value for name, value in flow.params.items() if jax.tree.leaves(value)}
+    step = rounding.relative_to(step, step.sizes, *(getattr(step.state, name) for name in params))
+    comparisons += [_compare(step, getattr(step.new_state, name), value) for name, value in params.items()]
+    for name, (indices, rows) in flow.rows.items():
+        if jax.tree.leaves(rows):
+            comparisons += _compare_rows(step, name, indices, rows)
+    return rounding.worst(rounding.holds(jnp.array(True)), *comparisons)
+
+
+def _compare(step: Step, actual: PyTree, expected: PyTree) -> Comparison:
+    """Compare trees like the parameters, in the precision of these. Frozen leaves do not take the route."""
+    errors = stacked.like(stacked.subtract(actual, expected), step.params)
+    if step.declared.get("optimizer") is not None:
+        errors = frozen.zero_frozen_leaves(step.optimizer, step.params, errors)
+    return rounding.close(step, errors, num_terms=len(step.info.workers))
+
+
+def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Iterator[Comparison]:
+    """The step turns these rows of a table, as they were last written, into `rows`, and changes no other."""
+    table = getattr(step.new_state, field)
+    old_rows = stacked.take_rows(getattr(step.state, field), indices)
+    yield _compare(rounding.relative_to(step, step.sizes, old_rows), stacked.take_rows(table, indices), rows)
+    yield tables.were_read(step, field, indices, old_rows)
+    yield tables.are_stored(step, field, indices, lambda index: stacked.take_row(table, index))

@@ -1,0 +1,67 @@
+"""Sums over steps, from which the answer about a run follows. Each measurement has those since the one before."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax import stacked
+from elastic_jax.routes._route import length, move_of
+from proofs_check.live import rounding
+from proofs_check.live.rounding import Step
+from proofs_check.live.variant import Variant
+
+NAMES = {
+    "distance_sq": "d², the mean of ‖x - v‖² over the active workers",
+    "bound_sq": "that of the route's bound; 0 without one",
+    "update_sq": "that of ‖u‖²",
+    "loss": "that of the loss",
+    "weighted_distance_sq": "α d², for SGD",
+    "step_size_cubed": "α³",
+    "num_measured": "1 if the route's bound uses a measured contraction",
+    "num_other_moves": "1 unless x moves by -α Σ w g",
+    "num_parallel": "1 if all n workers have weight 1/n",
+    "num_single": "1 if one worker has weight 1",
+}
+"""{name: what a step adds}."""
+
+
+def of_step(step: Step, variant: Variant) -> dict[str, Array]:
+    """Return what a step adds to each sum, float[]."""
+    info = step.info
+    step_size = variant.step_size
+    is_used = info.workers >= 0
+
+    def mean(values: Any) -> Array:
+        return jnp.sum(jnp.where(is_used, values, 0), dtype=float) / jnp.maximum(jnp.sum(is_used), 1)
+
+    with jax.numpy_dtype_promotion("standard"):
+        alpha = step_size(step.num_steps) if callable(step_size) else step_size
+        distance_sq = mean(stacked.distances_sq(info.views, step.params))
+        k = len(is_used)
+        has_equal_weights = jnp.allclose(k * info.weights, 1)
+        has_all = k == variant.algorithm.num_workers and jnp.all(jnp.sort(info.workers) == jnp.arange(k))
+        terms = {
+            "distance_sq": distance_sq,
+            "bound_sq": mean(step.declared.get("bounds", 0.0) ** 2),
+            "update_sq": mean(stacked.norms_sq(info.updates)),
+            "loss": mean(info.losses),
+            "weighted_distance_sq": alpha * distance_sq,
+            "step_size_cubed": alpha**3,
+            "num_measured": "flow" in step.declared and any(accounts.is_measured for accounts in step.flow.accounts),
+            "num_other_moves": not step_size or _is_other_move(step, alpha),
+            "num_parallel": has_equal_weights & has_all,
+            "num_single": has_equal_weights & (k == 1),
+        }
+    return {name: jnp.asarray(term, float) for name, term in terms.items()}
+
+
+def _is_other_move(step: Step, alpha: Any) -> Array:
+    """Return whether x moves by something else than -α Σ w g, beyond rounding."""
+    grad = stacked.weighted_sum(step.info.weights, rounding.only_used(step.info.workers, step.info.grads))
+    error = length(stacked.add(move_of(step.info), stacked.scale(alpha, grad)))
+    size = length(step.params) + alpha * jnp.sqrt(step.largest_grad)
+    return jnp.asarray(error > rounding.ALLOWANCE * rounding.eps(step.params) * size)
