@@ -70,7 +70,7 @@ from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
 from elastic_jax._metrics import curvature as curvatures
-from elastic_jax._metrics import noise, outer_momentum, rounds, timing
+from elastic_jax._metrics import missed_updates, noise, outer_momentum, rounds, timing
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -324,6 +324,32 @@ def consistency_constant(every: int) -> Metric:
     other optimisers than plain SGD, distances cannot be divided by a single α.
     """
     return metric(Running(_no_distance, _largest_distance), every)
+
+
+@descriptions.part(name="metrics.consistency_constant_bound")
+def consistency_constant_bound(every: int) -> Metric:
+    """float[], gradient units: the `consistency_constant` that the variant's route allows; NaN without one or an α."""
+    return _missed_updates(every, missed_updates.read_constant, of_bound=True)
+
+
+@descriptions.part(name="metrics.distance_in_updates")
+def distance_in_updates(every: int) -> Metric:
+    """float[], updates: √(Σ_s ‖x_s - v_s^i‖² / Σ_s ‖u_s^i‖²) over steps 0, ..., t, with means over active workers.
+
+    It says by how many typical updates a view differs from x, for any optimiser and schedule.
+    """
+    return _missed_updates(every, missed_updates.read_in_updates, of_bound=False)
+
+
+@descriptions.part(name="metrics.distance_in_updates_bound")
+def distance_in_updates_bound(every: int) -> Metric:
+    """float[], updates: the `distance_in_updates` that the variant's route allows, see `routes`; NaN without one."""
+    return _missed_updates(every, missed_updates.read_in_updates, of_bound=True)
+
+
+def _missed_updates(every: int, read: Callable[[PyTree], Array], *, of_bound: bool) -> Metric:
+    start, update = (partial(function, of_bound=of_bound) for function in (missed_updates.start, missed_updates.update))
+    return metric(Running(start, update, read), every)
 
 
 @descriptions.part(name="metrics.bits_sent")

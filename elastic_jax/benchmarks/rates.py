@@ -13,6 +13,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import Array, lax
 
 from elastic_jax import _engine, algorithms, base, compressors, delays, keys, oracles, run, schedules, stacked
@@ -80,6 +81,7 @@ def all_rates(num_rounds: int) -> list[Rate]:
         *(_events_alone(name, num_rounds) for name in ALONE),
         *(_selection(fraction, num_rounds) for fraction in (0.001, 0.01, 0.1)),
         _at_most("checks at every step, 200 seeds, 1000 steps, d=50, n=8", _seconds_of_checks(num_rounds), "s", 20),
+        _at_most("local AdamW on a CNN, n=8, checked at every step / unchecked", _checks_ratio(num_rounds), "ratio", 2),
     ]
 
 
@@ -241,6 +243,17 @@ def _seconds_of_checks(num_rounds: int) -> float:
     algorithm = asynchronous_sgd.build(problem.oracle, num_workers=8, step_size=0.05, delays=delays.uniform(4))
     checks = live.checks(algorithm, problem.init(jax.random.key(0)), problem)
     return _run_seconds(algorithm, problem, 1000, num_rounds, seeds=200, metrics={live.NAME: live.metric(checks, 1000)})
+
+
+def _checks_ratio(num_rounds: int) -> float:
+    """Return the time of a checked run over that of a bare one; below 2, checks cost less than one more gradient."""
+    problem = workloads.WORKLOADS["cnn 16-32-64"](8, None).problem
+    key = jax.random.key(0)
+    params = problem.init(key)
+    algorithm = local_sgd.build(problem.oracle, num_workers=8, optimizer=optax.adamw(1e-3))
+    bare = partial(run.run, algorithm, params, problem.data, num_steps=40, key=key, progress=False)
+    checked = partial(bare, metrics={live.NAME: live.metric(live.checks(algorithm, params), 10)})
+    return _ratio(lambda: checked().state, lambda: bare().state, num_rounds, calls=1)
 
 
 def per_second(name: str, num_rounds: int, *, seeds: int | None = None, num_steps: int = 8000) -> float:

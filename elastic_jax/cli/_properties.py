@@ -6,7 +6,8 @@ import inspect
 from functools import cache
 from typing import NamedTuple
 
-from elastic_jax import algorithms
+from elastic_jax import algorithms, routes
+from elastic_jax.routes._route import arguments_of, call_with
 
 GRAPH = {"topology", "mixing", "shares"}
 CLOCK = {"clock", "schedule"}
@@ -40,3 +41,14 @@ def properties(name: str) -> Properties:
     copes["stragglers"] |= collective == "none"  # no worker ever waits
     copes["different data"] = hasattr(module, "EXACT")
     return Properties(*([label for label, holds in labels.items() if holds] for labels in (needs, copes)))
+
+
+def describe_route(name: str) -> str:
+    """Return the route of a registered variant in Markdown, with those of its options that it does not cover."""
+    module = algorithms.variant(name)
+    if not hasattr(module, "ROUTE"):
+        return "–"
+    uncovered = call_with(module.ROUTE.uncovered, arguments_of(module.build(print, num_workers=4)))
+    options = ", ".join(f"`{option}`" for option in uncovered if option in inspect.signature(module.build).parameters)
+    route = f"`{module.ROUTE}`" if hasattr(routes, str(module.ROUTE)) else "its own"
+    return f"{route}, but not with {options}" if options else route

@@ -24,12 +24,13 @@ from elastic_jax._io import assignments, texts
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
-from elastic_jax.cli import _runs
+from elastic_jax.cli import _distances, _runs
 from elastic_jax.cli.compare import Compare
-from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band
+from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band, plain
 from elastic_jax.cli.train import Train
 from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import TOLD, Readable, add_earlier_points, can_widen, labelled_values, numbers_in
+from elastic_jax.run._sweeps import _points as grid_points
 
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
@@ -51,7 +52,10 @@ SAME_GRADIENTS = 0.99
 def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     """Tune each variant, and compare several; return the record, and status 1 if one of them always diverges."""
     variants = _variants(flags)
-    arguments.one_of("--metric", flags.metric, ("objective", "loss"))
+    arguments.one_of("--metric", flags.metric, ("objective", "loss", *_distances.LABELS))
+    is_distance = flags.metric in _distances.LABELS
+    if is_distance and (flags.widen or len(variants) > 1):
+        raise ValueError(f"--metric {flags.metric} is not tuned; it takes a single variant, and no --widen")
     num_workers = arguments.integer("--num-workers", flags.num_workers, low=1)
     arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
     arguments.integer("--measure-every", flags.measure_every, low=1)
@@ -64,6 +68,8 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     with counting_seconds("preparing the problem"):
         problem = _runs.problem_of(flags, num_workers, mesh, [own.algorithm for own in variants.values()])
     name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
+    if is_distance:  # so that a sweep that tunes can have the same flags
+        name += f"-{flags.metric}"
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
     if flags.dry_run:
         work = partial(_start_all, [replace(own, run_dir=run_dir) for own in variants.values()], problem)
@@ -236,7 +242,17 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
     add_earlier_points(run_dir, lambda over: _points(replace(flags, over=tuple(over), num_seeds=1))[0])
     is_known = flags.metric == "objective" and problem.constants.optimum is not None
     lowest = problem.constants.optimal_value if is_known else None
-    return _record(flags, _start(flags, plan, problem, run_dir), run_dir, lowest)
+    if flags.metric not in _distances.LABELS:
+        return _record(flags, _start(flags, plan, problem, run_dir), run_dir, lowest)
+    grid = labelled_values(plan.over)
+    weights = _runs.sizes_as_weights(flags, problem, run_dir / "0")
+    built = [point.algorithm for point in grid_points(partial(plan.build, problem.oracle, **weights), grid)]
+    if flags.metric == "consistency_constant":
+        for algorithm in built:
+            _distances.check_has_constant(algorithm)
+    result = _start(flags, plan, problem, run_dir)
+    bounds = _distances.bounds(result, flags.metric, built, _runs.begin(flags, problem)[0], problem.constants)
+    return _record(flags, result, run_dir, bounds=bounds)
 
 
 def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
@@ -262,8 +278,13 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
     )
 
 
-def _record(flags: Sweep, result: run.Sweep, run_dir: Path, lowest: float | None = None) -> dict[str, Any]:
-    """Print the table, write sweep.csv and the figure; return the machine-readable result. `lowest` is f*."""
+def _record(
+    flags: Sweep, result: run.Sweep, run_dir: Path, lowest: float | None = None, bounds: Mapping[str, np.ndarray] = {}
+) -> dict[str, Any]:
+    """Print the table, write sweep.csv and the figure; return the machine-readable result.
+
+    `lowest` is f*, and `bounds` are those of a distance at each point.
+    """
     from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
     from elastic_jax.comparisons._runs import GAP, gaps
 
@@ -283,33 +304,48 @@ def _record(flags: Sweep, result: run.Sweep, run_dir: Path, lowest: float | None
     table.add_column(result._label(metric), justify="right")
     if lowest is not None:
         table.add_column("f − f*", justify="right")
+    for name in bounds:
+        table.add_column(_distances.BOUNDS[name][0], justify="right")
+    allowed = [{name: plain(column[place]) for name, column in bounds.items()} for place in range(len(labels))]
     for place in sorted(order[:MAX_ROWS]):
         shown = [Text(texts.visible(labels[place][name])) for name in names]
-        is_best = has_best and place == order[0]
+        is_best = has_best and not bounds and place == order[0]
         lost = "diverged" if num_lost[place] == num_seeds else f"{num_lost[place]} of {num_seeds} seeds diverged"
         value = lost if num_lost[place] else bands.as_text(values[place])
         gap = [] if lowest is None or num_lost[place] else [bands.of_metric(GAP, gaps(last[place], lowest))]
-        table.add_row(*shown, value, *map(bands.as_text, gap), style="bold green" if is_best else None)
+        bound_cells = ["–" if bound is None else f"{bound:.3g}" for bound in allowed[place].values()]
+        table.add_row(*shown, value, *map(bands.as_text, gap), *bound_cells, style="bold green" if is_best else None)
     page().print(table)
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
-        writer.writerow([*names, metric, "low", "high"])
+        writer.writerow([*names, metric, "low", "high", *bounds])
         cells = [map(texts.for_spreadsheet, point.values()) for point in labels]
-        writer.writerows([*point, *map(float, value)] for point, value in zip(cells, values, strict=True))
+        writer.writerows(
+            [*point, *map(float, value), *bound.values()]
+            for point, value, bound in zip(cells, values, allowed, strict=True)
+        )
     with figures.paper():
-        files = figures.save_twice(comparisons.draw_sweep(result, metric, optimal_value=lowest), run_dir / "sweep")
+        figure = (
+            _distances.draw(result, metric, bounds)
+            if bounds
+            else comparisons.draw_sweep(result, metric, optimal_value=lowest)
+        )
+        files = figures.save_twice(figure, run_dir / "sweep")
     record: dict[str, Any] = {
         "config": flags.config() | {"num_steps": flags.num_steps},
         "metric": metric,
         "points": [
             {"algorithm": algorithm, "point": point, **of_band(value), "num_seeds": num_seeds, "num_diverged": lost}
-            for point, value, lost in zip(labels, values, num_lost.tolist(), strict=True)
+            | bound
+            for point, value, lost, bound in zip(labels, values, num_lost.tolist(), allowed, strict=True)
         ],
         "best": None,
         "run_dir": str(run_dir),
         "figures": [str(file) for file in files],
     }
-    if has_best:
+    if has_best and bounds:  # the smallest distance is no recommendation
+        record["best"] = {**record["points"][order[0]], "edges": [], "ties": []}
+    elif has_best:
         best = result.best(metric)
         edges = [name for name in names if name in best.edges or _is_at_edge(name, best.point, result.points)]
         ties = [labels[result.points.index(point)] for point in best.ties]

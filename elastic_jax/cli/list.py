@@ -133,12 +133,12 @@ def _idea(docstring: str | None) -> str:
 
 def variants_table() -> str:
     """Return the table of variants in Markdown."""
-    from elastic_jax.cli._properties import properties  # builds all variants
+    from elastic_jax.cli._properties import describe_route, properties  # builds all variants
 
     rows = [
         "| variant, usual name, paper | idea, and arguments of its own | family | needs | copes with "
-        "| is synchronous SGD at |",
-        "|---|---|---|---|---|---|",
+        "| is synchronous SGD at | route |",
+        "|---|---|---|---|---|---|---|",
     ]
     for variant in variants():
         path = "../" + variant.module.replace(".", "/") + ".py"
@@ -148,7 +148,7 @@ def variants_table() -> str:
         known_as = f"{variant.usual_name}<br>{_linked(_cited(variant))}"
         known_as += f"<br>[presets](#all-presets): {', '.join(variant.presets)}" if variant.presets else ""
         cells = f"[`{variant.name}`]({path})<br>{known_as}", idea, variant.family, needs, copes_with, limit
-        rows.append(f"| {' | '.join(cells)} |")
+        rows.append(f"| {' | '.join(cells)} | {describe_route(variant.name)} |")
     return "\n".join(rows)
 
 

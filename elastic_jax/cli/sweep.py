@@ -66,10 +66,11 @@ class Sweep(Engine, DryRun, Devices, Flags):
     """Number of runs of each variant in the comparison of several;
     default: as many as at each point, but at least 5."""
     metric: str = "objective"
-    """Metric by which points are compared: objective, after the last step; or loss, in it."""
+    """Metric by which points are compared: objective, after the last step; or loss, in it.
+    consistency_constant (B) and distance_in_updates are drawn with their bounds, over the first argument of --over."""
     run_dir: Path | None = None
     """Folder for the runs, sweep.csv and the figures; default runs/sweep-ALGORITHM-PROBLEM-DATA-SEED,
-    without ALGORITHM for several variants."""
+    without ALGORITHM for several variants, and with -METRIC at the end for a distance."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {config, metric, points: [{algorithm, point, value, low, high}], best, tuned, comparison, run_dir, figures}
     to this file; with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""

@@ -40,8 +40,7 @@ def measure_mixing(step: Step, views: PyTree, next_views: PyTree) -> Accounts:
 
 def mix_to(step: Step, rows: PyTree, **others: PyTree) -> Flow:
     """Return the flow of a step after which workers have the parameters `rows` [n, ...], with a measured ρ."""
-    views = step.state.local_params
-    return Flow([measure_mixing(step, views, rows)], views, {"local_params": rows, **others})
+    return Flow([measure_mixing(step, step.state.local_params, rows)], params={"local_params": rows, **others})
 
 
 def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = False, merge: float = 0.0) -> Flow:
@@ -51,7 +50,7 @@ def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = Fals
     rows = stacked.where(is_due, add_to_all(merged, step.shift) if has_shift else merged, stepped)
     kept = jnp.where(is_due, merge, 1.0)
     drift = Accounts(kept, kept * distances(step.updates, stacked.weighted_sum(weights, step.updates)))
-    return Flow([drift], step.state.local_params, {"local_params": rows}, info={"weights": weights})
+    return Flow([drift], params={"local_params": rows}, info={"weights": weights})
 
 
 def read_timetable(step: Step, period: Any, first_exchange: int | None) -> tuple[Array, dict[str, Array]]:

@@ -96,7 +96,7 @@ class Route:
 def route(
     *fields: str,
     shapes: Callable[..., Sequence[Any]] = lambda num_workers: [num_workers],
-    uncovered: Callable[..., Mapping[str, Any]] = dict,
+    uncovered: Callable[..., Mapping[str, Any]] = lambda **_: {},
 ) -> Callable[[Callable[..., Flow]], Route]:
     """Return a decorator that makes a `Route` of `flow(step, *, arguments of the variant) -> Flow`.
 

@@ -46,6 +46,7 @@ class Answer:
         }
         self.largest_grads = np.sqrt(np.atleast_2d(self.values["largest_grad"]).max(axis=0))
         self.declared = declared_distance(variant.algorithm, variant.params, self.largest_grads[-1], constants)
+        self.is_of_mean = isinstance(promised(variant), str)
         self.no_route = next((each.reason for each in verdicts if each.id == "route" and each.verdict == "skipped"), "")
         self.has_bound = bool(self.sums) and not self.no_route
         is_finite = all(each.verdict != "violated" for each in verdicts if each.id == "finite")
@@ -120,14 +121,14 @@ class Answer:
         if self.declared is None:
             yield f"{measured}."
             return
-        condition = " in expectation" if self.declared and isinstance(promised(self.variant), str) else ""
+        condition = " in expectation" if self.declared and self.is_of_mean else ""
         yield f"{measured}; the variant declares {self.declared / (alpha or 1):.3g}{condition}."
         if self._exceeds_declared():
-            yield "Views exceed what the theory allows."
+            yield "The mean over steps exceeds that." if self.is_of_mean else "Views exceed what the theory allows."
 
     def _exceeds_declared(self) -> bool:
         """Return whether a step exceeds a bound for every run, or the mean over steps one on the expectation."""
-        if not isinstance(promised(self.variant), str):
+        if not self.is_of_mean:
             return any(each.id == "EC:P4" and each.verdict == "violated" for each in self.verdicts)
         if not self.sums or not self.declared:
             return False
@@ -180,7 +181,7 @@ class Answer:
             return "it is defined for a constant step size"
         if self.declared is None:
             return "the variant declares no bound that holds however long the run is"
-        if self.declared and isinstance(promised(self.variant), str):
+        if self.is_of_mean and (self.declared or self.sums["bound_sq"].any()):
             return "the declared bound is on an expectation, which `elastic-jax prove` tests"
         return ""
 
@@ -224,6 +225,7 @@ def _describe_lost_updates(variant: Variant) -> str:
     if _discards_residual(variant) and declared["compressor"].variance_factor(variant.params) is None:
         return "the compressor is biased, and without error feedback what it leaves out is lost"
     has_budget = declared.get("max_missing", declared.get("max_lost")) is not None
-    if "drops" in declared and declared["drops"].max_consecutive != 0 and not (has_budget or declared.get("piggyback")):
+    can_drop = not variant.no_route and "drops" in declared and declared["drops"].max_consecutive != 0
+    if can_drop and not (has_budget or declared.get("piggyback")):
         return "dropped updates are lost for ever, so the bound grows with the run"
     return ""

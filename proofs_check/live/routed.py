@@ -16,7 +16,7 @@ from jax import Array
 from elastic_jax import routes, stacked
 from elastic_jax._methods import frozen
 from elastic_jax.base import PyTree
-from elastic_jax.routes._route import arguments_of, follow, length, settle
+from elastic_jax.routes._route import arguments_of, distances, follow, length, settle
 from proofs_check.live import rounding, steps, tables
 from proofs_check.live.rounding import Comparison, Step
 from proofs_check.live.variant import Variant
@@ -39,8 +39,8 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
     # in a sweep, the step is that of another point than the checks were made for
     arguments = arguments_of(variant.algorithm) | arguments_of(step.algorithm or variant.algorithm)
     flow = follow(variant.route, arguments, step.moment)
-    views, updates = rounding.only_used(step.info.workers, (step.info.views, step.info.updates))
-    size = length(step.params) + jnp.max(routes.lengths(views) + routes.lengths(updates))
+    excursions = distances(step.info.views, step.params) + routes.lengths(step.info.updates)
+    size = length(step.params) + jnp.max(rounding.only_used(step.info.workers, excursions))
     bounds, exact = settle(flow, accounts[0])
     rounded_bounds, rounded = settle(flow, accounts[1], 2 * rounding.eps(step.params) * size)
     return step._replace(declared={"flow": flow, "bounds": bounds, "rounded_bounds": rounded_bounds}), (exact, rounded)

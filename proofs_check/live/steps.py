@@ -238,8 +238,8 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
 
 def longest_update(step: Step) -> Array:
     """Return the largest ‖u‖ of the step, float32[]."""
-    updates = rounding.only_used(step.info.workers, step.info.updates)
-    return jnp.sqrt(jnp.max(stacked.norms_sq(updates).astype(jnp.float32)))
+    squares = rounding.only_used(step.info.workers, stacked.norms_sq(step.info.updates))
+    return jnp.sqrt(jnp.max(squares).astype(jnp.float32))
 
 
 def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack: Any = 0.0) -> Comparison:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import jax
@@ -9,6 +10,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._metrics.missed_updates import mean_of_active
 from elastic_jax.routes._route import length, move_of
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Step
@@ -33,15 +35,11 @@ def of_step(step: Step, variant: Variant) -> dict[str, Array]:
     """Return what a step adds to each sum, float[]."""
     info = step.info
     step_size = variant.step_size
-    is_used = info.workers >= 0
-
-    def mean(values: Any) -> Array:
-        return jnp.sum(jnp.where(is_used, values, 0), dtype=float) / jnp.maximum(jnp.sum(is_used), 1)
-
+    mean = partial(mean_of_active, info)
     with jax.numpy_dtype_promotion("standard"):
         alpha = step_size(step.num_steps) if callable(step_size) else step_size
         distance_sq = mean(stacked.distances_sq(info.views, step.params))
-        k = len(is_used)
+        k = len(info.workers)
         has_equal_weights = jnp.allclose(k * info.weights, 1)
         has_all = k == variant.algorithm.num_workers and jnp.all(jnp.sort(info.workers) == jnp.arange(k))
         terms = {

@@ -245,6 +245,8 @@ def _unmixed(step: Step) -> Comparison:
     # A step may change any row, so that fingerprints are of no use. XLA reads the rows once if the step takes the same.
     own = local if is_all else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
     weight = jnp.max(info.weights)  # idle workers have weight 0 in `Info`, but their rows count in the mean
+    if step.declared.get("step_weights") is not None:  # these shorten the steps, and do not weight the rows
+        weight = jnp.full_like(weight, 1 / num_rows)
     weights = jnp.where(info.workers < 0, weight, info.weights) if is_all else jnp.broadcast_to(weight, (num_rows,))
 
     def mean_of(state: Any) -> PyTree:

@@ -13,17 +13,21 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import Array
 
-from elastic_jax import base, clocks, schedules, stacked
+from elastic_jax import base, clocks, routes, schedules, stacked
 from elastic_jax.base import Late, Stacked
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
+ROUTE = routes.server
+"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+
 
 class State(NamedTuple):
-    """The state between steps. Bytes: 4 + P + n * (P + 12)."""
+    """The state between steps. Bytes: 4 + P + O + n * (P + 12)."""
 
     num_steps: Array
     params: base.Params
@@ -34,9 +38,13 @@ class State(NamedTuple):
     """int32[n]: the step at which each worker read them."""
     jobs: Stacked[schedules.Jobs]
     """When each worker will finish."""
+    opt_state: base.PyTree = ()
+    """The state of the optimiser, which turns g into u: -α g for plain SGD."""
 
 
-def init(key: Array, params: base.Params, *, num_workers: int, clock: clocks.Clock) -> State:
+def init(
+    key: Array, params: base.Params, *, num_workers: int, clock: clocks.Clock, optimizer: optax.GradientTransformation
+) -> State:
     """Return the state before the first step."""
     return State(
         jnp.int32(0),
@@ -44,11 +52,18 @@ def init(key: Array, params: base.Params, *, num_workers: int, clock: clocks.Clo
         stacked.broadcast(params, num_workers),
         jnp.zeros(num_workers, jnp.int32),
         schedules.start(key, clock, num_workers),
+        stacked.init_optimizer(optimizer, params, key),
     )
 
 
 def step(
-    key: Array, state: State, data: Any, *, oracle: base.Oracle, step_size: float, clock: clocks.Clock
+    key: Array,
+    state: State,
+    data: Any,
+    *,
+    oracle: base.Oracle,
+    optimizer: optax.GradientTransformation,
+    clock: clocks.Clock,
 ) -> tuple[State, base.Info]:
     """Take one step, line by line as in the equations above."""
     key_schedule, key_samples, _ = base.split_key(key)
@@ -62,23 +77,26 @@ def step(
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
 
     # communicate: u_t = -α g_t
-    updates = stacked.scale(-step_size, grads)
+    update, opt_state = stacked.update_optimizer(
+        optimizer, stacked.first(grads), state.opt_state, state.params, losses[0]
+    )
 
     # apply: x_{t+1} = x_t + u_t, s^i_{t+1} = x_{t+1}
-    params = stacked.add(state.params, stacked.first(updates))
+    params = stacked.add(state.params, update)
     new_state = State(
         state.num_steps + 1,
         params,
         stacked.put_row(state.snapshots, worker, params),
         stacked.put_row(state.read_steps, worker, state.num_steps + 1),
         schedules.begin_one(key_schedule, schedules.wait(state.jobs, seconds), clock, worker),
+        opt_state,
     )
     return new_state, base.info(
         workers=workers,
         views=views,
         losses=losses,
         grads=grads,
-        updates=updates,
+        updates=stacked.broadcast(update, 1),
         weights=jnp.ones(1),
         staleness=state.num_steps - stacked.take_rows(state.read_steps, workers),
         bits_sent=8.0 * stacked.num_bytes(params),
@@ -92,7 +110,12 @@ def global_params(state: State) -> base.Params:
 
 
 def consistency_bound(
-    constants: base.Constants, params: base.Params, *, num_workers: int, step_size: float, clock: clocks.Clock
+    constants: base.Constants,
+    params: base.Params,
+    *,
+    num_workers: int,
+    step_size: base.StepSize | None,
+    clock: clocks.Clock,
 ) -> float | None:
     """Return the bound on E‖x_t - v_t‖² from your theory, or None.
 
@@ -100,19 +123,26 @@ def consistency_bound(
     """
     del params
     staleness_sq = clock.staleness_second_moment(num_workers)
-    if staleness_sq is None or constants.grad_second_moment is None:
+    if staleness_sq is None or constants.grad_second_moment is None or not isinstance(step_size, float):
         return None
     return step_size**2 * staleness_sq * constants.grad_second_moment
 
 
 def build(
-    oracle: base.Oracle, *, num_workers: int, step_size: float = 0.1, clock: clocks.Clock | None = None
+    oracle: base.Oracle,
+    *,
+    num_workers: int,
+    step_size: base.StepSize | None = None,
+    optimizer: optax.GradientTransformation | None = None,
+    clock: clocks.Clock | None = None,
 ) -> base.Algorithm:
     """Build the algorithm; add your own arguments here."""
+    step_size, optimizer = base.make_optimizer(step_size, optimizer)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         step_size=step_size,
+        optimizer=optimizer,
         clock=clocks.check(clock, num_workers=num_workers),
     )

@@ -12,27 +12,33 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
+import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked
+from elastic_jax import base, mixings, routes, stacked
 from elastic_jax.base import Stacked, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
+ROUTE = routes.gossip
+"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+
 
 class State(NamedTuple):
-    """The state between steps. Bytes: 4 + n * P."""
+    """The state between steps. Bytes: 4 + n * (P + O)."""
 
     num_steps: Array
     local_params: Unmixed[Stacked[base.Params]]
     """[n, ...]: x^i_t. `Unmixed`: views differ from x_t because workers average only with their neighbours."""
+    opt_states: Stacked[base.PyTree] = ()
+    """[n, ...]: the state of each worker's optimiser, which turns g into u: -α g for plain SGD."""
 
 
-def init(key: Array, params: base.Params, *, num_workers: int) -> State:
+def init(key: Array, params: base.Params, *, num_workers: int, optimizer: optax.GradientTransformation) -> State:
     """Return the state before the first step."""
-    del key  # use it if you draw random numbers here
-    return State(jnp.int32(0), stacked.broadcast(params, num_workers))
+    local_params = stacked.broadcast(params, num_workers)
+    return State(jnp.int32(0), local_params, stacked.init_optimizers(optimizer, local_params, key))
 
 
 def step(
@@ -42,7 +48,7 @@ def step(
     *,
     oracle: base.Oracle,
     num_workers: int,
-    step_size: float,
+    optimizer: optax.GradientTransformation,
     mixing: mixings.Mixing,
 ) -> tuple[State, base.Info]:
     """Take one step, line by line as in the equations above."""
@@ -54,13 +60,13 @@ def step(
 
     # compute: g^i_t = g(v^i_t, ξ^i_t), u^i_t = -α g^i_t
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
-    updates = stacked.scale(-step_size, grads)
+    updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
 
     # communicate: x^i_{t+1} = Σ_j W_ij (x^j_t + u^j_t)
     local_params = mixing.mix(key_schedule, state.num_steps, stacked.add(state.local_params, updates))
     num_messages = mixing.num_messages(key_schedule, state.num_steps).astype(jnp.float32)
 
-    return State(state.num_steps + 1, local_params), base.info(
+    return State(state.num_steps + 1, local_params, opt_states), base.info(
         workers=workers,
         views=views,
         losses=losses,
@@ -77,7 +83,12 @@ def global_params(state: State) -> base.Params:
 
 
 def consistency_bound(
-    constants: base.Constants, params: base.Params, *, num_workers: int, step_size: float, mixing: mixings.Mixing
+    constants: base.Constants,
+    params: base.Params,
+    *,
+    num_workers: int,
+    step_size: base.StepSize | None,
+    mixing: mixings.Mixing,
 ) -> float | None:
     """Return the bound on E‖x_t - v^i_t‖² from your theory, or None.
 
@@ -85,7 +96,7 @@ def consistency_bound(
     """
     del params
     spread = mixings.spread(mixing, period=1, num_workers=num_workers)
-    if spread is None or constants.grad_second_moment is None:
+    if spread is None or constants.grad_second_moment is None or not isinstance(step_size, float):
         return None
     return (spread * step_size) ** 2 * constants.grad_second_moment
 
@@ -94,16 +105,19 @@ def build(
     oracle: base.Oracle,
     *,
     num_workers: int,
-    step_size: float = 0.1,
+    step_size: base.StepSize | None = None,
+    optimizer: optax.GradientTransformation | None = None,
     mixing: mixings.Mixing | Callable[[int], mixings.Mixing] = mixings.around_ring,
 ) -> base.Algorithm:
     """Build the algorithm; add your own arguments here."""
+    step_size, optimizer = base.make_optimizer(step_size, optimizer)
     mixing = mixings.check(mixing, num_rows=num_workers)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         step_size=step_size,
+        optimizer=optimizer,
         mixing=mixing,
         communication=mixings.communication(mixing),
     )

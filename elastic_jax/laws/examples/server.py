@@ -24,15 +24,18 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, routes, stacked
 from elastic_jax.base import Served, Stacked, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
+ROUTE = routes.outer
+"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+
 
 class State(NamedTuple):
-    """The state between steps. Bytes: 4 + (n + 1) * P + outer_O."""
+    """The state between steps. Bytes: 4 + (n + 1) * P + n * O + outer_O."""
 
     num_steps: Array
     server_params: Served[base.Params]
@@ -41,13 +44,23 @@ class State(NamedTuple):
     """The state of the server's optimiser."""
     local_params: Unmixed[Stacked[base.Params]]
     """[n, ...]: x^i_t. `Unmixed`: views differ from x_t because workers have not averaged yet."""
+    opt_states: Stacked[base.PyTree] = ()
+    """[n, ...]: the state of each worker's optimiser, which turns g into u: -α g for plain SGD."""
 
 
-def init(key: Array, params: base.Params, *, num_workers: int, outer_optimizer: optax.GradientTransformation) -> State:
+def init(
+    key: Array,
+    params: base.Params,
+    *,
+    num_workers: int,
+    outer_optimizer: optax.GradientTransformation,
+    optimizer: optax.GradientTransformation,
+) -> State:
     """Return the state before the first step."""
     params = jax.tree.map(jnp.array, params)
     opt_state = stacked.init_optimizer(outer_optimizer, params, key)
-    return State(jnp.int32(0), params, opt_state, stacked.broadcast(params, num_workers))
+    local_params = stacked.broadcast(params, num_workers)
+    return State(jnp.int32(0), params, opt_state, local_params, stacked.init_optimizers(optimizer, local_params, key))
 
 
 def step(
@@ -57,7 +70,7 @@ def step(
     *,
     oracle: base.Oracle,
     num_workers: int,
-    step_size: float,
+    optimizer: optax.GradientTransformation,
     period: int,
     outer_optimizer: optax.GradientTransformation,
 ) -> tuple[State, base.Info]:
@@ -70,8 +83,10 @@ def step(
     # compute: g^i_t = g(v^i_t, ξ^i_t), u^i_t = -α g^i_t, y^i_t = x^i_t + u^i_t
     keys = stacked.worker_keys(base.split_key(key).samples, workers)
     losses, grads = oracle(keys, views, data, workers)
-    updates = stacked.scale(-step_size, grads)
-    stepped = state._replace(num_steps=state.num_steps + 1, local_params=stacked.add(state.local_params, updates))
+    updates, opt_states = stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)
+    stepped = state._replace(
+        num_steps=state.num_steps + 1, local_params=stacked.add(views, updates), opt_states=opt_states
+    )
 
     # communicate and apply, if t + 1 is a multiple of H
     is_due = stepped.num_steps % period == 0
@@ -101,7 +116,8 @@ def meet(state: State, *, outer_optimizer: optax.GradientTransformation) -> tupl
         outer_optimizer, stacked.scale(-1.0, mean_change), state.server_opt_state, state.server_params
     )
     server_params = stacked.add(state.server_params, update)
-    new_state = State(state.num_steps, server_params, opt_state, stacked.broadcast(server_params, num_workers))
+    local_params = stacked.broadcast(server_params, num_workers)
+    new_state = State(state.num_steps, server_params, opt_state, local_params, state.opt_states)
     return new_state, stacked.subtract(update, mean_change)
 
 
@@ -116,14 +132,14 @@ def global_params(state: State) -> base.Params:
 
 
 def consistency_bound(
-    constants: base.Constants, params: base.Params, *, num_workers: int, step_size: float, period: int
+    constants: base.Constants, params: base.Params, *, num_workers: int, step_size: base.StepSize | None, period: int
 ) -> float | None:
     """Return the bound on E‖x_t - v^i_t‖² from your theory, or None.
 
     Here workers are apart by at most H - 1 own steps: (2 (1 - 1/n) (H - 1) α M)².
     """
     del params
-    if constants.grad_second_moment is None:
+    if constants.grad_second_moment is None or not isinstance(step_size, float):
         return None
     return (2 * (1 - 1 / num_workers) * (period - 1) * step_size) ** 2 * constants.grad_second_moment
 
@@ -132,11 +148,13 @@ def build(
     oracle: base.Oracle,
     *,
     num_workers: int,
-    step_size: float = 0.1,
+    step_size: base.StepSize | None = None,
+    optimizer: optax.GradientTransformation | None = None,
     period: int = 4,
     outer_optimizer: optax.GradientTransformation | None = None,
 ) -> base.Algorithm:
     """Build the algorithm; add your own arguments here."""
+    step_size, optimizer = base.make_optimizer(step_size, optimizer)
     if outer_optimizer is None:
         outer_optimizer = optax.sgd(0.7, momentum=0.9, nesterov=True)
     return base.bind(
@@ -144,6 +162,7 @@ def build(
         oracle=oracle,
         num_workers=num_workers,
         step_size=step_size,
+        optimizer=optimizer,
         period=period,
         outer_optimizer=outer_optimizer,
         communication=base.Communication("server"),

@@ -10,29 +10,40 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, routes, stacked
+
+ROUTE = routes.fresh
+"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
 
 
 class State(NamedTuple):
-    """The state between steps. Bytes: P.
+    """The state between steps. Bytes: P + O.
 
     If views are not x_t, annotate the field that they are read from with the reason, for example `snapshots:
     Late[Stacked[Params]]`; docs/variants.md lists the reasons.
     """
 
     params: base.Params
+    opt_state: base.PyTree = ()
+    """The state of the optimiser, which turns g into u: -α g for plain SGD."""
 
 
-def init(key: Array, params: base.Params) -> State:
+def init(key: Array, params: base.Params, *, optimizer: optax.GradientTransformation) -> State:
     """Return the state before the first step."""
-    del key  # use it if you draw random numbers here
-    return State(jax.tree.map(jnp.array, params))
+    return State(jax.tree.map(jnp.array, params), stacked.init_optimizer(optimizer, params, key))
 
 
 def step(
-    key: Array, state: State, data: Any, *, oracle: base.Oracle, num_workers: int, step_size: float
+    key: Array,
+    state: State,
+    data: Any,
+    *,
+    oracle: base.Oracle,
+    num_workers: int,
+    optimizer: optax.GradientTransformation,
 ) -> tuple[State, base.Info]:
     """Take one step, line by line as in the equations above."""
     workers = jnp.arange(num_workers, dtype=jnp.int32)
@@ -44,18 +55,22 @@ def step(
     keys = stacked.worker_keys(base.split_key(key).samples, workers)
     losses, grads = oracle(keys, views, data, workers)
 
-    # communicate: u^i_t = -α g^i_t
-    updates = stacked.scale(-step_size, grads)
+    # communicate: u^i_t = -α g^i_t; another optimiser gets the mean gradient, and `shift` is what that changes
+    weights = jnp.full(num_workers, 1 / num_workers)
+    update, opt_state, updates, shift = stacked.update_one_optimizer(
+        optimizer, grads, weights, state.opt_state, state.params, losses
+    )
 
     # apply: x_{t+1} = x_t + (1/n) Σ_i u^i_t
-    new_state = State(stacked.add(state.params, stacked.worker_mean(updates)))
+    new_state = State(stacked.add(state.params, update), opt_state)
     return new_state, base.info(
         workers=workers,
         views=views,
         losses=losses,
         grads=grads,
         updates=updates,
-        weights=jnp.full(num_workers, 1 / num_workers),
+        weights=weights,
+        shift=shift,
         bits_sent=8.0 * stacked.num_bytes(state.params),
     )
 
@@ -65,14 +80,27 @@ def global_params(state: State) -> base.Params:
     return state.params
 
 
-def consistency_bound(constants: base.Constants, params: base.Params) -> float | None:
+def consistency_bound(
+    constants: base.Constants, params: base.Params, *, step_size: base.StepSize | None
+) -> float | None:
     """Return the bound on E‖x_t - v^i_t‖² from your theory, or None."""
-    del constants, params
+    del constants, params, step_size
     return 0.0
 
 
-def build(oracle: base.Oracle, *, num_workers: int, step_size: float = 0.1) -> base.Algorithm:
+def build(
+    oracle: base.Oracle,
+    *,
+    num_workers: int,
+    step_size: base.StepSize | None = None,
+    optimizer: optax.GradientTransformation | None = None,
+) -> base.Algorithm:
     """Build the algorithm; add your own arguments here."""
+    step_size, optimizer = base.make_optimizer(step_size, optimizer)
     return base.bind(
-        (init, step, global_params, consistency_bound), oracle=oracle, num_workers=num_workers, step_size=step_size
+        (init, step, global_params, consistency_bound),
+        oracle=oracle,
+        num_workers=num_workers,
+        step_size=step_size,
+        optimizer=optimizer,
     )

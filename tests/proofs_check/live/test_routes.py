@@ -12,7 +12,7 @@ import pytest
 from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, base, devices, metrics, oracles, presets, routes, run
-from elastic_jax._core import by_name
+from elastic_jax._core import by_name, usual_names
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import live
@@ -258,7 +258,7 @@ def test_each_route_has_a_planted_fault_and_each_preset_a_route():
     assert len(ROUTED) >= 45
     with_fault = {algorithms.variant(setting.split()[0]).ROUTE for setting, _, _ in FAULTS}
     assert with_fault == {algorithms.variant(name).ROUTE for name in ROUTED}
-    for name in presets.names():
+    for name in usual_names.presets():
         assert reason_of(getattr(presets, name)(ORACLE, num_workers=4)) == "", name
 
 

@@ -1,0 +1,81 @@
+"""EC:P11. With any optimiser, a view is at most as far from x as the updates that it misses are long.
+
+Setting
+    A variant with a route, see `elastic_jax.routes`. What its views miss is kept in accounts z_t^r, which start at 0:
+    x_t - v_t^i = Σ_r c_t^{ir} z_t^r. Step t adds b_t^r to an account, and then leaves at most the share ρ_t^r of its
+    length. The updates may be any; the check uses AdamW with a cosine schedule where a variant takes an optimiser.
+
+Statement (EC:P11, tight)
+    ‖x_t - v_t^i‖ <= Σ_r |c_t^{ir}| D_t^r         for all t and i, in every run,
+    with D_0 = 0 and D_{t+1} = ρ_t (D_t + ‖b_t‖).
+    Attained if a view misses a single update.
+
+Why
+    If ‖z_t‖ <= D_t, then ‖z_{t+1}‖ <= ρ_t (‖z_t‖ + ‖b_t‖) <= D_{t+1}. Apply the triangle inequality to the sum over r.
+    A view that misses only some coordinates of an account is no farther.
+
+Source
+    Ours, proved above. For plain SGD with late messages or stale reads, see EC:P4.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from elastic_jax import base, metrics
+from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax.laws import settings as problem
+from elastic_jax.laws.cases import Case
+from elastic_jax.routes import _route
+from proofs_check import cases, planted, settings, watched
+from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
+
+ID = "EC:P11"
+NAME = "lengths of missed updates"
+NUM_STEPS = 24
+ADAMW = optax.adamw(optax.cosine_decay_schedule(0.1, NUM_STEPS))
+
+CLAIMS = (Claim("every view", "tight", lambda run: run.distances, lambda run: run.bounds, (), True, lambda _: 1.0),)
+
+
+def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> Iterator[Recording]:
+    """Yield a run on noisy quadratics of every variant with a route, and with the argument `having`."""
+    modules = {name: settings.variants()[name] for name, _ in settings.builds(having)}
+    for name in cases.subset((name for name in modules if hasattr(modules[name], "ROUTE")), number=2):
+        given = {"optimizer": ADAMW} if "optimizer" in inspect.signature(modules[name].build).parameters else {}
+        with jax.enable_x64(True):
+            algorithm = Case(name, modules[name], given).build()
+            if isinstance(route := _route.find(algorithm), str):
+                continue
+            distances, bounds = jax.device_get(jit_fast_compile(partial(_roll, plant(algorithm), route))())
+        yield Recording(name, watched.Watched(distances=distances[None], bounds=bounds[None]), 1, NUM_STEPS)
+
+
+def _roll(algorithm: base.Algorithm, route: _route.Route) -> Any:
+    """Return both sides, float64[T, k]."""
+    data = problem.quadratics(algorithm.num_workers)
+    key = jax.random.key(0)
+
+    def advance(carry: Any, t: Any) -> Any:
+        state, accounts = carry
+        new_state, info = algorithm.step(base.step_key(key, t), state, data)
+        moment = metrics.Moment(t, algorithm.global_params(state), None, info, state, None, data, base.step_key(key, t))
+        bounds, accounts = _route.settle(_route.follow(route, _route.arguments_of(algorithm), moment), accounts)
+        return (new_state, accounts), jnp.broadcast_arrays(_route.distances(info.views, moment.params), bounds)
+
+    start = algorithm.init(key, problem.params()), _route.open_accounts(route, algorithm, problem.params())
+    return jax.lax.scan(advance, start, jnp.arange(NUM_STEPS, dtype=jnp.int32))[1]
+
+
+def bugs() -> Bugs:
+    """Plant a bound that is a tenth too small, and messages or reads one step later than declared."""
+    for case in tried(having="delays"):
+        yield Bug(f"nine tenths of the bound, {case.setting}", case, [CLAIMS[0].times(0.9)])
+    yield from watched.in_all(partial(tried, having="delays"), {"one step later, {setting}": planted.later_delays})
