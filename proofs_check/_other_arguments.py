@@ -129,7 +129,9 @@ def build(setting: Setting) -> Algorithm:
 
 def pulled_apart(setting: str, algorithm: Algorithm) -> Case:
     """Return the case, out of several runs, in which a view is furthest from x_t."""
-    runs = [kinds.lay_out(KIND, algorithm, {"gradients": each}, 0) for each in _gradients()]
+    runs = [
+        kinds.lay_out(KIND, algorithm, {"gradients": each}, 0) for each in (*_gradients(), *kinds.uneven_sequences())
+    ]
     furthest = max(runs, key=lambda run: float(run.distances_sq.max()))
     return Case(f"{setting} on gradients that pull apart", algorithm, furthest, KIND.constants, cases.STEP_SIZE)
 

@@ -19,6 +19,7 @@ from jax import Array
 
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, Oracle, PyTree
+from elastic_jax.laws.settings import uneven_gradients
 from proofs_check import cases, function_families, trajectory, two_samples
 from proofs_check.cases import num_layers as num_layers
 from proofs_check.function_families import GRADIENTS, Family, Member
@@ -115,6 +116,11 @@ def lay_out(kind: Kind, algorithm: Algorithm, variables: Variables, seed: int) -
 
 
 _roll = jit_fast_compile(Kind.roll, static_argnums=(0, 1))
+
+
+def uneven_sequences() -> list[np.ndarray]:
+    """Return gradients [T, n, d] in which some workers or entries are 0 or tiny in all steps."""
+    return [np.tile(each, (NUM_STEPS, 1, 1)) for each in uneven_gradients(NUM_WORKERS, NUM_COORDINATES).values()]
 
 
 def _start_gradients(number: int, generator: np.random.Generator) -> Variables:

@@ -20,7 +20,8 @@ promise what the law asks for. All laws read the same run on small quadratics, w
 - x_{t+1} = x_t + Σ weights · updates + shift. With plain SGD and no losses, updates = −α · grads; with `BY_LAYERS`,
   they are that times a factor for each layer, which is 0 up to some layer and 1 on average.
 - Mass: everything that a worker generated is in x, applied or in flight; with `BY_LAYERS`, on average.
-- The measured E‖x − v‖² stays below `consistency_bound`.
+- The measured E‖x − v‖² stays below `consistency_bound`, also if the gradients of some workers or entries are 0, or
+  10³ or 10⁶ times smaller than the others.
 - Views are as old as `Info.staleness` says, in integers, and differ from x_t as the annotations of `State` say.
 - The trajectory is the same on one device, over a mesh of one or two axes, and however the oracle evaluates its
   workers: vmapped, unrolled, in a loop, in groups, under `pmap`.

@@ -203,24 +203,34 @@ def law_mass(case: Case) -> None:
 
 
 def law_consistency(case: Case) -> dict[str, float]:
-    """E‖x_t - v_t^i‖² <= `consistency_bound` in three settings.
+    """E‖x_t - v_t^i‖² <= `consistency_bound` in three settings, and where some gradients are 0 or tiny.
 
     Returns:
-        The ratio of measured value and bound in each setting.
+        The ratio of measured value and bound in each of the three settings.
     """
     algorithm = case.build()
-    params, info = runs.run(case)
-    distances = np.sum((params[:, :-1, None] - info.views) ** 2, -1)
     ratios = {}
     for index, (name, _, constants) in enumerate(settings.bounded(case.num_workers)):
         bound = algorithm.consistency_bound(constants, settings.params())
         if bound is None:
             raise DoesNotApply("the variant does not have a bound here")
         seeds = slice(runs.BOUNDED + index * runs.NUM_SEEDS, runs.BOUNDED + (index + 1) * runs.NUM_SEEDS)
-        mean, error = distances[seeds].mean(0), distances[seeds].std(0) / math.sqrt(runs.NUM_SEEDS)
-        assert np.all(mean - runs.Z * error <= bound + runs.ROUNDING), (
-            f"{name}: E‖x - v‖² = {mean.max():.4g} is above the bound {bound:.4g}"
-        )
-        ratios[name] = float(mean.max() / bound) if bound > 0 else 1.0
+        ratios[name] = _check_bound(name, runs.run(case).batch(seeds), bound)
+    bound = algorithm.consistency_bound(settings.UNEVEN_CONSTANTS, settings.params())
+    if bound is not None:
+        uneven = settings.uneven(case.num_workers)
+        for name, run in zip(uneven, runs.run_settings(case, list(uneven.values())), strict=True):
+            _check_bound(name, run, bound)
     assert max(ratios.values()) > 1e-3, f"the bound is vacuous: measured / bound = {ratios}"
     return ratios
+
+
+def _check_bound(name: str, run: runs.Run, bound: float) -> float:
+    """Assert that the mean of ‖x_t - v_t^i‖² over a batch keeps the bound; return their largest ratio."""
+    distances = np.sum((run.params[:, :-1, None] - run.info.views) ** 2, -1)
+    mean = distances.mean(0)
+    error = distances.std(0) / math.sqrt(len(distances))
+    assert np.all(mean - runs.Z * error <= bound + runs.ROUNDING), (
+        f"{name}: E‖x - v‖² = {mean.max():.4g} is above the bound {bound:.4g}"
+    )
+    return float(mean.max() / bound) if bound > 0 else 1.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -38,8 +38,8 @@ class Run(NamedTuple):
     info: base.Info
     """[b, T, k, d] or [b, T, k]; elapsed [b, T]."""
 
-    def batch(self, index: int) -> Run:
-        """Return one element of the batch."""
+    def batch(self, index: int | slice) -> Run:
+        """Return one element or a slice of the batch."""
         return jax.tree.map(lambda leaf: leaf[index], self)
 
 
@@ -98,7 +98,21 @@ def programs(case: Case) -> tuple[Callable[..., Any], Callable[..., Any]]:
 @functools.lru_cache(maxsize=16)
 def run(case: Case) -> Run:
     """Return the run that all laws read; only the last few are cached, because tests proceed case by case."""
-    keys, data = batch_of(case.num_workers)
+    return _run_batch(case, *batch_of(case.num_workers))
+
+
+def run_settings(case: Case, chosen: Sequence[settings.Setting]) -> Iterator[Run]:
+    """Yield at least `NUM_SEEDS` runs of each setting, from batches of the usual size, which is compiled already."""
+    keys, _ = batch_of(case.num_workers)
+    per_batch = len(keys) // NUM_SEEDS
+    for first in range(0, len(chosen), per_batch):
+        group = chosen[first : first + per_batch]
+        data = jax.tree.map(lambda *leaves: np.stack(leaves)[np.arange(len(keys)) % len(leaves)], *group)
+        together = _run_batch(case, keys, data)
+        yield from (together.batch(slice(place, None, len(group))) for place in range(len(group)))
+
+
+def _run_batch(case: Case, keys: jax.Array, data: settings.Setting) -> Run:
     init, step = programs(case)
     (states, start), results = init(keys), []
     for t in range(NUM_STEPS):

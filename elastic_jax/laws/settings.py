@@ -121,6 +121,32 @@ def bounded(num_workers: int) -> list[tuple[str, Setting, base.Constants]]:
     ]
 
 
+def uneven_gradients(num_workers: int, dimension: int) -> dict[str, np.ndarray]:
+    """Return {description: gradients [n, d]} of norms at most 1, in which some workers or entries are 0 or tiny.
+
+    Random gradients are all of a similar size, which hides the worst case of a method that divides by their size.
+    """
+    worker, entry = np.indices((num_workers, dimension))
+    parts = {
+        "the first worker": worker == 0,
+        "all workers but the first": worker > 0,
+        "entry i of each worker i": entry == worker,
+        "all entries but the first": entry > 0,
+    }
+    return {
+        f"constant gradients, times {factor:g} for {name}": np.where(is_scaled, factor, 1) / np.sqrt(dimension)
+        for factor in (0, 1e-3, 1e-6)
+        for name, is_scaled in parts.items()
+    }
+
+
+def uneven(num_workers: int) -> dict[str, Setting]:
+    """Return {description: setting} for `uneven_gradients`."""
+    return {name: _setting(num_workers, push=push) for name, push in uneven_gradients(num_workers, DIMENSION).items()}
+
+
+UNEVEN_CONSTANTS = base.Constants(smoothness=0.0, grad_variance=0.0, grad_second_moment=1.0, heterogeneity=1.0)
+
 STRATEGIES: dict[str, dict[str, Any]] = {
     "vmap": {"strategy": "vmap"},
     "unrolled": {"strategy": "unrolled"},

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from proofs_check import _other_arguments, cases, claims, kinds, record
+from proofs_check import _other_arguments, cases, claims, kinds, record, settings
 from proofs_check.claims import Array, Claim, Run
 from proofs_check.record import Check
 from proofs_check.settings import Setting
@@ -51,9 +51,10 @@ CLAIMS = (Claim("at every step", "upper", left, right, ("plain", "oblivious", "i
 
 
 def check() -> list[Check]:
-    """Test every setting over all paths, the defaults also over seeds, and every other argument on fixed gradients."""
+    """Test every setting over all paths and the defaults over seeds; on fixed gradients, every other argument too."""
     checks = [one for case in tried() for one in claims.judged(ID, CLAIMS, case)]
-    return checks + [_judge_given(setting) for setting in cases.subset(_other_arguments.tried(), number=4)]
+    chosen = [*cases.subset(settings.every(), number=2), *cases.subset(_other_arguments.tried(), number=4)]
+    return checks + [_judge_given(setting) for setting in chosen]
 
 
 def control() -> list[Check]:
@@ -68,14 +69,15 @@ def control() -> list[Check]:
 
 
 def _judge_given(setting: Setting, **understated: int) -> Check:
-    """Test the bound in M alone, on gradients that pull workers apart; `understated` replaces its arguments."""
+    """Test the bound in M alone, on gradients that are opposed or uneven; `understated` replaces its arguments."""
     skip = partial(record.skip, ID, GIVEN, "upper", setting.name)
     try:
         algorithm = _other_arguments.build(setting)
-    except (TypeError, ValueError) as error:  # in this variant the argument has another meaning
+        algorithm = algorithm._replace(consistency_bound=partial(algorithm.consistency_bound, **understated))
+        bound = algorithm.consistency_bound(_other_arguments.KIND.constants, kinds.start(algorithm))
+    except (TypeError, ValueError) as error:  # the argument has another meaning here, or the bound needs more than M
         return skip(str(error))._replace(is_exact=True)
-    algorithm = algorithm._replace(consistency_bound=partial(algorithm.consistency_bound, **understated))
-    if algorithm.consistency_bound(_other_arguments.KIND.constants, kinds.start(algorithm)) is None:
+    if bound is None:
         return skip("consistency_bound is None")._replace(is_exact=True)
     case = _other_arguments.pulled_apart(setting.name, algorithm)
     return claims.judged(ID, [Claim(GIVEN, "upper", left, right, ("promised",))], case)[0]

@@ -21,7 +21,9 @@ noise, with two or three workers    σ          a diagonal quadratic with L = 1,
   three")
 
 If a variant is linear in its gradients, the worst ones of a schedule follow from the weight of each gradient in x_t −
-v_t^i (`ledger`). Otherwise the search is a gradient ascent. Random schedules are drawn 192 times.
+v_t^i (`ledger`). Otherwise the search is a gradient ascent. Random schedules are drawn 192 times. On the
+worst one, the search also tries constant gradients in which some workers or entries are 0, or 10³ or 10⁶ times smaller
+than the others.
 
 # Verdicts
 

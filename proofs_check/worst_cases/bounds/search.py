@@ -25,7 +25,7 @@ from proofs_check.kinds import KINDS, Kind, Variables
 from proofs_check.own import evaluation
 from proofs_check.settings import made
 from proofs_check.worst_cases import ledger
-from proofs_check.worst_cases.bounds import exact, instances
+from proofs_check.worst_cases.bounds import exact, instances, verdicts
 from proofs_check.worst_cases.bounds.instances import Instance
 from proofs_check.worst_cases.climbing import FAST, climb
 
@@ -65,7 +65,7 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
     """Return the instance that comes closest to the bound of a setting.
 
     For the kind "gradients", the worst gradients are exact for each schedule if the variant is linear in them; see
-    `exact`. Otherwise they are found by gradient ascent.
+    `exact`. Otherwise they are found by gradient ascent. Those of `kinds.uneven_sequences` are tried as well.
 
     Return the reason as text if the bound is an average over schedules, or if every view is x_t with so few workers.
 
@@ -80,6 +80,29 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
         arguments.integer(name, value, low=1)
     arguments.integer("num_climbed", sizes.num_climbed, low=1, high=sizes.num_screened)
     arguments.integer("seed", seed, low=0, high=LARGEST_SEED)
+    found = _search(kind, setting, sizes, seed)
+    if kind != exact.KIND:
+        return found
+    if isinstance(found, str):  # views may differ from x_t only if gradients are uneven
+        uneven = _worst_uneven(setting, seed)
+        return uneven if uneven.ratio > 1 and verdicts.judged(uneven).verdict == "exceeded" else found
+    uneven = _worst_uneven(setting, found.seed)
+    return uneven if uneven.ratio > found.ratio * (1 + ROUNDING) else found
+
+
+def _worst_uneven(setting: str, seed: int) -> Instance:
+    """Return the worst of `kinds.uneven_sequences` for one schedule; the steps of an ascent are too coarse for them."""
+    with jax.enable_x64(True):
+        step_size = _largest_step_size(exact.KIND, setting)
+    tried = [
+        instances.measured(Instance(exact.KIND, setting, step_size, seed, np.nan, 0, 0, {"gradients": gradients}))
+        for gradients in kinds.uneven_sequences()
+    ]
+    return max(tried, key=lambda instance: np.nan_to_num(instance.ratio))
+
+
+def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
+    """Return the exact worst instance or that of an ascent, or the reason why there is none."""
     spec = KINDS[kind]
     with jax.enable_x64(True):
         step_size = _largest_step_size(kind, setting)
