@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import sys
 import warnings
@@ -36,12 +37,15 @@ from elastic_jax._core import arguments, by_name, descriptions, layouts, limits,
 from elastic_jax._engine import packing
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import assignments, files, units
+from elastic_jax._methods import view_gaps
+from elastic_jax._metrics import timing
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
+from elastic_jax.run._doubts import DISTANCE_BETWEEN
 from elastic_jax.run._footprint import share
 from elastic_jax.run._storage import run_folder
 
@@ -90,9 +94,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         _launch.check_state(algorithm, problem.init, mesh)
     params, key = begin(flags, problem)
     measured = measures(problem, every, times) | further_measures(flags.measure, problem, every)
-    earlier = run_folder.read_config(run_dir / run_folder.CONFIG)
-    if earlier is not None and "total_gradients" not in earlier["run"].get("metrics", {}):
-        del measured["total_gradients"]  # a resumed run keeps its metrics
+    measured |= distance_between(algorithm, params, every)
     start = partial(
         run.run,
         algorithm,
@@ -101,7 +103,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         num_steps=num_steps,
         key=key,
         seeds=None if flags.num_seeds == 1 else arguments.integer("--num-seeds", flags.num_seeds, low=1),
-        metrics=measured,
+        metrics=without_newer_metrics(measured, run_dir),
         mesh=mesh,
         run_dir=run_dir,
         checkpoint_every=flags.checkpoint_every,
@@ -262,6 +264,31 @@ def measures(problem: base.Problem, every: int, times: Mapping[str, Any] | None 
         "total_seconds": metrics.total_seconds(every, **(times or {})),
         "objective": metrics.objective(problem, _rarely(every)),
     }
+
+
+def distance_between(algorithm: Algorithm, params: Params, every: int) -> dict[str, Metric]:
+    """Return a second metric of the distance, for runs whose regular measurements might all follow averagings."""
+    takes_turns = algorithm.communication.is_parallel_time or timing.own_times(algorithm) == "clock"
+    # such workers do not all average at once, and their x is a costly mean over the idle ones too
+    if every == 1 or (takes_turns and view_gaps.UNMIXED in view_gaps.with_params(algorithm, params)):
+        return {}
+    return {DISTANCE_BETWEEN: metrics.consistency_distance_sq(_coprime_interval(every))}
+
+
+def _coprime_interval(every: int) -> int:
+    """Return an interval without a common divisor with `every`, so that no period of averaging divides both."""
+    interval = round(1.618 * every)  # the golden ratio spreads even the first few measurements over a round
+    while math.gcd(interval, every) > 1:
+        interval += 1
+    return min(interval, limits.LARGEST)
+
+
+def without_newer_metrics(measured: Mapping[str, Metric], run_dir: Path) -> dict[str, Metric]:
+    """Leave out the default metrics that a stored run was begun without, since a resumed run keeps its metrics."""
+    earlier = run_folder.read_config(run_dir / run_folder.CONFIG)
+    stored = measured if earlier is None else earlier["run"].get("metrics", {})
+    newer = {"total_gradients", DISTANCE_BETWEEN}.difference(stored)
+    return {name: metric for name, metric in measured.items() if name not in newer}
 
 
 def _rarely(every: int) -> int:
@@ -445,6 +472,7 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
     last = {
         name: np.take(values, -1, axis=axis) for name, (_, values) in result.history.items() if name not in OF_PROOFS
     }
+    last.pop(DISTANCE_BETWEEN, None)  # in the last step it repeats the distance
     last |= result.final
     last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
     return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}

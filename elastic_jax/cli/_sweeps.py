@@ -258,16 +258,21 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
 def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
     """Train at every point; `run_dir` is None in a dry run."""
     params, key = _runs.begin(flags, problem)
-    weights = _runs.sizes_as_weights(flags, problem, Path(str(flags.run_dir)) / "0")
+    first_run = Path(str(flags.run_dir)) / "0"
+    weights = _runs.sizes_as_weights(flags, problem, first_run)
+    build = partial(plan.build, problem.oracle, **weights)
+    (first,) = grid_points(build, {name: values[:1] for name, values in labelled_values(plan.over).items()})
+    measured = _runs.measures(problem, flags.measure_every, plan.times)
+    measured |= _runs.distance_between(first.algorithm, params, flags.measure_every)
     return run.sweep(
-        partial(plan.build, problem.oracle, **weights),
+        build,
         params,
         problem.data,
         over=plan.over,
         num_steps=flags.num_steps,
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
-        metrics=_runs.measures(problem, flags.measure_every, plan.times),
+        metrics=_runs.without_newer_metrics(measured, first_run),
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
         checkpoint_every=None if run_dir is None else flags.checkpoint_every,

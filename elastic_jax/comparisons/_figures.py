@@ -113,6 +113,8 @@ def draw_run(
     seconds = run.name_of("total_seconds")
     if len(shown) > 1 and seconds in shown and not run.history[seconds][1].any():
         shown.remove(seconds)  # without a clock
+    if _doubts.DISTANCE_BETWEEN in shown:
+        shown.remove(_doubts.DISTANCE_BETWEEN)  # it is in the panel of the distance
     if not shown:
         raise ValueError(f"{run.folder} has no measurements yet")
     if metric is not None:
@@ -121,7 +123,7 @@ def draw_run(
     (cost,) = _costs({str(run.folder): run}, x)
     figure, axes = figures.flat_panels(len(shown[:MAX_PANELS]), height=1.7)
     for axis, label in zip(axes, shown, strict=False):
-        steps, values = _runs.subsample(*_doubts.curve(run, label), _MAX_POINTS)
+        steps, values = _runs.subsample(*_doubts.drawn_curve(run, label), _MAX_POINTS)
         rows = np.moveaxis(values, 1, 0).reshape(len(steps), -1)
         spent = _runs.spent(run, cost, steps)
         assert spent is not None

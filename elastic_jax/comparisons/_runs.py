@@ -138,10 +138,9 @@ def shared_metrics(runs: Mapping[str, StoredRun], metric: str | Sequence[str] | 
 
 
 def measured(run: StoredRun, metric: str, most: int | None = None) -> tuple[np.ndarray, np.ndarray]:
-    """Return steps int64[m] and the metric's mean over entries float64[S, m]; at most `most` measurements."""
-    steps, values = _doubts.curve(run, run.name_of(metric) or metric)
-    if most is not None:
-        steps, values = subsample(steps, values, most)
+    """Return steps int64[m] and the metric's mean over entries float64[S, m]; for a figure, at most `most` points."""
+    name = run.name_of(metric) or metric
+    steps, values = _doubts.curve(run, name) if most is None else subsample(*_doubts.drawn_curve(run, name), most)
     return steps, values.mean(axis=2)
 
 

@@ -12,6 +12,8 @@ from elastic_jax._core import registry
 from elastic_jax._metrics import crossings
 from elastic_jax.run._results import StoredRun
 
+DISTANCE_BETWEEN = "consistency_distance_sq_between"
+"""Name under which commands measure the distance at further steps, since the usual ones may all follow averagings."""
 SAME_START = 0.01
 """Largest relative difference between the objectives of one problem at the same parameters. It is not 0, since the
 examples that are left over when data are split depend on the number of workers."""
@@ -28,6 +30,16 @@ def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
     if name in run.final:
         return np.append(steps, num_steps(run)), np.concatenate([values, run.final[name][:, None]], axis=1)
     return steps + (name in map(run.name_of, ("total_gradients", "total_bits", "total_seconds"))), values
+
+
+def drawn_curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return `curve`; that of the distance also has the measurements of `DISTANCE_BETWEEN`."""
+    steps, values = curve(run, name)
+    if name != "consistency_distance_sq" or DISTANCE_BETWEEN not in run.history:
+        return steps, values
+    more_steps, more_values = run.history[DISTANCE_BETWEEN]
+    steps, places = np.unique(np.append(steps, more_steps), return_index=True)
+    return steps, np.concatenate([values, more_values], axis=1)[:, places]
 
 
 def lacks_final(run: StoredRun, metric: str) -> bool:

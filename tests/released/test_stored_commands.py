@@ -98,6 +98,6 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     assert checkpoints or pieces
     assert restored == checkpoints
     assert {path: path.read_bytes() for path in pieces} == pieces
-    if found["metrics"] and "total_gradients" not in found["metrics"]:  # a run keeps the metrics that it began with
-        found["metrics"]["total_gradients"] = expected["metrics"]["total_gradients"]
+    for newer in {"total_gradients", "consistency_distance_sq_between"}.intersection(expected["metrics"] or ()):
+        found["metrics"].setdefault(newer, expected["metrics"][newer])  # a run keeps the metrics that it began with
     assert_close(found, expected, rtol=1e-3, atol=1e-5)  # machines round differently
