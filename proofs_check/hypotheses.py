@@ -64,8 +64,8 @@ def is_plain(trajectory: Trajectory, step_size: float) -> Hypothesis:
     return Hypothesis("updates are -α G", residual <= limit, f"largest difference {residual:.1e}")
 
 
-def is_model(trajectory: Trajectory, step_size: float) -> Hypothesis:
-    """Check x_{t+1} = x_t - α Σ_i w_i G_t^i, the update model of the theorems."""
+def is_model(trajectory: Trajectory, step_size: float | np.ndarray) -> Hypothesis:
+    """Check x_{t+1} = x_t - α Σ_i w_i G_t^i, the update model of the theorems; α is a number or [T, 1]."""
     moves = np.diff(trajectory.params, axis=1)
     model = -step_size * np.einsum("stk,stkd->std", trajectory.weights, trajectory.grads)
     residual = float(np.abs(moves - model).max())

@@ -8,3 +8,4 @@ from proofs_check.theory.rates import nonconvex_single as nonconvex_single
 from proofs_check.theory.rates import strongly_convex_parallel as strongly_convex_parallel
 from proofs_check.theory.rates import strongly_convex_single as strongly_convex_single
 from proofs_check.theory.rates import telescoped as telescoped
+from proofs_check.theory.rates import varying_step_size as varying_step_size
