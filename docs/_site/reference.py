@@ -13,7 +13,7 @@ from elastic_jax import algorithms, base
 
 TOPICS: dict[str, tuple[str, ...]] = {
     "Presets": ("presets",),
-    "Contract": ("base", "stacked", "keys"),
+    "Contract": ("base", "stacked", "keys", "routes"),
     "Runs and sweeps": ("run", "metrics", "optimizers", "comparisons", "tables", "figures", "bands", "stability"),
     "Problems and models": (
         *(

@@ -264,6 +264,7 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
     (first,) = grid_points(build, {name: values[:1] for name, values in labelled_values(plan.over).items()})
     measured = _runs.measures(problem, flags.measure_every, plan.times)
     measured |= _runs.distance_between(first.algorithm, params, flags.measure_every)
+    measured |= _distances.measures(flags.metric, flags.measure_every)
     return run.sweep(
         build,
         params,

@@ -8,7 +8,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import Array
-from jax.typing import ArrayLike
 
 from elastic_jax import mixings, stacked
 from elastic_jax._methods import averagings, membership, timetables
@@ -26,7 +25,7 @@ def add_to_all(rows: PyTree, params: Params) -> PyTree:
     return stacked.add(rows, stacked.broadcast(params, stacked.num_rows(rows)))
 
 
-def pull(share: ArrayLike, rows: PyTree, target: Params) -> PyTree:
+def pull(share: Array | float, rows: PyTree, target: Params) -> PyTree:
     """Return share · (target - row) for each of `rows` [n, ...]."""
     return stacked.scale(share, add_to_all(stacked.scale(-1.0, rows), target))
 

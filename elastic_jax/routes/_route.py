@@ -194,7 +194,7 @@ def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
 def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> tuple[Array, list[Array]]:
     """Return the bound on ‖x_t - v_t^i‖, float[k] or float[], and D_{t+1}. An account that changes gains `rounding`."""
     bounds = jnp.zeros(())
-    new_accounts = []
+    new_accounts: list[Any] = []
     with jax.numpy_dtype_promotion("standard"):
         for change, old in zip(flow.accounts, accounts, strict=True):
             bounds += change.read(old)

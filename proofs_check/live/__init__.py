@@ -138,7 +138,8 @@ class Watch:
         """Report new violations in `carried`, the values that metrics carry after `num_steps` steps, by name."""
         del num_steps
         for check, label in zip(self._checks, carry.labels_among(self._checks, carried[NAME]), strict=True):
-            record = None if check.measure is None or check.label in self._reported else carried[NAME].get(label)
+            is_watched = carry.is_made(check, carried[NAME]) and check.label not in self._reported
+            record = carried[NAME].get(label) if is_watched else None
             if record is not None and np.any(np.asarray(record.first_violated) >= 0):
                 self._reported.add(check.label)
                 self._tell(judged.describe_violation(judged.verdict(check, record)))
@@ -153,7 +154,7 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
     """
 
     def verdict(check: Check, label: str | None) -> Verdict:
-        if check.measure is None or label is None:
+        if label is None or not carry.is_made(check, values):
             return judged.verdict(check._replace(reason=check.reason or "the run began without this check"), None)
         record = Record(*(np.asarray(part)[..., -1] for part in values[label]))  # type: ignore[arg-type]
         resolutions = values.get(carry.RESOLUTIONS, {}).get(label, [np.inf])

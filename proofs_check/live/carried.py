@@ -54,7 +54,7 @@ class Measure:
         """Compare both sides in one step."""
         # a resumed run keeps the order of the layers that it began with, which the checks could not know
         running = {} if step.algorithm is None else cases.declared(step.algorithm)
-        kept = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
+        kept: dict[str, Any] = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
         return self.compare(step._replace(declared={**self.variant.declared, **kept, **step.declared}))
 
 
@@ -62,6 +62,11 @@ def needs_route(measure: Any) -> bool:
     """Return whether a check's `measure` reads what `routed.advance` adds to a step."""
     compare = getattr(measure, "compare", None)
     return getattr(compare, "func", compare) in (routed.follows_route, routed.is_within_accounts)
+
+
+def is_made(check: Check, carried: Mapping[str, PyTree]) -> bool:
+    """Return whether a run makes a check that has a record in it. Without `SUMS`, EC:P4 is not that of a route."""
+    return check.measure is not None and (SUMS in carried or not needs_route(check.measure))
 
 
 def _as_label(text: str) -> str:

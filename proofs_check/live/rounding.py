@@ -218,6 +218,7 @@ def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0,
         params: the parameters, if the computation was only as precise as they are.
     """
     ratios = [jnp.zeros((), jnp.float32)]
+    resolution = 0.0
     for leaf, *others in zip(*map(jax.tree.leaves, (actual, expected, *sources)), strict=True):
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
             continue
@@ -226,10 +227,12 @@ def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0,
         if jnp.issubdtype(leaf.dtype, jnp.floating):
             size = _greatest([_largest(jnp.where(jnp.isfinite(values), values, 0)) for values in (wanted, *others[1:])])
             tiny = max(float(jnp.finfo(dtype).tiny) for dtype in (leaf.dtype, jnp.float32))
-            allowed = (ALLOWANCE + 2 * num_terms) * eps((leaf, size, params)) * size + 1e3 * tiny
+            relative = (ALLOWANCE + 2 * num_terms) * eps((leaf, size, params))
+            resolution = max(resolution, relative)
+            allowed = relative * size + 1e3 * tiny
             errors = jnp.where(jnp.isnan(wanted), 0, leaf - wanted).astype(jnp.float32) / allowed
         ratios.append(_largest(jnp.where(leaf == wanted, 0, errors)))
-    return Comparison(_greatest(ratios), jnp.ones((), bool))
+    return Comparison(_greatest(ratios), jnp.ones((), bool), resolution=np.float32(resolution))
 
 
 def holds(is_so: Array) -> Comparison:

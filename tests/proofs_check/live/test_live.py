@@ -192,6 +192,8 @@ SETTINGS: dict[str, tuple[base.Algorithm, dict[str, tuple[Any, str]]]] = {
             "staleness too small": (add_staleness(-1), "EC:P8"),
             "staleness too large": (add_staleness(1), "EC:I2"),
             "views beyond the bound": (scale_info("views", 3.0), "EC:P4"),
+            "views beyond the missed updates": (scale_info("views", 1.01), "EC:P11"),
+            "other delays than drawn": (add_staleness(1), "route"),
         },
     ),
     "stages of a pipeline": (
@@ -710,7 +712,7 @@ def test_checks_that_do_not_apply_are_skipped_with_the_reason() -> None:
     random = build("synchronous_sgd", compressor=compressors.random_k(0.5), error_feedback=True)
     checks = {check.id: check for check in live.checks(random, PARAMS)}
     assert checks["EC:P7"].measure is None
-    assert checks["EC:P4"].measure is None
+    assert checks["EC:P4"].what == live.routed.BOUND
     assert "expectation" in checks["EC:P7"].reason
     unknown = build("delayed_sgd")
     unknown = unknown._replace(init=partial(_with_velocities, init=unknown.init))

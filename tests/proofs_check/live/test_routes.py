@@ -1,8 +1,11 @@
 """Routes: correct runs pass with any optimiser, and a fault in a variant's source is noticed in its first step."""
 
 import inspect
+import math
+import re
 import sys
 import types
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -15,6 +18,7 @@ from elastic_jax import algorithms, base, devices, metrics, oracles, presets, ro
 from elastic_jax._core import by_name, usual_names
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
+from elastic_jax.run._footprint import compile_loop
 from proofs_check import live
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -92,6 +96,7 @@ def test_every_route_holds_with_every_optimiser(name, optimizer):
 
 
 OPTIONS = [
+    *(f"elastic_jax.laws.examples.{kind}" for kind in ("local", "synchronous", "server", "gossip", "asynchronous")),
     f"synchronous_sgd {TOP}",
     "synchronous_sgd compressor=qsgd(4) error_feedback=True",
     "crash_sgd crashes=random(2,rate=0.1)",
@@ -320,7 +325,9 @@ def check_run(algorithm, params=PARAMS, **options):
     return live.check_run(algorithm, params, data, key=jax.random.key(0), progress=False, **options)
 
 
-@pytest.mark.parametrize("setting", FAMILIES)
+@pytest.mark.parametrize(
+    "setting", [FAMILIES[0], *(pytest.param(each, marks=pytest.mark.full) for each in FAMILIES[1:])]
+)
 def test_no_false_alarm_in_100_000_steps(setting):
     algorithm = build(f"{setting} optimizer=adamw(cosine_decay_schedule(0.01,99000))")
     assert_passes({each.id: each for each in check_run(algorithm, num_steps=100_000, every=10_000).verdicts})
@@ -351,3 +358,22 @@ def test_a_run_on_a_mesh_resumes_with_its_accounts(setting, tmp_path):
     )
     assert_passes({each.id: each for each in live.verdicts(checks, resumed)})
     np.testing.assert_allclose(resumed["sums"]["bound_sq"], whole["sums"]["bound_sq"], rtol=1e-5)
+
+
+@pytest.mark.parametrize("setting", [*FAMILIES, "hierarchical_sgd"])
+def test_checks_gather_no_more_than_the_rows_of_a_pair(setting):
+    mesh = devices.make_mesh(4)
+    params = jnp.zeros((128, 128))
+    algorithm = build(setting, oracle=oracles.from_loss(lambda x, row: jnp.sum(jnp.tanh(x - row[0])), mesh=mesh))
+    measured = {live.NAME: live.metric(live.checks(algorithm, params), 10)}
+    program = compile_loop(algorithm, params, DATA[: algorithm.num_workers], mesh=mesh, metrics=measured).as_text()
+    shapes = re.findall(r"f32\[([\d,]+)\]\S* all-(?:gather|reduce)\(", program)
+    assert max(math.prod(map(int, shape.split(","))) for shape in shapes) <= 2 * params.size
+
+
+@pytest.mark.ci
+def test_the_route_of_the_manual(monkeypatch):
+    page = (Path(__file__).parents[3] / "docs/variants.md").read_text(encoding="utf-8")
+    example = page.partition("This is local SGD:\n\n```python\n")[2].partition("```")[0]
+    module = copy_of("local_sgd", "ROUTE = routes.local", example, monkeypatch)
+    assert_passes(check_steps(build("local_sgd", module=module))[0])

@@ -1,6 +1,7 @@
 """A run gets one B, of all its steps, and an answer in words."""
 
 import json
+import re
 from pathlib import Path
 
 import jax
@@ -10,7 +11,7 @@ import optax
 import pytest
 
 import proofs_check
-from elastic_jax import metrics, oracles
+from elastic_jax import algorithms, compressors, delays, drops, metrics, oracles
 from elastic_jax.algorithms import local_sgd, parameter_server_sgd
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -37,8 +38,10 @@ def test_b_is_that_of_all_steps_also_in_a_resumed_run(tmp_path):
     distances = np.sqrt(summary.result.history["all"][1])
     np.testing.assert_allclose(summary.distances[1:], distances[1:].reshape(2, 10, 4).max(axis=1), rtol=1e-5)
     assert summary.constant == pytest.approx(distances.max() / 0.1)
-    assert f"In all 21 steps, ‖x − v‖ ≤ αB with B = {summary.constant:.3g}. The theory allows" in words(summary)
-    assert words(summary).endswith("so this run is elastically consistent. 7 checks hold, 3 do not apply.")
+    assert f"In all 21 steps, ‖x − v‖ ≤ αB with B = {summary.constant:.3g}; the variant declares" in words(summary)
+    assert "Yes, all 21 steps. 9 checks hold, 3 do not apply." in words(summary)
+    assert "so this run is elastically consistent." in words(summary)
+    assert f"In root mean square, B = {np.sqrt(np.mean(distances**2)) / 0.1:.3g}." in words(summary)
     assert max(map(len, str(summary).splitlines())) <= 80
     assert json.loads((tmp_path / "proofs.json").read_text(encoding="utf-8"))["consistency"]["bound"] == summary.bound
     assert (tmp_path / "consistency.png").stat().st_size > 10_000
@@ -46,11 +49,13 @@ def test_b_is_that_of_all_steps_also_in_a_resumed_run(tmp_path):
 
 def test_a_run_without_a_bound_says_why():
     summary = checked(local_sgd.build(ORACLE, num_workers=4, optimizer=optax.adam(0.1)))
-    assert "There is no B: the optimiser is not SGD" in words(summary)
+    assert summary.constant is summary.bound is None
+    assert "not for an optimiser such as Adam" in words(summary)
     server = parameter_server_sgd.build(ORACLE, num_workers=40, step_size=0.01)
     summary = checked(server, seeds=2, metrics={"B": metrics.consistency_constant(100)})
     assert summary.constant == pytest.approx(summary.result.history["B"][1].max())
-    assert "the bound is an average" in words(summary)
+    assert "the bound is an average" in summary.reason
+    assert re.search(r"Views are \S+ \[\S+, \S+\] updates .* declares \S+ in expectation", words(summary))
 
 
 def test_a_run_above_its_bound_is_not_called_consistent():
@@ -75,3 +80,64 @@ def test_the_example_of_the_manual(capsys):
     page = (Path(__file__).parents[3] / "docs/proof_page.md").read_text(encoding="utf-8")
     exec(page.partition("```python\n")[2].partition("```")[0], {})
     assert "is elastically consistent" in words(capsys.readouterr().out)
+
+
+def test_distances_in_updates_and_b_of_a_schedule_have_their_values():
+    """With a constant gradient of length 1 and a delay of 2, a view misses α_{t-1} + α_{t-2}."""
+    oracle = oracles.from_loss(lambda x, _: x[0])
+    schedule = optax.linear_schedule(0.1, 0.01, 25)
+    summary = checked(
+        algorithms.delayed_sgd.build(oracle, num_workers=2, delays=delays.constant(2), step_size=schedule)
+    )
+    alpha = np.linspace(0.1, 0.01, 26)[:25]
+    missed = np.convolve(alpha, [0, 1, 1])[:25]
+    expected = pytest.approx(np.linalg.norm(missed) / np.linalg.norm(alpha), rel=1e-5)
+    assert (summary.distance_in_updates, summary.bound_in_updates) == (expected, expected)
+    assert f"weighted by α, B = {np.sqrt(alpha @ missed**2 / np.sum(alpha**3)):.3g}." in words(summary)
+    assert "(EC:X8) applies" in words(summary)
+    for line in summary.draw().axes[1].lines:
+        assert line.get_ydata()[1] == pytest.approx(np.sqrt(np.mean(missed[1:11] ** 2)), rel=1e-5)
+
+
+def assert_not_called_consistent(summary, reason):
+    assert reason in words(summary)
+    assert "is elastically consistent" not in words(summary)
+    assert not summary.is_consistent
+    assert max(map(len, str(summary).splitlines())) <= 80
+    assert proofs_check.live.exit_status(summary.verdicts) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "reason"),
+    [
+        pytest.param(
+            "delayed", {"delays": delays.constant(8), "step_size": 0.8}, "seems to diverge", marks=pytest.mark.ci
+        ),
+        ("synchronous", {"compressor": compressors.top_k(0.3)}, "the compressor is biased"),
+        ("lossy", {"drops": drops.random(0.1), "piggyback": False}, "lost for ever"),
+        ("outer_optimizer", {}, "x does not move by −α times the gradients"),
+        ("swarm", {"mode": "non_blocking"}, "contractions that were measured"),
+        ("parameter_server", {}, "the declared bound is on an expectation"),
+        ("exact_diffusion", {}, "ROUTE = routes.local"),
+        ("local", {"group_size": 2}, "does not cover `group_size`"),
+    ],
+)
+def test_a_correct_run_is_not_always_called_consistent(name, given, reason):
+    algorithm = algorithms.variant(f"{name}_sgd").build(ORACLE, num_workers=4, **given)
+    assert_not_called_consistent(checked(algorithm, num_steps=100), reason)
+
+
+def test_nothing_follows_where_rounding_hides_the_checks():
+    summary = checked(local_sgd.build(ORACLE, num_workers=4, step_size=0.01), "bfloat16")
+    assert_not_called_consistent(summary, "rounding could hide")
+
+
+def test_a_declared_bound_that_does_not_depend_on_m_is_shown():
+    algorithm = local_sgd.build(ORACLE, num_workers=4)._replace(consistency_bound=lambda *_: (0.00123 * 0.1) ** 2)
+    assert_not_called_consistent(checked(algorithm), "declares 0.00123 in expectation. The mean over steps exceeds")
+
+
+def test_an_unbiased_compressor_only_adds_noise():
+    summary = checked(algorithms.synchronous_sgd.build(ORACLE, num_workers=4, compressor=compressors.qsgd(4)))
+    assert summary.is_consistent
+    assert "The compressor is unbiased" in words(summary)
