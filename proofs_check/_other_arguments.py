@@ -136,6 +136,12 @@ def pulled_apart(setting: str, algorithm: Algorithm) -> Case:
     return Case(f"{setting} on gradients that pull apart", algorithm, furthest, KIND.constants, cases.STEP_SIZE)
 
 
+def is_random(algorithm: Algorithm) -> bool:
+    """Return whether the distances of the views depend on the key, for the same gradients."""
+    first, second = (kinds.lay_out(KIND, algorithm, {"gradients": _gradients()[-1]}, seed) for seed in (0, 1))
+    return not np.array_equal(first.distances_sq, second.distances_sq, equal_nan=True)
+
+
 @cache
 def _gradients() -> np.ndarray:
     """Return gradients of norm 1, [4, T, n, d]: half of the workers, the first, the last, or none has a minus."""

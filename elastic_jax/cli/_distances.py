@@ -19,6 +19,10 @@ LABELS = {"consistency_constant": "B = max ‖x − v‖ / α", "distance_in_upd
 """{metric: its axis}."""
 BOUNDS = {"bound": ("bound by missed updates", "--"), "declared_bound": ("declared bound", ":")}
 """{key in tables and records: label, line style}."""
+CAVEAT = (
+    "With graphs, anchors or error feedback, the bound by missed updates uses contractions that were measured in the "
+    "run. A declared bound takes the largest gradient for M; one on an expectation can lie below the largest distance."
+)
 
 
 def measures(metric: str, every: int) -> dict[str, metrics.Metric]:

@@ -307,7 +307,7 @@ def _record(
     num_seeds, num_lost = last.shape[1], np.isinf(last).sum(axis=1)
     shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
     table = Table(*names, caption="; ".join([*shown_points, f"{num_seeds} seeds" if num_seeds > 1 else "one seed"]))
-    table.add_column(result._label(metric), justify="right")
+    table.add_column(f"{metric} over {result.num_steps} steps" if bounds else result._label(metric), justify="right")
     if lowest is not None:
         table.add_column("f − f*", justify="right")
     for name in bounds:
@@ -322,6 +322,8 @@ def _record(
         bound_cells = ["–" if bound is None else f"{bound:.3g}" for bound in allowed[place].values()]
         table.add_row(*shown, value, *map(bands.as_text, gap), *bound_cells, style="bold green" if is_best else None)
     page().print(table)
+    if bounds:
+        page().print(_distances.CAVEAT)
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow([*names, metric, "low", "high", *bounds])

@@ -105,11 +105,8 @@ class Summary:
         answer = self.answer if self.answer and self.answer.has_bound else None
         figure, axes = figures.flat_panels(2 if answer else 1, height=2.8)
         if answer:
-            for name, label, style in (
-                ("distance_sq", "all workers", "-"),
-                ("bound_sq", "bound by missed updates", "--"),
-            ):
-                axes[1].plot(self.steps, np.sqrt(answer.per_step(name)), style, color="0.35", label=label)
+            axes[1].plot(self.steps, np.sqrt(answer.per_step("distance_sq")), color="0.6", label="all workers")
+            axes[1].plot(self.steps, np.sqrt(answer.per_step("bound_sq")), "k--", label="bound by missed updates")
             axes[1].set(
                 xlabel="steps", ylabel="‖x − v‖ (parameter units)", title="root mean square since the previous point"
             )

@@ -88,3 +88,14 @@ def test_tighten(variant):
     with settings.only(str(variant)) as name:
         found = verdicts.judged(search.best("gradients", name, sizes=search.Sizes(6, 2, 5)))
     assert found.verdict == ("not refuted" if variant.stem == "correct" else "exceeded")
+
+
+def test_one_random_run_does_not_refute_a_bound_on_the_mean(tmp_path):
+    """A step of 4 α g with probability 1/9 keeps E‖x - v‖² <= (16/9) (3/2)² α² M² = 4 α² M²."""
+    factor = "jnp.where(jax.random.bernoulli(key if not key.ndim else key[1], 1 / 9), 4.0, 0.0)"
+    path = tmp_path / "rare_steps.py"
+    path.write_text(SOURCE.format(condition="sizes < 0", factor=factor), encoding="utf-8")
+    with settings.only(str(path)):
+        (found,) = (check for check in proofs_check.statement("EC:X1").check() if check.name == "for any gradients")
+    assert found.verdict == "skipped"
+    assert "one random run" in found.reason
