@@ -138,7 +138,7 @@ def pulled_apart(setting: str, algorithm: Algorithm) -> Case:
 
 def is_random(algorithm: Algorithm) -> bool:
     """Return whether the distances of the views depend on the key, for the same gradients."""
-    first, second = (kinds.lay_out(KIND, algorithm, {"gradients": _gradients()[-1]}, seed) for seed in (0, 1))
+    first, second = (kinds.lay_out(KIND, algorithm, {"gradients": _gradients()[0]}, seed) for seed in (0, 1))
     return not np.array_equal(first.distances_sq, second.distances_sq, equal_nan=True)
 
 

@@ -201,7 +201,8 @@ def _kept(variant: Variant) -> Iterator[Check]:
 def _optimizers(variant: Variant) -> Iterator[Check]:
     """Check the workers' optimiser states, if a variant with a route has an argument that says what becomes of them."""
     declared = variant.declared
-    if variant.no_route != UNDECLARED and "opt_states" in variant.fields and optimizers.ARGUMENTS & declared.keys():
+    has_states = "opt_states" in variant.fields and {"optimizer", "period"} <= declared.keys()
+    if variant.no_route != UNDECLARED and has_states and optimizers.ARGUMENTS & declared.keys():
         is_shared = declared.get("warmup_steps") or declared.get("group_size", 1) > 1
         reason = "workers average their gradients before their optimisers" if is_shared else ""
         yield _unless(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)

@@ -165,7 +165,7 @@ def test_a_checkpoint_without_a_ledger_resumes_and_is_checked(name: str, tmp_pat
         save(
             self,
             num_steps,
-            [core._replace(totals={live.NAME: live.carry.read(core.totals[live.NAME])}) for core in cores],
+            [core._replace(totals={live.NAME: core.totals[live.NAME] | {live.carry.LEDGER: None}}) for core in cores],
             notes,
         )
 
