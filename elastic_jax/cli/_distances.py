@@ -1,4 +1,4 @@
-"""`elastic-jax sweep` with a distance as its metric: B or the distance in updates, beside the bounds."""
+"""`elastic-jax sweep` with a distance as its metric: B or the distance in updates, with their bounds."""
 
 from __future__ import annotations
 

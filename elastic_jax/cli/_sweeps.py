@@ -351,7 +351,7 @@ def _record(
         "run_dir": str(run_dir),
         "figures": [str(file) for file in files],
     }
-    if has_best and bounds:  # the smallest distance is no recommendation
+    if has_best and bounds:  # the smallest distance is not a recommendation
         record["best"] = {**record["points"][order[0]], "edges": [], "ties": []}
     elif has_best:
         best = result.best(metric)

@@ -1,4 +1,4 @@
-"""What a route is given and what it returns, and how the route of an algorithm is found and followed."""
+"""The types of routes, and the functions that find and follow the route of an algorithm."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNDECLARED = "the variant does not declare a route"
 
 @dataclass(frozen=True)
 class Step:
-    """What a route knows of step t."""
+    """The inputs of a route in step t."""
 
     num_steps: Array
     """int32[]. t."""

@@ -27,7 +27,7 @@ ASSUMPTIONS = "if the losses are L-smooth, α ≤ 1/L, and gradients are unbiase
 
 
 class Answer:
-    """What a run has established."""
+    """The findings of a checked run."""
 
     def __init__(
         self, variant: Variant, result: Result, verdicts: Sequence[Verdict], largest: float, constants: Constants
@@ -220,12 +220,12 @@ def _discards_residual(variant: Variant) -> bool:
 
 
 def _describe_lost_updates(variant: Variant) -> str:
-    """Return how the arguments make the method lose updates for ever; "" if they do not."""
+    """Return how the arguments make the method lose updates permanently; "" if they do not."""
     declared = variant.declared
     if _discards_residual(variant) and declared["compressor"].variance_factor(variant.params) is None:
         return "the compressor is biased, and without error feedback what it leaves out is lost"
     has_budget = declared.get("max_missing", declared.get("max_lost")) is not None
     can_drop = not variant.no_route and "drops" in declared and declared["drops"].max_consecutive != 0
     if can_drop and not (has_budget or declared.get("piggyback")):
-        return "dropped updates are lost for ever, so the bound grows with the run"
+        return "dropped updates are permanently lost, so the bound grows with the run"
     return ""

@@ -1,4 +1,4 @@
-"""What a variant declares: its arguments, the fields of its state, its route and its bound."""
+"""The declarations of a variant: its arguments, the fields of its state, its route and its bound."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ def test_train_checks_every_step_and_fails_on_a_violation(tmp_path, monkeypatch,
     assert {row["num_steps"] for row in proofs.values() if row["verdict"] == "holds"} == {30}
     assert all(row["reason"] for row in proofs.values() if row["verdict"] == "skipped")
     assert {row["id"]: row["statement"] for row in record["proofs"] if row["verdict"] == "holds"}["EC:P4"] == "EC:X1"
-    measured, promised = re.search(r"with B = (\S+)\. The theory allows (\S+),", capsys.readouterr().out).groups()
+    measured, promised = re.search(r"with B = (\S+); the variant declares (\S+)\.\n", capsys.readouterr().out).groups()
     assert 0 < float(measured) <= float(promised)
     assert "proofs" not in record["metrics"]
     assert json.loads((tmp_path / "run" / "proofs.json").read_text())["proofs"] == record["proofs"]

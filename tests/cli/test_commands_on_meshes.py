@@ -151,7 +151,12 @@ def test_steps_are_timed_with_shared_workers(monkeypatch):
 
 @pytest.mark.parametrize(
     ("command", "num_held"),
-    [(f"{TRAIN} --prove", 1), (f"{SWEEP} --num-seeds 2", 4), (SWEEP.replace("local_sgd", "local_sgd,gossip_sgd"), 5)],
+    [
+        (f"{TRAIN} --prove", 1),
+        (f"{SWEEP} --num-seeds 2", 4),
+        # the largest program is shown: with the same measurements in all, that of the five final seeds
+        (SWEEP.replace("local_sgd", "local_sgd,gossip_sgd") + " --measure-every 1", 5),
+    ],
     ids=["train", "sweep", "sweep of several"],
 )
 def test_a_dry_run_counts_the_states_that_a_device_holds_and_writes_no_folder(command, num_held, capsys):

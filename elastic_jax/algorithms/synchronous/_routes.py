@@ -33,7 +33,7 @@ def _missed_updates(step: Step, is_missing: Array, substitute: bool) -> base.PyT
 
 @route("is_alive")
 def crashes(step: Step, *, crashes: Any, substitute: bool, num_workers: int) -> Flow:
-    """A survivor misses for ever the last updates of crashed workers that did not reach it, if x has them."""
+    """A survivor permanently misses the last updates of crashed workers that did not reach it, if x has them."""
     is_alive = step.state.is_alive
     is_dying, reaches = crashes.draw(step.keys.schedule, step.num_steps, is_alive)
     is_survivor = is_alive & ~is_dying

@@ -90,7 +90,7 @@ def assert_passes(verdicts, needed=("route", "EC:P4")):
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("name", ROUTED)
+@pytest.mark.parametrize("name", partly_in_ci(ROUTED, every=15))
 def test_every_route_holds_with_every_optimiser(name, optimizer):
     assert_passes(check_steps(build(name, optimizer))[0])
 

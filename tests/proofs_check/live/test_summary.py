@@ -114,7 +114,7 @@ def assert_not_called_consistent(summary, reason):
             "delayed", {"delays": delays.constant(8), "step_size": 0.8}, "seems to diverge", marks=pytest.mark.ci
         ),
         ("synchronous", {"compressor": compressors.top_k(0.3)}, "the compressor is biased"),
-        ("lossy", {"drops": drops.random(0.1), "piggyback": False}, "lost for ever"),
+        ("lossy", {"drops": drops.random(0.1), "piggyback": False}, "permanently lost"),
         ("outer_optimizer", {}, "x does not move by −α times the gradients"),
         ("swarm", {"mode": "non_blocking"}, "contractions that were measured"),
         ("parameter_server", {}, "the declared bound is on an expectation"),
