@@ -329,7 +329,7 @@ def consistency_constant(every: int) -> Metric:
 @descriptions.part(name="metrics.consistency_constant_bound")
 def consistency_constant_bound(every: int) -> Metric:
     """float[], gradient units: the `consistency_constant` that the variant's route allows; NaN without one or an α."""
-    return _missed_updates(every, missed_updates.read_constant, of_bound=True)
+    return metric(_sum_distances(missed_updates.read_constant, of_bound=True), every)
 
 
 @descriptions.part(name="metrics.distance_in_updates")
@@ -338,18 +338,18 @@ def distance_in_updates(every: int) -> Metric:
 
     It says by how many typical updates a view differs from x, for any optimiser and schedule.
     """
-    return _missed_updates(every, missed_updates.read_in_updates, of_bound=False)
+    return metric(_sum_distances(missed_updates.read_in_updates, of_bound=False), every)
 
 
 @descriptions.part(name="metrics.distance_in_updates_bound")
 def distance_in_updates_bound(every: int) -> Metric:
     """float[], updates: the `distance_in_updates` that the variant's route allows, see `routes`; NaN without one."""
-    return _missed_updates(every, missed_updates.read_in_updates, of_bound=True)
+    return metric(_sum_distances(missed_updates.read_in_updates, of_bound=True), every)
 
 
-def _missed_updates(every: int, read: Callable[[PyTree], Array], *, of_bound: bool) -> Metric:
+def _sum_distances(read: Callable[[PyTree], Array], *, of_bound: bool) -> Running:
     start, update = (partial(function, of_bound=of_bound) for function in (missed_updates.start, missed_updates.update))
-    return metric(Running(start, update, read), every)
+    return Running(start, update, read)
 
 
 @descriptions.part(name="metrics.bits_sent")

@@ -267,6 +267,7 @@ def test_each_route_has_a_planted_fault_and_each_preset_a_route():
         assert reason_of(getattr(presets, name)(ORACLE, num_workers=4)) == "", name
 
 
+@pytest.mark.quick
 def test_idle_rows_that_change_places_are_noticed_within_a_turn():
     """This keeps their mean, and so x."""
     right = build("swarm_sgd num_workers=12")
@@ -280,6 +281,7 @@ def test_idle_rows_that_change_places_are_noticed_within_a_turn():
     assert 30 <= check_steps(right._replace(step=step))[0]["route"].first_violated < 30 + 12
 
 
+@pytest.mark.quick
 def test_workers_that_start_apart_exceed_the_bound(monkeypatch):
     """Each step is right, but the accounts do not start at 0."""
     start = 'stacked.broadcast(arguments.float_params("params", params), num_workers)'
