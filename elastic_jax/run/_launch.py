@@ -459,8 +459,11 @@ def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
 def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
     """Return the metric with the entries that a stored run has, if they may differ between versions, as checks do."""
     resumed = getattr(metric, "resumed", None)
-    leaves = stored_labels(folder / run_folder.METRICS, name) if resumed and folder else []
-    return resumed(leaves) if resumed and leaves else metric
+    if not (resumed and folder):
+        return metric
+    earlier = run_folder.read_config(folder / run_folder.CONFIG) or {}
+    recorded = earlier.get("run", {}).get("measures", {}).get(name)
+    return resumed(stored_labels(folder / run_folder.METRICS, name), recorded) or metric
 
 
 def _stored_strategy(folder: Path | None) -> str | None:

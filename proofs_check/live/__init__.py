@@ -102,8 +102,17 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
     made = _metric(
         checks, every, [carry.DISTANCES, carry.SUMS, *(check.label for check in checks if check.measure is not None)]
     )
-    made.resumed = lambda leaves: _metric(checks, every, [leaf.partition(".")[0] for leaf in leaves])
+    made.resumed = partial(_resume_metric, checks, every)
     return cast(Metric, made)
+
+
+def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], recorded: Any) -> Any:
+    """Return the metric of a stored run, from the leaves of its measurements or else its record; None if it is new."""
+    if leaves:
+        return _metric(checks, every, [leaf.partition(".")[0] for leaf in leaves])
+    if isinstance(recorded, dict) and "checks" in recorded:  # it was stopped before it saved a measurement
+        return _metric(checks, every, [carry.DISTANCES, carry.SUMS, *recorded["checks"]])
+    return None
 
 
 def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:

@@ -141,3 +141,13 @@ def test_an_unbiased_compressor_only_adds_noise():
     summary = checked(algorithms.synchronous_sgd.build(ORACLE, num_workers=4, compressor=compressors.qsgd(4)))
     assert summary.is_consistent
     assert "The compressor is unbiased" in words(summary)
+
+
+def test_a_run_that_began_without_a_route_and_saved_nothing_starts_again(tmp_path, monkeypatch):
+    algorithm = local_sgd.build(ORACLE, num_workers=4)
+    with monkeypatch.context() as patched:
+        patched.delattr(local_sgd, "ROUTE")
+        checked(algorithm, run_dir=tmp_path / "whole")
+    (tmp_path / "killed").mkdir()
+    (tmp_path / "whole/config.json").rename(tmp_path / "killed/config.json")
+    assert "the run began without this check" in words(checked(algorithm, run_dir=tmp_path / "killed"))
