@@ -22,6 +22,8 @@ WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engin
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
+NEWER_CHECKS = {"route", "optimizers", "EC:P11"}
+"""Checks that no stored run was begun with."""
 
 pytestmark = [
     pytest.mark.usefixtures("as_users_run"),
@@ -65,7 +67,9 @@ def results(name, *flags):
         words[words.index("--num-devices") + 1] = "4"
     assert exit_status(*words, *flags, "--json", "result.json") == 0
     record = json.loads(Path("result.json").read_text(encoding="utf-8"))
-    proofs = [{key: check[key] for key in ("id", "verdict", "num_steps")} for check in record.get("proofs", [])]
+    proofs = [
+        {key: check[key] for key in ("id", "statement", "verdict", "num_steps")} for check in record.get("proofs", [])
+    ]
     return {key: record.get(key) for key in ("metrics", "points", "claims")} | {"proofs": proofs}
 
 
@@ -100,4 +104,6 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     assert {path: path.read_bytes() for path in pieces} == pieces
     for newer in {"total_gradients", "consistency_distance_sq_between"}.intersection(expected["metrics"] or ()):
         found["metrics"].setdefault(newer, expected["metrics"][newer])  # a run keeps the metrics that it began with
-    assert_close(found, expected, rtol=1e-3, atol=1e-5)  # machines round differently
+    skipped = {"verdict": "skipped", "num_steps": 0}  # and its checks
+    proofs = [check | skipped if check["statement"] in NEWER_CHECKS else check for check in expected["proofs"]]
+    assert_close(found, expected | {"proofs": proofs}, rtol=1e-3, atol=1e-5)  # machines round differently
