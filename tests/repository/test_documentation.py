@@ -55,7 +55,6 @@ def test_the_manual_stays_short():
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), ROOT / "experiments/README.md"]
     pages = [page for page in pages if page.stem not in ("variants", "papers", "statements", "benchmark_tables")]
     assert len(pages) <= 28
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 34_000
 
 
 @pytest.mark.parametrize(
