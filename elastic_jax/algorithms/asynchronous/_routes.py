@@ -28,6 +28,7 @@ def messages(
     step: Step,
     *,
     delays: Any,
+    max_delay: int,
     fifo: bool,
     drops: Any,
     max_lost: int | None,
@@ -46,10 +47,15 @@ def messages(
 
     # [receiver, slot, sender]
     missing = jax.vmap(missing_shares, (0, None), 1)(state.due_steps > t, substitute)
-    is_written = jnp.arange(num_slots)[:, None] == t % num_slots
-    in_flight = Accounts(
-        ~is_written, is_written * lengths(sent)[None], lambda ring: jnp.sum(abs(missing) * ring[None], axis=(1, 2))
-    )
+    ages = (t - 1 - jnp.arange(num_slots)) % num_slots + 1
+
+    def read(ring: Array) -> Array:
+        # a state that keeps a message for longer than declared must not raise the bound
+        sizes = (ages <= max_delay)[:, None] * ring[(t - ages) % len(ring)]
+        return jnp.sum(abs(missing) * sizes[None], axis=(1, 2))
+
+    is_written = jnp.arange(max_delay + 1)[:, None] == t % (max_delay + 1)
+    in_flight = Accounts(~is_written, is_written * lengths(sent)[None], read)
 
     lost = Accounts(1.0, 0.0)
     views = None
