@@ -478,7 +478,7 @@ def _fill_tangents(given: tuple[Any, ...], tangents: tuple[Any, ...]) -> tuple[P
 def _take(leaf: Array, indices: Array) -> Array:
     outside = jnp.nan if jnp.issubdtype(leaf.dtype, jnp.floating) else 0
     places = jnp.where(indices < 0, leaf.shape[0], indices)  # negative indices would count from the end
-    return leaf.at[places].get(mode="fill", fill_value=outside)
+    return jnp.asarray(leaf).at[places].get(mode="fill", fill_value=outside)
 
 
 def _unflattened_vdot(first: Array, second: Array) -> Array:
