@@ -4,7 +4,7 @@
 
 It consists of the modules that the site's reference documents, the top level of `proofs_check`, the flags of the
 command line, and the keys of `--json` that `docs/json.md` names. `offered.txt` keeps what earlier versions offered.
-Its lines are added by hand, since each is a promise.
+Its lines are added by hand, since each is a promise. `offered_tuples.txt` has the items of its named tuples.
 """
 
 import ast
@@ -21,6 +21,7 @@ from pathlib import Path
 from elastic_jax import algorithms
 
 FILE = Path(__file__).with_name("offered.txt")
+TUPLES = FILE.with_name("offered_tuples.txt")
 JSON = Path(__file__).parents[1] / "docs/json.md"
 NONE = inspect.Parameter.empty
 
@@ -71,8 +72,8 @@ def described(name, value):
                 yield f"{name}.{method}{signature(function)}"
 
 
-def resolved(lines):
-    """Yield the current lines for these names, even if they have moved, and skip names that were removed."""
+def values(lines):
+    """Yield the names of these lines with their values, even if they have moved, and skip names that were removed."""
     warnings.filterwarnings("ignore", "elastic_jax.* has moved to", DeprecationWarning)
     for name, _ in map(name_and_parameters, lines):
         parts = name.split(".")
@@ -83,7 +84,7 @@ def resolved(lines):
                 value = functools.reduce(getattr, parts[length:], home)
             except (ImportError, AttributeError):
                 continue
-            yield next(iter(described(name, value)))
+            yield name, value
             break
 
 
@@ -180,10 +181,23 @@ def changes(old, new):
     yield from (f"{name} is new and has no default" for name, kind, has in new if name not in known and not has)
 
 
+def unlisted_tuples(lines, listed):
+    """Return a line with the items of each named tuple that is among `lines`, but under no name among `listed`."""
+    kinds = {value: name for name, value in values(lines) if inspect.isclass(value) and hasattr(value, "_fields")}
+    known = {value for _, value in values(listed)}
+    return sorted(f"{name}({', '.join(kind._fields)})" for kind, name in kinds.items() if kind not in known)
+
+
+def changed_tuples(lines):
+    """Return the lines, such as 'a.Pair(x, y)', whose named tuple is gone or has other items today."""
+    items = {name: getattr(value, "_fields", ()) for name, value in values(lines)}
+    return sorted(set(lines) - {f"{name}({', '.join(fields)})" for name, fields in items.items()})
+
+
 def missing(old):
     """Describe what would break today in a program written against the lines `old`."""
     today = [line for line in surface() if line.startswith("elastic-jax ")]
-    return list(broken(old, [*today, *resolved(old)]))
+    return list(broken(old, [*today, *(next(described(*named)) for named in values(old))]))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Small runs that one version stores and every later version must resume; as a script, this file stores them.
 
     git worktree add ../released COMMIT
-    PYTHONPATH=../released python tests/stored_runs.py tests/stored/format_2.tar.xz
+    PYTHONPATH=../released python tests/stored_runs.py tests/stored/runs_COMMIT.tar.xz [NAME ...]
 
 Use only features here that every version since the first release has.
 """
@@ -53,16 +53,32 @@ IN_HALF = (
     *("adasync_sgd", "adsaga_sgd"),
 )
 """Variants with duals, memories or sums, which are also stored with bfloat16 parameters."""
+KEYED = " with a key in the state"
 CASES = {
     name + kind: PARTS.get(name, ({}, {}))
-    for kind, names in (("", algorithms.variants()), (HALF, IN_HALF))
+    for kind, names in (("", algorithms.variants()), (HALF, IN_HALF), (KEYED, ("synchronous_sgd", "local_sgd")))
     for name in names
 }
 """{name of the run: (arguments of `build`, arguments of `run`)} for every variant."""
 
 
+def with_a_key(algorithm):
+    """Return the algorithm with a key in its state, from which it takes its steps."""
+
+    def step(_, state, data):
+        new_state, info = algorithm.step(state[1], state[0], data)
+        return (new_state, jax.random.fold_in(state[1], 1)), info
+
+    return algorithm._replace(
+        init=lambda key, params: (algorithm.init(key, params), key),
+        step=step,
+        global_params=lambda state: algorithm.global_params(state[0]),
+    )
+
+
 def build(name, parts):
-    return algorithms.variants()[name.removesuffix(HALF)].build(ORACLE, num_workers=NUM_WORKERS, **parts)
+    algorithm = algorithms.variants()[name.split()[0]].build(ORACLE, num_workers=NUM_WORKERS, **parts)
+    return with_a_key(algorithm) if name.endswith(KEYED) else algorithm
 
 
 @functools.cache
@@ -95,6 +111,6 @@ def archive(path, folders):
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as runs:
-        for name in CASES:
+        for name in sys.argv[2:] or CASES:
             start(name, STORED_STEPS, Path(runs, name))
-        archive(sys.argv[1], (Path(runs, name) for name in CASES))
+        archive(sys.argv[1], sorted(Path(runs).iterdir()))

@@ -4,21 +4,54 @@ import importlib
 import subprocess
 import sys
 
+import numpy as np
 import offered
 import pytest
+import trajectories
+from flax import serialization
+from trees import assert_close
 
 import proofs_check
-from elastic_jax import bands
+from elastic_jax import bands, presets
 from experiments import elastic_scheduler, error_runtime_trade_off
 from experiments.parts import answer, images
 from proofs_check import cases
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
 def test_no_public_name_is_gone():
     """If this fails, keep the old name or argument as an alias."""
     assert offered.missing(offered.FILE.read_text(encoding="utf-8").splitlines()) == []
+
+
+def test_named_tuples_keep_their_items():
+    """Programs unpack them, and save them item by item. Something new is an attribute or a function."""
+    names, listed = (path.read_text(encoding="utf-8").splitlines() for path in (offered.FILE, offered.TUPLES))
+    assert offered.changed_tuples(listed) == []
+    assert offered.unlisted_tuples([*names, *offered.surface()], listed) == [], "add these to offered_tuples.txt"
+
+
+@pytest.mark.parametrize(
+    "items", ["schedule, samples", "samples, schedule, messages", "schedule, samples, messages, x"]
+)
+def test_other_items_of_a_named_tuple_are_noticed(items):
+    line = f"elastic_jax.base.Keys({items})"
+    assert offered.changed_tuples([line]) == [line]
+    assert offered.unlisted_tuples([line], []) == ["elastic_jax.base.Keys(schedule, samples, messages)"]
+
+
+@pytest.mark.parametrize("make", [presets.fedavg, presets.fedadam])
+def test_the_changelog_upgrades_a_state_of_fedavg_that_flax_has_saved(make):
+    """Version 0.2.0 had all fields but the last."""
+    algorithm = make(trajectories.QUADRATIC, num_workers=2, period=2)
+    template, *_, state = trajectories.follow(algorithm, np.eye(2), 2, np.zeros(2))[0]
+    fields = serialization.to_state_dict(state)
+    del fields["last_average"]
+    names = {"template": template, "saved": serialization.msgpack_serialize(fields)}
+    changelog = (offered.FILE.parents[1] / "CHANGELOG.md").read_text(encoding="utf-8")
+    exec(changelog.partition("### Named tuples")[2].split("```")[1].removeprefix("python"), names)
+    assert_close(names["state"], state, rtol=1e-12)
 
 
 @pytest.mark.parametrize(

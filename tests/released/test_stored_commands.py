@@ -24,8 +24,10 @@ OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
 NEWER_CHECKS = {"route", "optimizers", "EC:P11"}
 """Checks that no stored run was begun with."""
+IN_CI = ("prove", "seeds", "devices", "own problem", "demo", "preset with a server", "sweep", "many workers of swarm")
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("as_users_run"),
     pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
     pytest.mark.filterwarnings("ignore:(?s).*was started on another machine or with other versions"),
@@ -50,6 +52,7 @@ def flags_without_a_folder(names):
     return [f"{command} --{flag}" for command, flag in flags if (command, f"--{flag}") not in used]
 
 
+@pytest.mark.ci
 def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
     """If this fails, add a command to `stored_commands`, and store its folder with the version that has the flag."""
     names = {name for _, name in FOLDERS}
@@ -79,8 +82,11 @@ def uninterrupted(name, *flags):
         return results(name, *flags)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("archive", "name"), FOLDERS, ids=lambda value: str(getattr(value, "name", value)))
+@pytest.mark.parametrize(
+    ("archive", "name"),
+    [pytest.param(*each, marks=pytest.mark.ci if each[1] in IN_CI else ()) for each in FOLDERS],
+    ids=lambda value: str(getattr(value, "name", value)),
+)
 def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     """Every stored checkpoint and piece is used, not computed again."""
     old_rule = OLD_RULES.get((archive.name, name), ())

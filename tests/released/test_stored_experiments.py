@@ -17,7 +17,7 @@ STORED = Path(__file__).parents[1] / "stored"
 SIZES = json.loads(lzma.decompress((STORED / "experiment_sizes.json.xz").read_bytes()))
 """{commit: {"name size": the content of config.json}}."""
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
 def content(folder):

@@ -27,12 +27,16 @@ from elastic_jax.run._storage import comparison
 
 HOME = Path(elastic_jax.__file__).parent
 STORED = Path(__file__).parents[1] / "stored"
-with tarfile.open(STORED / "format_2.tar.xz") as packed:
-    FOLDERS = [("format_1", name) for name in stored_runs.PARTS]
-    FOLDERS += [("format_2", name) for name in packed.getnames() if "/" not in name]
+ARCHIVES = ("format_2", "runs_10e4aca", "runs_1b35f98")
+FOLDERS = [("format_1", name) for name in stored_runs.PARTS]
+for kind in ARCHIVES:
+    with tarfile.open(STORED / f"{kind}.tar.xz") as packed:
+        FOLDERS += [(kind, name) for name in packed.getnames() if "/" not in name]
+FOLDERS.sort(key=lambda folder: folder[1])  # runs of one name share their program
 END = 20
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.ci,
     pytest.mark.usefixtures("as_users_run"),
     pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
@@ -41,11 +45,12 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory):
-    """Return {format: folder with its runs}."""
-    folder = tmp_path_factory.mktemp("unpacked")
-    with tarfile.open(STORED / "format_2.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
-    return {"format_1": STORED / "format_1", "format_2": folder}
+    """Return {archive: folder with its runs}."""
+    folders = {kind: tmp_path_factory.mktemp(kind) for kind in ARCHIVES}
+    for kind, folder in folders.items():
+        with tarfile.open(STORED / f"{kind}.tar.xz") as archive:
+            archive.extractall(folder, filter="data")
+    return {"format_1": STORED / "format_1", **folders}
 
 
 def copied(name, folder, stored=STORED / "format_1"):

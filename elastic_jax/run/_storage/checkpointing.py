@@ -118,7 +118,7 @@ class Checkpoints:
         self._is_new = False
         return ocp.CheckpointManager(
             self._for_orbax,
-            item_handlers=self._handler(self._in_flight),
+            item_handlers=self._handler(self._in_flight, is_raw=self._is_apart),
             options=ocp.CheckpointManagerOptions(
                 max_to_keep=self._num_kept,
                 # to announce a folder made in the background, orbax numbers its saves, and these numbers differ between
@@ -128,12 +128,12 @@ class Checkpoints:
             ),
         )
 
-    def _handler(self, in_flight: int) -> Any:
+    def _handler(self, in_flight: int, *, is_raw: bool) -> Any:
         """Return a handler that compresses or unpacks at most so many bytes at a time; no piece may be larger."""
         import orbax.checkpoint as ocp
 
         limits = dict.fromkeys(("save_concurrent_gb", "restore_concurrent_gb"), 1.01 * in_flight / 1e9)
-        return handler(**limits) if self._is_apart else ocp.StandardCheckpointHandler(**limits)
+        return handler(**limits) if is_raw else ocp.StandardCheckpointHandler(**limits)
 
     def __enter__(self) -> Checkpoints:
         logging.getLogger("absl").addFilter(is_news)
@@ -298,9 +298,11 @@ class Checkpoints:
 
         # read all leaves in their saved dtypes, those with a path to the devices of the template
         like = {name: _in_format_of(leaf, wanted.get(paths.get(name, ""))) for name, leaf in saved.items()}
-        args = restore_args(like) if self._is_apart else ocp.args.StandardRestore(like)
+        # Version 0.2 saved fast keys under a name that orbax cannot look up, so only their data are read.
+        is_raw = self._is_apart or any(_FAST in checksum for checksum in metadata.get("checksums", {}).values())
+        args = restore_args(like) if is_raw else ocp.args.StandardRestore(like)
         # A device may have to unpack a whole leaf for its piece. Unlike the manager, a handler waits for no process.
-        reader = self._handler(_in_flight(list(map(stacked.num_bytes, like.values()))))
+        reader = self._handler(_in_flight(list(map(stacked.num_bytes, like.values()))), is_raw=is_raw)
         leaves = reader.restore(self._manager.directory / str(num_steps) / "default", args=args)
         return _Found({name: _as_keys(leaf, like[name]) for name, leaf in leaves.items()}, metadata, paths, template)
 
