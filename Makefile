@@ -30,9 +30,12 @@ PYTEST = $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q
 WITH_PAGE = PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html"
 # The files with tests of a mark: to read all others takes a quarter of a minute.
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
+WITHOUT_SLOW_FILES = $$(grep -rlE --include='test_*.py' '^(pytestmark = \[?|    )pytest\.mark\.slow' tests | sed 's/^/--ignore=/')
+# Marks of tests that have a target of their own.
+APART = optimized or proofs or realdata or smoke
 
-.PHONY: help install install-docs demo test test-all test-ci test-slow test-other test-optimized test-proofs test-smoke
-.PHONY: measure test-wheel test-lowest test-site test-pytorch test-gpu-compiler check-all check-release
+.PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
+.PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler check-all check-release
 .PHONY: install-peers test-peers peers-table lint types prove bench bench-peers data test-data docs site accelerator clean
 
 help:  ## what can be made
@@ -53,20 +56,17 @@ install-docs: install
 demo: install  ## the main job: train a CNN on real digits with each family of methods (ARGS=--all for every variant)
 	$(BIN)/elastic-jax reproduce families_on_digits $(ARGS)
 
-test: install  ## the quick tests
-	$(QUICK) $(PYTEST) --quick $(ARGS)
+test: install  ## the quick tests: every variant's equations, the parts, verdicts, resuming and exit statuses
+	$(QUICK) $(PYTEST) -m 'not (slow or $(APART))' $(WITHOUT_SLOW_FILES) $(ARGS)
 
 test-all: install  ## the quick and the slow tests, and the proofs; of one folder with ARGS=tests/run
-	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (ci_only or optimized or realdata or smoke)' $(ARGS)
+	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (optimized or realdata or smoke)' $(ARGS)
 
-test-ci: install  ## the quick tests, and the slow ones of `.ci/run`: the two promises, the laws, each statement in one setting
-	$(QUICK) $(PYTEST) -m '(ci or not slow) and not (optimized or proofs or realdata or smoke)' $(ARGS)
+test-ci: install  ## the slow tests of `.ci/run`: stored runs, offered names, the laws, users' files, the manual
+	$(QUICK) $(PYTEST) -m 'slow and ci and not ($(APART))' $(ARGS)
 
 test-slow: install  ## the tests that are too slow for `make test`, without the proofs
-	$(QUICK) $(PYTEST) -m 'slow and not (optimized or proofs or realdata or smoke)' $(ARGS)
-
-test-other: install
-	$(MAKE) test-slow ARGS="-m 'slow and not (ci or optimized or proofs or realdata or smoke)' $(ARGS)"
+	$(QUICK) $(PYTEST) -m 'slow and not ($(APART))' $(ARGS)
 
 test-optimized: install  ## bit-for-bit tests of programs as XLA optimises them
 	$(PYTEST) -m 'optimized and not realdata' $(call marked,optimized) $(ARGS)
@@ -76,11 +76,6 @@ test-proofs: install  ## every statement of the theory in all its settings, and 
 
 test-smoke: install  ## every experiment at size smoke: its files, resuming, refusals, and whether its stored numbers have moved
 	$(PYTEST) -m smoke $(call marked,smoke) $(ARGS)
-
-measure: install  ## time the tests with nothing compiled, which decides which are slow; of one folder with ARGS=tests/run
-	empty=$$(mktemp -d) && trap 'rm -rf "$$empty"' EXIT && \
-	$(MAKE) test-all PROGRAMS="$$empty/all" ARGS="--measure $(ARGS)" && \
-	$(MAKE) test PROGRAMS="$$empty/quick" ARGS="--measure $(ARGS)"
 
 test-wheel: install  ## the wheel alone, on the newest Python with the newest packages: commands, first examples, some tests
 	$(KEPT) .ci/wheel

@@ -8,7 +8,7 @@ import hypothesis
 import jax
 import pytest
 
-pytest_plugins = ["timing"]
+pytest_plugins = ["products_of_cases", "timing"]
 pytest.register_assert_rewrite("contract", "elastic_jax.laws", "trees")  # they show their values, as failing tests do
 
 hypothesis.settings.register_profile("seeded", derandomize=True)

@@ -14,6 +14,9 @@ from scipy import optimize
 from elastic_jax import algorithms, clocks, oracles, schedules
 from elastic_jax.laws.quick_keys import quick_key
 
+pytestmark = pytest.mark.slow
+
+
 N = 5
 SPEEDS = clocks.per_worker(clocks.constant(), (1.0, 1.37, 0.71, 2.1, 0.53))
 TARGETS = jnp.asarray(np.random.default_rng(3).normal(size=(N, 2)))

@@ -10,6 +10,9 @@ from trajectories import QUADRATIC, follow
 from elastic_jax import base, clocks, devices, links, oracles, problems, run
 from elastic_jax.algorithms import adsaga_sgd, parameter_server_sgd
 
+pytestmark = pytest.mark.slow
+
+
 ALPHA = 0.5
 KEY = jax.random.key(0)
 SIZES = (3, 4)

@@ -22,6 +22,9 @@ from elastic_jax.algorithms import (
     synchronous_sgd,
 )
 
+pytestmark = pytest.mark.slow
+
+
 NOISY = oracles.from_loss(lambda x, row, key: jnp.sum(jnp.cosh(x - row - 0.1 * jax.random.normal(key))), takes_key=True)
 TARGETS = np.array([[0.0], [18.0], [36.0], [18.0]])
 """Targets on a ring of four with weights 1/3, α = 1/2 and x_0 = 0. Workers 1 and 3 have equal targets."""

@@ -10,12 +10,14 @@ import numpy as np
 import optax
 import pytest
 import trajectories
-from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, compressors, devices, oracles, run
 from elastic_jax._engine import linearity
 from elastic_jax.algorithms import data_parallel_sgd, synchronous_sgd
+
+pytestmark = pytest.mark.slow
+
 
 PUSH = oracles.from_loss(lambda x, grads: sum(map(jnp.vdot, jax.tree.leaves(x), jax.tree.leaves(grads))))
 """The data are the gradients."""
@@ -143,7 +145,7 @@ NOT_LINEAR = {
 }
 
 
-@pytest.mark.parametrize("name", partly_in_ci([*LINEAR, *NOT_LINEAR]))
+@pytest.mark.parametrize("name", [*LINEAR, *NOT_LINEAR])
 def test_linear_optimizers_are_told_from_the_others(name):
     assert linearity.is_linear((LINEAR | NOT_LINEAR)[name], jnp.zeros((2, 2), jnp.float32)) == (name in LINEAR)
 

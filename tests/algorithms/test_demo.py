@@ -11,6 +11,9 @@ from elastic_jax import compressors, oracles
 from elastic_jax.algorithms import demo_sgd
 from elastic_jax.algorithms.synchronous import _dct
 
+pytestmark = pytest.mark.slow
+
+
 GRADS = {"bias": np.linspace(-1.0, 2.0, 210).reshape(3, 70), "matrix": np.random.default_rng(0).normal(size=(3, 70, 5))}
 """Constant gradients of three workers, in chunks of 35 and of 35 × 5 parameters."""
 push = oracles.from_loss(lambda params, grads: sum(map(jnp.vdot, jax.tree.leaves(params), jax.tree.leaves(grads))))

@@ -7,7 +7,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, clocks, optimizers, oracles
@@ -72,7 +71,8 @@ def by_events(num_updates, num_awaited, local_steps, exponent, step_size, presen
     return reached, ends
 
 
-@pytest.mark.parametrize("exponent", partly_in_ci([0.0, 0.5]))
+@pytest.mark.slow
+@pytest.mark.parametrize("exponent", [0.0, 0.5])
 @pytest.mark.parametrize(("num_awaited", "local_steps"), [(1, 1), (1, 3), (3, 2), (4, 2), (6, 1), (1, (1, 4, 2, 3))])
 def test_it_agrees_with_an_event_simulation(num_awaited, local_steps, exponent):
     """Both give the same x at the same seconds, since the gradients are not random."""
@@ -86,6 +86,7 @@ def test_it_agrees_with_an_event_simulation(num_awaited, local_steps, exponent):
     assert max(int(info.staleness.max()) for info in infos) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_awaited", [1, 3])
 def test_the_job_of_a_worker_that_leaves_is_lost(num_awaited):
     """The event simulation agrees, with workers that are away for one update or for several."""
@@ -99,6 +100,7 @@ def test_the_job_of_a_worker_that_leaves_is_lost(num_awaited):
     assert all(present[t, info.workers].all() for t, info in enumerate(infos))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_awaited", [1, 3])
 def test_one_step_and_equal_weights_are_k_batch_async_sgd(num_awaited):
     """They are equal except for the order of sums. With K = 1, the server applies each gradient as it arrives."""
@@ -118,6 +120,7 @@ def test_one_step_and_equal_weights_are_k_batch_async_sgd(num_awaited):
         assert one.elapsed == another.elapsed
 
 
+@pytest.mark.slow
 def test_a_server_with_momentum_reports_its_shift():
     """Without an outer optimiser, x moves by Σ w u. With one, it also moves by the shift."""
     for outer, is_plain in ((None, True), (optax.sgd(0.7, momentum=0.9), False)):
@@ -129,6 +132,7 @@ def test_a_server_with_momentum_reports_its_shift():
         assert np.allclose(infos[-1].shift, 0, atol=1e-6) == is_plain
 
 
+@pytest.mark.slow
 def test_each_job_sends_its_bits_once():
     algorithm = build("fedbuff_sgd", num_awaited=2, local_steps=3)
     found, infos = run(algorithm, 2)
@@ -181,6 +185,7 @@ def test_delayed_nesterov_momentum_counts_n_pushes_as_one_step():
     assert np.abs(spread - late).max() > 1e-2
 
 
+@pytest.mark.slow
 def test_delayed_momentum_keeps_half_precision():
     """Updates have the dtype of the parameters, while sums are float32 from the start."""
     optimizer = optimizers.delayed_nesterov(0.5, num_pushes=2)
@@ -194,6 +199,7 @@ def test_delayed_momentum_keeps_half_precision():
     assert set(dtypes[0]) == {jnp.dtype("int32"), jnp.dtype("float32")}
 
 
+@pytest.mark.slow
 def test_the_momentum_can_be_delayed_from_the_command_line():
     """The optimiser is available by name, like those of optax."""
     (made,) = by_name.assignments(["outer_optimizer=delayed_nesterov(0.7, num_pushes=4)"], flag="--set").values()

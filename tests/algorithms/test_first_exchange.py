@@ -28,6 +28,9 @@ from elastic_jax.algorithms import (
 )
 from proofs_check import mixed
 
+pytestmark = pytest.mark.slow
+
+
 PUSH = oracles.from_loss(lambda x, slope: jnp.sum(slope * x))
 TARGETS = [[1.0], [3.0], [8.0], [20.0]]
 PLAIN = optax.sgd(1.0)

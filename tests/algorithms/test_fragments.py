@@ -13,6 +13,9 @@ from elastic_jax import algorithms, base, compressors, laws, members, oracles, p
 from elastic_jax._methods import cuts
 from elastic_jax.algorithms import outer_optimizer_sgd
 
+pytestmark = pytest.mark.slow
+
+
 PUSH = oracles.from_loss(lambda x, slope: sum(jnp.sum(slope[0] * leaf) for leaf in jax.tree.leaves(x)))
 SLOPES = [[-1.0], [-3.0]]
 PARAMS = {"layer1": {"bias": np.zeros(2), "kernel": np.zeros((2, 2))}, "layer10": np.zeros(3)}

@@ -13,6 +13,9 @@ from elastic_jax import base, oracles
 from elastic_jax._core import by_name
 from elastic_jax.algorithms import inexact_admm_sgd, synchronous_sgd
 
+pytestmark = pytest.mark.slow
+
+
 N, DIM, NUM_STEPS = 3, 2, 12
 CENTRES = np.array([[0.0, 1.0], [4.0, -1.0], [-1.0, 2.0]])
 CURVATURES = np.array([[1.0, 0.5], [2.0, 1.0], [0.5, 1.5]])

@@ -72,6 +72,7 @@ FORWARD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORWARD)
 def test_the_stages_of_our_models_follow_their_forward_pass(name):
     given, modules = FORWARD[name]
@@ -93,6 +94,7 @@ def test_stages_do_not_depend_on_names(seed, wrap):
         assert [late[f"{name}/{leaf}"] for name in names] == [5, 4, 3, 2, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERED)
 def test_a_run_does_not_depend_on_the_names_of_its_layers(name):
     """Sorted, the names a, b, c are in the order of the forward pass. By names, the other run differs."""
@@ -108,6 +110,7 @@ def test_a_run_does_not_depend_on_the_names_of_its_layers(name):
     assert not np.allclose(kernels("cab", leaf_order="names"), expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERED)
 def test_a_guess_is_shown(name):
     problem = chain(["stem", "head"])
@@ -121,6 +124,7 @@ def test_a_guess_is_shown(name):
     step(leaf_order="names")
 
 
+@pytest.mark.slow
 def test_only_a_guess_of_stages_warns():
     oracle, layer = oracles.from_loss(lambda *_: 0.0), {"bias": jnp.zeros(2), "kernel": jnp.zeros((2, 2))}
     with pytest.warns(UserWarning, match=r"stage 1: layer_2; stage 3: layer_10.*leaf_stages"):
@@ -130,6 +134,7 @@ def test_only_a_guess_of_stages_warns():
     delays(oracle, {"a": layer, "b": layer}, num_stages=1)
 
 
+@pytest.mark.slow
 def test_a_name_that_also_matches_a_longer_number_warns():
     params = {f"layer_{number}": {"kernel": jnp.zeros(2)} for number in (1, 10)}
     with pytest.warns(UserWarning, match="'layer_1' also counts for 'layer_10/kernel'.* write 'layer_1/'"):
@@ -148,6 +153,7 @@ def without_the_argument(folder):
         path.write_text(json.dumps(json.loads(path.read_text(), object_hook=without)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERED)
 def test_a_stored_run_keeps_its_order(name, tmp_path):
     """The checks during training follow it, too."""
@@ -171,6 +177,7 @@ def test_a_stored_run_keeps_its_order(name, tmp_path):
     after(9, None)
 
 
+@pytest.mark.slow
 def test_a_stored_run_whose_order_was_right_is_resumed_silently(tmp_path):
     problem = chain(["layer_2", "layer_10"])
     after = partial(trained, pipeline_sgd.build(problem.oracle, num_workers=2), problem, run_dir=tmp_path)

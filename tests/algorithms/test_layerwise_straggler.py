@@ -44,6 +44,7 @@ def one_step(algorithm, data=SLOPES, params=PARAMS):
     return algorithm.step(jax.random.key(1), state, data)
 
 
+@pytest.mark.slow
 def test_a_layer_is_the_mean_over_the_workers_that_reached_it():
     """α = 1/2, slopes 1, 2, 4 and depths 1, 3, 2.
 
@@ -62,6 +63,7 @@ def test_a_layer_is_the_mean_over_the_workers_that_reached_it():
     assert float(info.elapsed) == 2.0
 
 
+@pytest.mark.slow
 def test_a_layer_that_no_worker_reached_does_not_change():
     """With depths 0, 1, 1, only the last layer moves.
 
@@ -77,6 +79,7 @@ def test_a_layer_that_no_worker_reached_does_not_change():
     assert info.workers.tolist() == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_without_correction_stragglers_count_as_zeros():
     """With the depths 1, 3, 2, all sums are divided by n = 3, and no probabilities are needed."""
     algorithm = layerwise_straggler_sgd.build(
@@ -88,6 +91,7 @@ def test_without_correction_stragglers_count_as_zeros():
     np.testing.assert_allclose(info.updates["b"][:, 0, 0], [0, -1.0, -2.0], rtol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_corrected", [True, False])
 def test_if_all_workers_finish_it_is_synchronous_sgd(is_corrected):
     """A bare array is one layer, which all workers reach. The same holds for any parameters without a deadline."""
@@ -102,6 +106,7 @@ def test_if_all_workers_finish_it_is_synchronous_sgd(is_corrected):
         assert float(info.elapsed) == 0
 
 
+@pytest.mark.slow
 def test_a_single_worker_is_unbiased():
     """For n = 1, a layer that is reached with probability 1/3 moves three times as far, or not at all."""
     algorithm = layerwise_straggler_sgd.build(LINEAR, num_workers=1, step_size=1.0)
@@ -114,6 +119,7 @@ def test_a_single_worker_is_unbiased():
     assert found.mean() == pytest.approx(-1, abs=5 * np.sqrt(2 / 3000))
 
 
+@pytest.mark.slow
 def test_momentum_gets_zeros_for_layers_that_were_not_reached():
     """Worker 0 reaches layer a only in the second step, so its momentum there is the last gradient."""
     optimizer, deadline = optax.sgd(0.5, momentum=0.5), fixed([[1, 3, 3], [3, 3, 3]])
@@ -127,6 +133,7 @@ def test_momentum_gets_zeros_for_layers_that_were_not_reached():
     np.testing.assert_allclose(info.updates["c"], -0.5 * np.array([1.5, 3.0, 6.0]))
 
 
+@pytest.mark.slow
 def test_depths_of_a_clock_by_hand():
     """In 1 second, whole gradients of 1, 1.5 and 3 seconds reach 3, 2 and 1 layers, and slower ones none."""
     clock = clocks.recorded([[1.0, 0.9], [1.5, 1.6], [3.0, 3.1]])
@@ -142,6 +149,7 @@ def test_depths_of_a_clock_by_hand():
     assert float(elapsed) == 2.0  # all workers finish early
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_layers", [1, 2, 3, 7])
 @pytest.mark.parametrize("seconds", [0.1, 0.3, 1.0])
 def test_ties_of_constant_times_agree_with_the_probabilities(seconds, num_layers):
@@ -162,7 +170,6 @@ MADE = {
 }
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("deadline", MADE.values(), ids=MADE)
 def test_draws_have_the_declared_probabilities(deadline):
     """This holds to 5 standard errors for each worker and layer, and for each layer that no worker reaches."""
@@ -191,6 +198,7 @@ def test_a_small_probability_keeps_its_precision():
     np.testing.assert_allclose(deadlines.prob_any_reaches(deadline, 3, 2), 3e-18, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_corrected_factors_have_mean_one():
     """Over all depths of two workers and two layers, the mean factor is 1, or the probability without correction."""
     deadline, depths = deadlines.uniform(), np.array(list(itertools.product([1, 2], repeat=2)))
@@ -202,6 +210,7 @@ def test_corrected_factors_have_mean_one():
         np.testing.assert_allclose(np.mean(found, axis=(0, 1)), expected, rtol=1e-14)
 
 
+@pytest.mark.slow
 def test_rows_are_scaled_layer_by_layer_and_keep_their_dtypes():
     """A factor of 0 gives 0 even if the entry is not finite."""
     rows = [jnp.ones((2, 3), jnp.float32), jnp.array([jnp.nan, 2.0])]
@@ -211,6 +220,7 @@ def test_rows_are_scaled_layer_by_layer_and_keep_their_dtypes():
     assert scaled[1].tolist() == [0.0, 8.0]
 
 
+@pytest.mark.slow
 def test_layers_of_different_dtypes_count_their_own_bits():
     """A step keeps float32 and float64 leaves."""
     params = [jnp.zeros(3, jnp.float32), jnp.zeros(5)]
@@ -220,6 +230,7 @@ def test_layers_of_different_dtypes_count_their_own_bits():
     assert [leaf.dtype for leaf in state.params] == [jnp.float32, jnp.float64]
 
 
+@pytest.mark.slow
 def test_deadlines_that_cannot_be_corrected_are_refused():
     """Examples are recorded times and layers that no worker can reach, which are allowed without correction.
 
@@ -238,6 +249,7 @@ def test_deadlines_that_cannot_be_corrected_are_refused():
     build(LINEAR, num_workers=2, deadline=late, is_corrected=False).init(jax.random.key(0), PARAMS)
 
 
+@pytest.mark.slow
 def test_a_deadline_can_be_written_as_text():
     """The text may contain a clock. The same schedule key gives the same depths."""
     bound = by_name.assignments(["deadline=after(0.5, clock=pareto(2.0))"], flag="--set")

@@ -8,7 +8,6 @@ import numpy as np
 import optax
 import pytest
 import trajectories
-from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import base, clocks, compressors, members, metrics, oracles, run
@@ -24,6 +23,9 @@ from elastic_jax.algorithms import (
     synchronous_sgd,
 )
 from elastic_jax.laws.quick_keys import quick_key
+
+pytestmark = pytest.mark.slow
+
 
 TARGETS = np.array([[0.0, 4.0], [8.0, -4.0], [2.0, 6.0]])
 
@@ -181,7 +183,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.parametrize("optimizer", partly_in_ci(SCHEDULES.values()), ids=SCHEDULES)
+@pytest.mark.parametrize("optimizer", SCHEDULES.values(), ids=SCHEDULES)
 @pytest.mark.parametrize(
     ("variant", "parts"),
     [

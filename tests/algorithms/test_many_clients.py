@@ -9,7 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, keys, metrics, mixings, oracles, presets, stacked
 from elastic_jax._core import arguments
@@ -19,6 +18,9 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import federated_averaging_sgd, local_sgd, scaffold_sgd
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run._footprint import compile_loop
+
+pytestmark = pytest.mark.slow
+
 
 ORACLE = oracles.from_loss(lambda x, batch: jnp.sum((x - batch) ** 2))
 PARAMS = jax.ShapeDtypeStruct((509,), np.float32)
@@ -128,7 +130,7 @@ def test_no_kernel_of_a_step_passes_over_a_table_of_all_clients(name):
     assert largest.cost.num_bytes < 1000 * stacked.num_bytes(PARAMS) / 4, largest.what
 
 
-@pytest.mark.parametrize("name", partly_in_ci(algorithms.variants(), every=8))
+@pytest.mark.parametrize("name", algorithms.variants())
 def test_init_makes_no_rows_for_all_workers_that_it_throws_away(name):
     """Outside of `jit`, as users and small runs call it, every array of the traced program is allocated."""
     algorithm = algorithms.variant(name).build(ORACLE, num_workers=16)

@@ -9,6 +9,9 @@ from trajectories import QUADRATIC, states
 from elastic_jax import algorithms, base, clocks, links
 from elastic_jax.algorithms import ia2_sgd, malenia_sgd, ringleader_sgd, synchronous_sgd
 
+pytestmark = pytest.mark.slow
+
+
 TARGETS = jnp.array([[0.0], [8.0]])
 IN_TURN = clocks.recorded([[1.0], [2.5]])
 

@@ -15,6 +15,9 @@ from elastic_jax.algorithms import asynchronous_gossip_sgd, choco_sgd, swarm_sgd
 from elastic_jax.algorithms.decentralized import _exchanges, _meetings
 from elastic_jax.laws import settings
 
+pytestmark = pytest.mark.slow
+
+
 N, D, T = 5, settings.DIMENSION, 60
 DATA = settings.quadratics(N)
 RING = topologies.ring(N)

@@ -10,6 +10,9 @@ import pytest
 from elastic_jax import clocks, compensations, delays, oracles
 from elastic_jax.algorithms import delayed_sgd, parameter_server_sgd, pipeline_sgd
 
+pytestmark = pytest.mark.slow
+
+
 PARAMS = {"first": jnp.ones((2, 3)), "last": jnp.ones(2)}
 NUM_STEPS = 12
 

@@ -8,7 +8,6 @@ import networkx
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 from trajectories import QUADRATIC, states
 
 from elastic_jax import base, compressors, mixings, oracles, shares, topologies
@@ -34,7 +33,7 @@ ALL = {
 }
 
 
-@pytest.mark.parametrize("made", partly_in_ci(ALL.values()), ids=ALL)
+@pytest.mark.parametrize("made", ALL.values(), ids=ALL)
 def test_shares_add_up_to_one(made):
     """Columns of P sum to 1, and `push` splits P into its diagonal and the rest, for every key and k.
 
@@ -71,6 +70,7 @@ def test_random_peers_are_uniform_over_the_others():
     assert np.any(drawn.sum(2) == 0.5)
 
 
+@pytest.mark.slow
 def test_a_directed_ring_by_hand():
     """Each worker keeps half of its y and gets half of its predecessor's, for two steps with α = 1/2.
 
@@ -84,6 +84,7 @@ def test_a_directed_ring_by_hand():
     assert np.all(np.asarray(infos.bits_sent) == 64 + 32)
 
 
+@pytest.mark.slow
 def test_delayed_pushes_by_hand():
     """With a delay of one, only the kept share is there after the first step.
 
@@ -100,6 +101,7 @@ def test_delayed_pushes_by_hand():
     np.testing.assert_allclose(params[:, 0], [6, 9])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_mass_is_in_workers_or_in_flight(delay):
     """Σ w = n and the sum of numerators only changes by the updates, if messages in flight are included.
@@ -118,6 +120,7 @@ def test_mass_is_in_workers_or_in_flight(delay):
     assert np.ptp(found.push_weights) > 0.1
 
 
+@pytest.mark.slow
 def test_push_sum_with_symmetric_shares_is_gossip():
     """With W of an undirected graph, all weights stay 1, and rows equal those of gossip that adapts first."""
     ring = topologies.ring(5)
@@ -129,6 +132,7 @@ def test_push_sum_with_symmetric_shares_is_gossip():
     np.testing.assert_allclose(found.pushed_params, expected.local_params, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_with_uneven_shares_views_converge_to_the_mean_and_numerators_do_not():
     """Without gradients, views converge to the mean of the initial values.
 
@@ -142,6 +146,7 @@ def test_with_uneven_shares_views_converge_to_the_mean_and_numerators_do_not():
     assert np.ptp(found.push_weights[-1]) > 0.5
 
 
+@pytest.mark.slow
 def test_weight_decay_acts_on_views():
     """The optimiser gets v, not x, so u = -α (g + λ v)."""
     optimizer = optax.chain(optax.add_decayed_weights(0.5), optax.sgd(0.25))
@@ -176,7 +181,7 @@ def response(matrix, delay, num_steps):
     return worst
 
 
-@pytest.mark.parametrize("delay", partly_in_ci([0, 1, 2]))
+@pytest.mark.parametrize("delay", [0, 1, 2])
 @pytest.mark.parametrize("name", ["directed ring", "uneven", "a matrix", "everybody"])
 def test_the_spread_is_the_worst_case_of_accumulated_steps(name, delay):
     """It agrees with a simulation of every message, including the time before the weights converge."""
@@ -197,6 +202,7 @@ def test_the_spread_of_symmetric_shares_equals_that_of_their_mixing():
     assert shares.spread(shares.cycle([np.eye(2), np.full((2, 2), 0.5)])) == pytest.approx(1.0)
 
 
+@pytest.mark.slow
 def test_choco_by_hand():
     """The larger coordinate of each difference is sent, and workers move halfway to the mean of the estimates."""
     algorithm = choco_sgd.build(QUADRATIC, num_workers=2, step_size=0.5, compressor=compressors.top_k(0.5))
@@ -208,6 +214,7 @@ def test_choco_by_hand():
     assert np.all(np.asarray(infos.bits_sent) == compressors.top_k(0.5).bits(jnp.zeros(2)))
 
 
+@pytest.mark.slow
 def test_mixing_first_by_hand():
     """Mixing uses the estimates from before the step, which are zero in the first one."""
     algorithm = choco_sgd.build(
@@ -220,6 +227,7 @@ def test_mixing_first_by_hand():
     np.testing.assert_allclose(params, [[2, 5], [3, 7.5]])
 
 
+@pytest.mark.slow
 def test_the_two_orders_differ_by_half_a_step():
     """If gradients do not depend on x, mixing first gives x equal to h of quantising first, and its next estimates."""
     slopes = np.random.default_rng(2).normal(size=(4, 5))
@@ -234,6 +242,7 @@ def test_the_two_orders_differ_by_half_a_step():
     np.testing.assert_allclose(second.estimates, first.estimates[1:], atol=1e-12)
 
 
+@pytest.mark.slow
 def test_each_neighbour_gets_a_message():
     """There is one message for each non-zero weight, with the compressor's number of bits."""
     compressor = compressors.random_k(0.5)
@@ -242,6 +251,7 @@ def test_each_neighbour_gets_a_message():
     np.testing.assert_array_equal(infos.bits_sent[0], compressor.bits(jnp.zeros(4)) * np.array([4, 1, 1, 1, 1]))
 
 
+@pytest.mark.slow
 def test_the_consensus_step_size_defaults_to_the_contraction_factor():
     """It is δ for these parameters. If the compressor has none, the error asks for a step size."""
     targets = np.random.default_rng(3).normal(size=(3, 8))
@@ -255,6 +265,7 @@ def test_the_consensus_step_size_defaults_to_the_contraction_factor():
     assert given.init(jax.random.key(0), jnp.zeros(30)).estimates.shape == (3, 30)
 
 
+@pytest.mark.slow
 def test_a_bound_is_declared_only_without_compression_error():
     """It equals that of gossip in either order, whatever γ is. A lossy compressor has no bound."""
     known, params = base.Constants(grad_second_moment=4.0), jnp.zeros(6)
@@ -269,6 +280,7 @@ def test_a_bound_is_declared_only_without_compression_error():
     assert lossy.consistency_bound(known, params) is None
 
 
+@pytest.mark.slow
 def test_top_k_with_a_small_step_size_reaches_consensus():
     """Without gradients, all workers converge to the mean of the initial values.
 

@@ -112,6 +112,7 @@ def test_local_steps_share_the_time_of_an_averaging():
     assert last / 80 == pytest.approx(0.21083032, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_an_overlap_hides_communication():
     at_once = outer_optimizer_sgd.build(ORACLE, num_workers=4, period=30, overlap=5)
     times = seconds(at_once, 605, clock=clocks.constant(0.1), link=links.link(0.8 / 6))
@@ -128,6 +129,7 @@ def test_a_delay_reaches_only_the_neighbours():
     assert seconds(synchronous_sgd.build(ORACLE, num_workers=6), 2, clock=times).tolist() == [3, 6]
 
 
+@pytest.mark.slow
 def test_the_slowest_pair_of_neighbours_sets_the_pace():
     pace = clocks.per_worker(clocks.constant(), (1.0, 1.0, 1.0, 0.5, 1.0, 1.0))
     gossip = gossip_sgd.build(ORACLE, num_workers=6)
@@ -135,11 +137,13 @@ def test_the_slowest_pair_of_neighbours_sets_the_pace():
     assert (times[199] - times[99]) / 100 == pytest.approx(2.2, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_random_times_on_a_ring():
     times = seconds(gossip_sgd.build(ORACLE, num_workers=8), 20_000, clock=clocks.exponential())
     assert times[-1] / 20_000 == pytest.approx(2.172, abs=0.02)
 
 
+@pytest.mark.slow
 def test_a_synchronous_round_is_the_one_with_a_clock_of_its_own():
     times = clocks.recorded(table(5, 30).tolist())
     with_clock = seconds(k_sync_sgd.build(ORACLE, num_workers=5, num_awaited=5, clock=times), 30)
@@ -198,6 +202,7 @@ def _to_the_next(num_workers):
     return shares.directed_ring(num_workers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_workers_wait_for_what_they_hear(name):
     build, wait = CASES[name]
@@ -210,6 +215,7 @@ def test_workers_wait_for_what_they_hear(name):
     np.testing.assert_allclose(measured, expected, rtol=0, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_workers_begin_when_the_parameters_exist_that_they_read():
     times, ready, exists = table(4, 40), [0.0] * 4, [0.0]
     for t in range(40):
@@ -221,6 +227,7 @@ def test_workers_begin_when_the_parameters_exist_that_they_read():
     np.testing.assert_allclose(measured, exists[1:], rtol=0, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", [federated_averaging_sgd, scaffold_sgd])
 def test_whoever_is_sampled_begins_when_the_average_exists(variant):
     """With constant times, every round takes H steps and the way to the server and back."""
@@ -229,6 +236,7 @@ def test_whoever_is_sampled_begins_when_the_average_exists(variant):
     assert measured.tolist() == pytest.approx([1, 2, 4, 5, 6, 8, 9, 10, 12, 13, 14, 16])
 
 
+@pytest.mark.slow
 def test_a_worker_that_returns_begins_when_the_others_can():
     """Worker 1 takes 3 s for a step instead of 1 s, and is absent in the first two of four steps.
 
@@ -239,6 +247,7 @@ def test_a_worker_that_returns_begins_when_the_others_can():
     np.testing.assert_allclose(found, [1, 2, 5, 8, 11, 14, 17, 20])
 
 
+@pytest.mark.slow
 def test_a_complete_mixing_is_an_all_reduce():
     times, link = clocks.recorded(table(6, 12).tolist()), links.link(0.25, 64.0)
     of_local = seconds(local_sgd.build(ORACLE, num_workers=6, period=3), 12, clock=times, link=link)
@@ -246,6 +255,7 @@ def test_a_complete_mixing_is_an_all_reduce():
     assert seconds(mixed, 12, clock=times, link=link).tolist() == of_local.tolist()
 
 
+@pytest.mark.slow
 def test_a_sample_averages_without_the_others():
     """Only those that average wait for each other."""
     sampled = local_sgd.build(ORACLE, num_workers=6, period=1, num_sampled=2)
@@ -259,6 +269,7 @@ def test_a_sample_averages_without_the_others():
 # Runs.
 
 
+@pytest.mark.slow
 def test_time_does_not_change_a_run_and_several_links_fit_into_one():
     algorithm = synchronous_sgd.build(ORACLE, num_workers=4)
     measured = {
@@ -274,6 +285,7 @@ def test_time_does_not_change_a_run_and_several_links_fit_into_one():
     np.testing.assert_allclose(slow - fast, np.array([[1, 8, 15, 20]] * 2) * 1.5 * 32 * (1 - 1e-3), rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_has_the_same_times(tmp_path):
     def times_of(folder, *num_steps):
         for number in num_steps:
@@ -292,6 +304,7 @@ def test_a_resumed_run_has_the_same_times(tmp_path):
     assert times_of("in two parts", 11, 31)[-1] == times_of("at once", 31)[-1]
 
 
+@pytest.mark.slow
 def test_a_variant_of_ones_own_needs_no_line_about_time(tmp_path):
     source = Path(algorithms.variants()["local_sgd"].__file__).read_text(encoding="utf-8")
     (tmp_path / "my_sgd.py").write_text(source, encoding="utf-8")
@@ -299,6 +312,7 @@ def test_a_variant_of_ones_own_needs_no_line_about_time(tmp_path):
     assert seconds(own, 4, clock=clocks.constant(1.0), link=LINK).tolist() == pytest.approx([1, 5, 6, 10])
 
 
+@pytest.mark.slow
 def test_parallel_time_is_not_seconds():
     swarm = swarm_sgd.build(ORACLE, num_workers=4, topology=topologies.ring, local_steps=1)
     assert seconds(swarm, 3).tolist() == [0, 0, 0]
@@ -309,6 +323,7 @@ def test_parallel_time_is_not_seconds():
     assert result.history["time"][1].tolist() == [0.5, 1, 1.5]
 
 
+@pytest.mark.slow
 def test_a_pair_that_meets_often_waits_more_than_one_that_is_free():
     swarm = swarm_sgd.build(ORACLE, num_workers=8, local_steps=1)
     per_gradient = seconds(swarm, 20_000, clock=clocks.exponential())[-1] / (20_000 * 2 / 8)
@@ -317,6 +332,7 @@ def test_a_pair_that_meets_often_waits_more_than_one_that_is_free():
     assert seconds(matched, 10_000, clock=clocks.exponential())[-1] / 10_000 == pytest.approx(1.95, abs=0.04)
 
 
+@pytest.mark.slow
 def test_a_deadline_ends_the_round_and_the_link_is_added():
     build, params = layerwise_straggler_sgd.build, [PARAMS] * 2
     late = deadlines.after(1.5, clocks.constant(2.0))
@@ -329,6 +345,7 @@ def test_a_deadline_ends_the_round_and_the_link_is_added():
 WITH_DEADLINE = partial(layerwise_straggler_sgd.build, deadline=deadlines.after(1.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "times", "message"),
     [
@@ -344,6 +361,7 @@ def test_a_second_clock_is_refused(build, times, message):
         seconds(build(ORACLE, num_workers=4), 1, **times)
 
 
+@pytest.mark.slow
 def test_times_stay_precise_in_long_runs():
     """The total is not rounded to float32, which cannot resolve 0.1 s at 2^24 s."""
     algorithm = synchronous_sgd.build(ORACLE, num_workers=2)
@@ -351,6 +369,7 @@ def test_times_stay_precise_in_long_runs():
     assert math.isclose(last, 300_000 * float(np.float32(100.1)), rel_tol=1e-9)
 
 
+@pytest.mark.slow
 def test_a_large_graph_costs_nothing_until_seconds_are_measured():
     """Who waits for whom is an int32 matrix as large as the graph's; checking the graph takes a byte for each entry."""
     topology = topologies.ring(1500)

@@ -13,6 +13,9 @@ from elastic_jax import algorithms, clocks, compressors, links, mixings, oracles
 from elastic_jax.algorithms import swarm_sgd
 from elastic_jax.laws import cases
 
+pytestmark = pytest.mark.slow
+
+
 N = 8
 ORACLE = oracles.from_loss(lambda x, centre: jnp.sum((x - centre) ** 2) / 2)
 CENTRES = 3 * np.random.default_rng(0).normal(size=(N, 4))

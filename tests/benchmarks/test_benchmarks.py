@@ -22,6 +22,8 @@ from elastic_jax.benchmarks import _first_results, grid, peers, relaxed, timing,
 from elastic_jax.cli import _benchmarks
 from elastic_jax.problems import quadratic
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_hand_written_loop_takes_the_expected_steps():
     """On a noiseless quadratic, every worker takes the given number of optax steps, with one or two threads."""

@@ -11,6 +11,8 @@ from elastic_jax import run
 from elastic_jax.benchmarks import _cliffs, grid, rates
 from elastic_jax.cli import _benchmarks
 
+pytestmark = pytest.mark.slow
+
 
 def shrunk(case):
     """Return the case with few workers, examples, parameters and steps."""

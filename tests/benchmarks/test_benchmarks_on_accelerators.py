@@ -29,6 +29,9 @@ from tools.accelerator import (
 from tools.accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
 from tools.accelerator.parts import Part
 
+pytestmark = pytest.mark.slow
+
+
 PLANTED = """
 import os, subprocess, sys, time
 from tools.accelerator.findings import Finding

@@ -31,6 +31,9 @@ from elastic_jax.algorithms import local_sgd
 from elastic_jax.data import archives, cifar, idx, pairs, pickles, wmt
 from proofs_check import page, recorded
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 REFUSAL = "is an address, but it must be a local path: .*gcsfuse"
 
 

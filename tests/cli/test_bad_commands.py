@@ -9,7 +9,6 @@ import pytest
 from commands import exit_status
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from in_ci import partly_in_ci
 
 from elastic_jax import cli, planning
 from elastic_jax.cli import _benchmarks, bench, check, compare, data, plan, prove, reproduce, sweep, train
@@ -20,6 +19,9 @@ from proofs_check import report
 from proofs_check.own import checks, example
 from proofs_check.worst_cases import attack
 from proofs_check.worst_cases.bounds import search
+
+pytestmark = pytest.mark.slow
+
 
 NUMBERS = ["-1", "0", "1", "1.5", "nan", "inf", "-inf", "1e400", str(2**31), str(2**63), str(2**70), "x", "", "１"]
 WORDS = ["", "x", "é", "[/b]", "\x1b[31mred", "=1+1", "a" * 5000, "\udcff", "x\ny", "None", "-", "EC:I22", "digits"]
@@ -108,7 +110,7 @@ def place(tmp_path_factory):
         yield folder
 
 
-@pytest.mark.parametrize("command", partly_in_ci(COMMANDS, every=16))
+@pytest.mark.parametrize("command", COMMANDS)
 @settings(deadline=None, max_examples=60, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(choice=st.data())
 def test_bad_input_is_refused_in_a_line_or_work_begins(command, choice, place):

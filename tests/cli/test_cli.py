@@ -23,6 +23,7 @@ from proofs_check.worst_cases.bounds.instances import Instance
 from proofs_check.worst_cases.bounds.verdicts import Judged
 
 
+@pytest.mark.slow
 def test_the_version_is_that_of_the_package(capsys):
     """So is the version in records, in the citation and at the top of the changelog."""
     root = Path(__file__).parents[2]
@@ -34,6 +35,7 @@ def test_the_version_is_that_of_the_package(capsys):
     assert re.findall(r"^## (\d\S*)", (root / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)[0] == version
 
 
+@pytest.mark.slow
 def test_help_may_be_cut_off(monkeypatch):
     """`elastic-jax reproduce --help | head` closes the pipe early."""
     read, write = os.pipe()
@@ -43,6 +45,7 @@ def test_help_may_be_cut_off(monkeypatch):
         assert exit_status("reproduce", "--help") == 0
 
 
+@pytest.mark.slow
 def test_the_help_of_train_lists_every_problem(capsys):
     assert exit_status("train", "--help") == 0
     shown = re.search(r"--problem STR\s(.*?)\(required\)", capsys.readouterr().out, re.DOTALL)[1]
@@ -50,6 +53,7 @@ def test_the_help_of_train_lists_every_problem(capsys):
     assert listed == list(problems.problems())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [each.__origin__ for each in cli.Command.__args__])
 def test_the_help_has_every_command_and_flag_once(kind, capsys):
     name = kind.__name__.lower()
@@ -61,6 +65,7 @@ def test_the_help_has_every_command_and_flag_once(kind, capsys):
         assert not re.search(r"\{None\}|default: \)", shown)
 
 
+@pytest.mark.slow
 def test_list_writes_every_registered_variant(tmp_path):
     file = tmp_path / "list.json"
     assert exit_status("list", "--json", str(file)) == 0
@@ -77,6 +82,7 @@ def train(run_dir, *more: str, steps: int = 20) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_train_writes_its_record_and_resumes_in_the_same_folder(tmp_path):
     first, second, whole = (tmp_path / name for name in ("first.json", "second.json", "whole.json"))
     assert exit_status(*train(tmp_path / "run", "--json", str(first), steps=20)) == 0
@@ -94,6 +100,7 @@ def test_train_writes_its_record_and_resumes_in_the_same_folder(tmp_path):
     assert resumed["final"] == uninterrupted["final"]
 
 
+@pytest.mark.slow
 def test_train_measures_what_is_named(tmp_path, capsys):
     """The metrics are in the record and the table; an unknown name is refused."""
     file = tmp_path / "record.json"
@@ -109,6 +116,7 @@ def test_train_measures_what_is_named(tmp_path, capsys):
     assert "did you mean 'curvature'?" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_metrics_that_do_not_exist_for_a_method_have_a_dash(tmp_path, capsys):
     """The table of the run, that of the comparison and its CSV file have "–", and JSON null."""
     file, names = tmp_path / "record.json", ("critical_batch_size", "update_cosine", "matrix_rank")
@@ -158,6 +166,7 @@ def test_train_checks_every_step_and_fails_on_a_violation(tmp_path, monkeypatch,
     assert "violated from step 0 on" in output.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
@@ -189,6 +198,7 @@ def test_a_diverging_run_ends_with_status_1_and_says_where(tmp_path, capsys):
     assert "is not finite at step" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_data_list_shows_where_each_set_is(tmp_path):
     file = tmp_path / "list.json"
     assert exit_status("data", "list", "--root", str(tmp_path), "--json", str(file)) == 0
@@ -198,6 +208,7 @@ def test_data_list_shows_where_each_set_is(tmp_path):
     assert {row["path"] for row in sets} == {None}
 
 
+@pytest.mark.slow
 def test_data_fetch_passes_its_flags_on_and_writes_the_path_of_the_set(tmp_path, monkeypatch):
     asked = []
     monkeypatch.setattr(data, "fetch", lambda name, **more: asked.append((name, more)) or tmp_path / name)
@@ -210,11 +221,13 @@ def test_data_fetch_passes_its_flags_on_and_writes_the_path_of_the_set(tmp_path,
     assert offered.lacking("data fetch", written) == []
 
 
+@pytest.mark.slow
 def test_data_fetch_of_an_unknown_set_proposes_the_closest(capsys):
     assert exit_status("data", "fetch", "fashon_mnist") == 2
     assert "did you mean 'fashion_mnist'" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_an_unknown_experiment_or_statement_gets_the_closest_name(capsys):
     assert exit_status("reproduce", "families_on_digit") == 2
     assert "did you mean 'families_on_digits'" in capsys.readouterr().err
@@ -222,6 +235,7 @@ def test_an_unknown_experiment_or_statement_gets_the_closest_name(capsys):
     assert "EC:I2" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_tighten_saves_instances_and_replays_them(tmp_path, monkeypatch):
     words = ("delayed_sgd", "constant", "--folder", str(tmp_path / "found"), "--json", str(tmp_path / "found.json"))
     assert exit_status("tighten", *words) == 0
@@ -235,6 +249,7 @@ def test_tighten_saves_instances_and_replays_them(tmp_path, monkeypatch):
     assert again == once | {"ratio": pytest.approx(once["ratio"], rel=1e-9)}
 
 
+@pytest.mark.slow
 def test_tighten_reports_an_exceeded_bound_and_the_reasons_for_omitted_settings(tmp_path, monkeypatch, capsys):
     """A ratio above 1 refutes the bound, so it is not tight. Without any instance there is no table."""
     refuted = Instance(
@@ -266,16 +281,19 @@ def test_tighten_reports_an_exceeded_bound_and_the_reasons_for_omitted_settings(
     assert "--seed = -1 is out of range" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_tighten_explains_why_an_average_is_omitted(capsys):
     assert exit_status("tighten", "swarm_sgd") == 0
     assert "swarm_sgd, gradients: the bound is an average over all that `meeting` can draw" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_tighten_refuses_a_word_that_matches_no_setting(capsys):
     assert exit_status("tighten", "telepathy") == 2
     assert "settings = 'telepathy'" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_devices", "is_shown"), [(None, False), (1, False), (4, True)])
 def test_processes_say_which_gpus_they_use(num_devices, is_shown, monkeypatch, capsys):
     """Under SLURM, JAX gives each process one GPU, whatever the flag says."""
@@ -293,6 +311,7 @@ def test_processes_say_which_gpus_they_use(num_devices, is_shown, monkeypatch, c
     assert is_shown or not output
 
 
+@pytest.mark.slow
 def test_warnings_of_commands_do_not_show_code(monkeypatch):
     monkeypatch.setattr(warnings, "formatwarning", warnings.formatwarning)  # restored afterwards
     assert exit_status("list") == 0
@@ -300,6 +319,7 @@ def test_warnings_of_commands_do_not_show_code(monkeypatch):
     assert "code.py:3" in warnings.formatwarning("old", DeprecationWarning, "code.py", 3)
 
 
+@pytest.mark.slow
 def test_parts_are_read_from_text():
     texts = ["period=8", "delays=uniform(4)", "compressor=top_k(0.5, scope='model')", "error_feedback=True", "x=iid"]
     bound = by_name.assignments(texts, flag="--set")
@@ -341,6 +361,7 @@ PARTS_AS_TEXT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", algorithms.variants())
 def test_every_part_of_every_variant_can_be_written_as_text(variant):
     """An argument that is neither a number nor a word is parsed from its text, and `build` accepts the result."""
@@ -353,6 +374,7 @@ def test_every_part_of_every_variant_can_be_written_as_text(variant):
         assert build(print, num_workers=4, **made).num_workers == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("as_in_python", "short"),
     [
@@ -368,6 +390,7 @@ def test_parts_may_be_copied_from_a_python_program(as_in_python, short):
     assert descriptions.as_record(made) == descriptions.as_record(expected)
 
 
+@pytest.mark.slow
 def test_optimisers_may_be_copied_from_a_python_program():
     """A module of another kind is an error."""
     texts = ("optimizer=optax.sgd(1/8)", "optimizer=optax.MultiSteps(optax.contrib.muon(0.1), 4)")
@@ -378,6 +401,7 @@ def test_optimisers_may_be_copied_from_a_python_program():
         by_name.assignments(["optimizer=compressors.top_k(0.1)"], flag="--set")
 
 
+@pytest.mark.slow
 def test_an_unknown_optimiser_is_a_short_error():
     with pytest.raises(
         ValueError, match=r"^optimizer = 'admw' is unknown; did you mean 'adam.{,80} such as adam\(0.001\)$"
@@ -385,6 +409,7 @@ def test_an_unknown_optimiser_is_a_short_error():
         by_name.assignments(["optimizer=admw(0.1)"], flag="--set")
 
 
+@pytest.mark.slow
 def test_a_part_may_contain_another_part():
     """A constructor's argument may be another constructor call, but only of the same kind."""
     bound = by_name.assignments(["compressor=contracted(qsgd(4, scope='model'))"], flag="--set")
@@ -395,6 +420,7 @@ def test_a_part_may_contain_another_part():
         by_name.assignments(["compressor=contracted(top_k(0.5))"], flag="--set")
 
 
+@pytest.mark.slow
 def test_a_mixing_may_be_given_by_a_topology_or_by_name_alone():
     """`constant(ring(4))` is a mixing. The bare name `average` becomes one once the number of rows is known."""
     bound = by_name.assignments(["mixing=constant(ring(4, weights='max_degree'))"], flag="--set")
@@ -407,12 +433,14 @@ def test_a_mixing_may_be_given_by_a_topology_or_by_name_alone():
     assert by_name.assignments(["shares=directed_ring"], flag="--set")["shares"](3).num_workers == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["delays=__import__('os')", "delays=uniform(open('x'))", "delays=uniform(1, 2, 3)"])
 def test_only_constructors_with_literals_are_evaluated(text):
     with pytest.raises(ValueError, match="delays"):
         by_name.assignments([text], flag="--set")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -432,6 +460,7 @@ def test_a_wrongly_written_part_is_answered_with_the_correct_form(text, message)
     assert len(str(error.value)) < 220
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -451,6 +480,7 @@ def test_bad_input_is_answered_in_one_line(flags, message, tmp_path, monkeypatch
     assert message in line
 
 
+@pytest.mark.slow
 def test_names_are_not_interpreted_as_markup(tmp_path, capsys):
     """Folder names may contain brackets."""
     assert exit_status(*train(tmp_path / "x[", steps=3)) == 0
@@ -458,6 +488,7 @@ def test_names_are_not_interpreted_as_markup(tmp_path, capsys):
     assert "b]" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_clock_and_a_link_measure_the_seconds_of_any_variant(tmp_path, capsys):
     """They go to the variant if its steps depend on them, and are refused if another argument holds the clock."""
     steps = tmp_path / "steps.csv"

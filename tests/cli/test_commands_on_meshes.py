@@ -21,7 +21,7 @@ from elastic_jax.cli.reproduce import Reproduce
 from elastic_jax.problems import cnn
 from elastic_jax.run._footprint import compile_loop
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 SMALL = "--problem quadratic --problem-set dim=8192 --num-workers 2 --num-steps 6"
 TRAIN = f"train --algorithm outer_optimizer_sgd {SMALL} --set period=2"

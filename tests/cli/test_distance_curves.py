@@ -10,6 +10,9 @@ from elastic_jax import comparisons, run
 from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
 
+pytestmark = pytest.mark.slow
+
+
 DISTANCE = "consistency_distance_sq"
 BETWEEN = "consistency_distance_sq_between"
 FLAGS = ["--algorithm", "local_sgd", "--problem", "quadratic", "--num-steps", "61", "--set", "period=10"]

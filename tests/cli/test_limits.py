@@ -17,7 +17,6 @@ import numpy as np
 import pytest
 from commands import exit_status
 from expected_errors import HOME, refuses
-from in_ci import partly_in_ci
 from test_bad_commands import COMMANDS, Begun, begin, place  # noqa: F401  # a fixture
 
 from elastic_jax import (
@@ -51,6 +50,9 @@ from elastic_jax.cli.flags import Distributed
 from elastic_jax.planning import _horizon, _rows
 from elastic_jax.problems import finite_sum, normalization, sequences
 from elastic_jax.run import _launch
+
+pytestmark = pytest.mark.slow
+
 
 HUGE = (10**8, 10**9, 2**31 - 1, 2**31, 10**10, 10**20)
 MEMORY = limits.Memory(10**9, "of this test")
@@ -148,7 +150,7 @@ def values_for(case):
 OF_VARIANTS = [f"{variant}-{name}" for variant, build in BUILDS.items() for name in sizes_of(build)]
 
 
-@pytest.mark.parametrize("case", partly_in_ci(OF_VARIANTS, every=16))
+@pytest.mark.parametrize("case", OF_VARIANTS)
 def test_sizes_of_variants_and_presets(case, start):
     variant, name = case.split("-")
     for value in values_for(case):
@@ -186,7 +188,7 @@ OF_PARTS = {
 }
 
 
-@pytest.mark.parametrize("case", partly_in_ci(OF_PARTS, every=16))
+@pytest.mark.parametrize("case", OF_PARTS)
 def test_sizes_of_parts(case, start):
     """The part is given to the first variant that takes its kind."""
     argument, make, name = OF_PARTS[case]
@@ -207,7 +209,7 @@ PROBLEMS |= {make.__name__: make for make in (sequences.chain, sequences.copying
 OF_PROBLEMS = [f"{problem}-{name}" for problem, build in PROBLEMS.items() for name in sizes_of(build)]
 
 
-@pytest.mark.parametrize("case", partly_in_ci(OF_PROBLEMS, every=40))
+@pytest.mark.parametrize("case", OF_PROBLEMS)
 def test_sizes_of_problems(case, monkeypatch):
     """Searches for minimisers and checks of models are left out: they come after the sizes, and take long."""
     problem, name = case.split("-")
@@ -223,7 +225,7 @@ def test_sizes_of_problems(case, monkeypatch):
 
 @pytest.mark.parametrize(
     ("problem", "name", "value"),
-    partly_in_ci([("mlp", "widths", (10**7,)), ("resnet", "width", 10**6), ("transformer", "hidden_width", 10**7)]),
+    [("mlp", "widths", (10**7,)), ("resnet", "width", 10**6), ("transformer", "hidden_width", 10**7)],
 )
 def test_a_model_that_is_too_large_has_shapes_but_no_parameters(problem, name, value):
     init = PROBLEMS[problem](num_workers=2, **{name: value}).init
@@ -254,7 +256,7 @@ FUNCTIONS = {
 
 
 @pytest.mark.parametrize(
-    ("function", "name"), partly_in_ci([(function, name) for function, names in FUNCTIONS.items() for name in names])
+    ("function", "name"), [(function, name) for function, names in FUNCTIONS.items() for name in names]
 )
 def test_sizes_of_runs_records_and_metrics(function, name, start):
     for value in HUGE:
@@ -376,7 +378,7 @@ FLAGS = [
 ]
 
 
-@pytest.mark.parametrize(("command", "flag"), partly_in_ci(FLAGS, every=16))
+@pytest.mark.parametrize(("command", "flag"), FLAGS)
 def test_sizes_of_commands(command, flag, place, capsys, tmp_path):  # noqa: F811
     for value in values_for(command + flag):
         more = ["--run-dir", tmp_path / str(value)] * (command in ("train", "sweep"))

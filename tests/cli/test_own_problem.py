@@ -12,6 +12,9 @@ from elastic_jax._core import registry
 from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
 
+pytestmark = pytest.mark.slow
+
+
 LINE = """
 import numpy as np
 from numpy import load  # not a loader for --data

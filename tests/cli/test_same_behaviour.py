@@ -18,7 +18,7 @@ from elastic_jax.laws.cases import Case
 from elastic_jax.laws.examples import synchronous
 from experiments.parts import settings
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 CLIENTS = """
 import jax.numpy as jnp

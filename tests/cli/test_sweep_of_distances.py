@@ -6,7 +6,7 @@ import json
 import pytest
 from commands import exit_status
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 FLAGS = "sweep --problem quadratic --num-steps 40 --json out.json --run-dir out --algorithm"
 

@@ -15,6 +15,9 @@ from elastic_jax.cli.sweep import Sweep
 from elastic_jax.cli.train import Train
 from elastic_jax.run import _loop
 
+pytestmark = pytest.mark.slow
+
+
 FLAGS = ["--problem", "log_cosh", "--num-workers", "4", "--num-steps", "20", "--measure-every", "2"]
 
 

@@ -9,6 +9,9 @@ from elastic_jax.laws.cases import Case
 from proofs_check import settings
 from proofs_check.worst_cases.bounds import search, verdicts
 
+pytestmark = pytest.mark.slow
+
+
 SOURCE = '''"""Local SGD with period 2, in which some gradients cause a jump that the bound leaves out."""
 import typing
 import jax

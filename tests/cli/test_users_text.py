@@ -27,6 +27,9 @@ from elastic_jax import bands, figures, run, tables
 from elastic_jax._io import texts
 from elastic_jax._reports import console
 
+pytestmark = pytest.mark.slow
+
+
 PIECES = [
     *("[ours]", "[1]", "[b]", "[/b]", "\\[red]", ":smile:", "*best", "**", "_low", "__init__", "a_b", "`x`", "<b>"),
     *("&amp;", "$", "$\\tau$", "\\$", "\\", "50%", "#1", "{", "}", "~", "^", "|", "--lr", "(a)", "=1+1", "@", ",", " "),

@@ -73,6 +73,7 @@ def test_bands_do_not_reach_the_frame_of_a_logarithmic_axis(is_first):
         plt.close(figure)
 
 
+@pytest.mark.slow
 def test_axes_are_logarithmic_where_runs_differ_much():
     with figures.paper():
         figure = comparisons.draw({"a": FALLING, "b": CHEAP})
@@ -244,6 +245,7 @@ def test_curves_can_be_distinguished_without_colour(matrix):
             assert abs(lightness[one] - lightness[other]) >= 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("font", figures.FONTS)
 def test_fonts_have_every_character_of_a_name(font, tmp_path, caplog):
     name = '_a{b}_c <d> |e| \\f ~^" $5 τ = 8 – 50 % é'
@@ -254,6 +256,7 @@ def test_fonts_have_every_character_of_a_name(font, tmp_path, caplog):
     assert b"/Type3" not in files[1].read_bytes()
 
 
+@pytest.mark.slow
 def test_compare_writes_figure_table_and_record(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for name in ("runs/a", "runs/b"):

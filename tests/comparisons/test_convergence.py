@@ -11,6 +11,8 @@ from commands import exit_status
 from elastic_jax import algorithms, bands, comparisons, figures, metrics, problems, run
 from elastic_jax.comparisons import _runs
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.usefixtures("as_users_run")
 def test_a_sweep_shows_convergence_and_names_what_differs(tmp_path, monkeypatch):

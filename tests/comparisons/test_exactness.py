@@ -206,6 +206,7 @@ def test_a_step_without_active_workers_is_no_divergence():
     assert (row.value.middle, row.remarks, row.undefined) == (FALLING[-1], (), {"loss"})
 
 
+@pytest.mark.slow
 def test_a_divergence_between_measurements_is_recorded(tmp_path):
     """The last measured objective is finite, but is not a result. A start with fewer steps removes the record."""
     problem = quadratic.build(num_workers=2, dim=3)
@@ -242,6 +243,7 @@ def test_equally_good_points_are_reported_as_ties_at_the_level_of_the_band():
     assert 0.9 < np.mean([bool(swept(last, values=(0.1, 0.2)).best().ties) for last in draws]) < 0.99
 
 
+@pytest.mark.slow
 def test_the_best_of_three_integers_is_at_an_edge_unless_there_is_none_beyond():
     problem = quadratic.build(num_workers=2, dim=3)
 
@@ -263,6 +265,7 @@ def test_the_ends_of_a_band_are_printed_differently(seed):
     assert low < high
 
 
+@pytest.mark.slow
 def test_commands_print_the_seeds_that_they_have_counted(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     common = "--algorithm synchronous_sgd --problem quadratic --num-workers 2 --num-steps 40 --num-seeds 3"

@@ -16,6 +16,9 @@ from elastic_jax import comparisons, metrics, problems, run
 from elastic_jax.algorithms import adasync_sgd, k_sync_sgd, local_sgd
 from elastic_jax.clocks import exponential
 
+pytestmark = pytest.mark.slow
+
+
 N, T = 4, 21
 PAGE = Path(__file__).parents[2] / "docs/results.md"
 

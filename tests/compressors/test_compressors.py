@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from in_ci import partly_in_ci
 from jax import lax
 
 from elastic_jax import compressors, stacked
@@ -317,6 +316,7 @@ def test_selection_by_digits_equals_top_k(dtype):
         assert sorted(order[:k]) == np.flatnonzero(mask).tolist()
 
 
+@pytest.mark.slow
 def test_ties_go_to_the_lowest_places_also_if_these_have_several_digits():
     magnitudes = np.random.default_rng(0).integers(0, 2, (3, 5000)).astype(np.float32)
     select = jax.jit(jax.vmap(entrywise.by_digits, (0, None)))
@@ -324,7 +324,8 @@ def test_ties_go_to_the_lowest_places_also_if_these_have_several_digits():
         np.testing.assert_array_equal(select(magnitudes, k), [judge(row, k) for row in magnitudes])
 
 
-@pytest.mark.parametrize("dtype", partly_in_ci([np.float32, np.float64]))
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("d", [entrywise.LARGE, entrywise.LARGE + 1])
 @pytest.mark.parametrize("fraction", [0.004, 0.1])
 def test_selection_does_not_depend_on_the_algorithm(dtype, d, fraction):
@@ -346,6 +347,7 @@ def test_nan_counts_as_the_largest(d):
     assert mask[7]
 
 
+@pytest.mark.slow
 def test_compressing_rows_one_by_one_gives_the_same_messages(monkeypatch):
     """Workers may be compressed one after the other or together."""
     rows = jax.random.normal(KEY, (3, 40))
@@ -358,7 +360,8 @@ def test_compressing_rows_one_by_one_gives_the_same_messages(monkeypatch):
         np.testing.assert_allclose(in_turn, at_once, rtol=1e-15)
 
 
-@pytest.mark.parametrize("name", partly_in_ci(CONTRACTIONS))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CONTRACTIONS)
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32, jnp.float64])
 def test_messages_keep_tree_shapes_and_dtypes(name, dtype):
     """Leaves may have different dtypes."""

@@ -25,6 +25,9 @@ from elastic_jax.compressors import entrywise, low_rank
 from elastic_jax.compressors.compressor import scoped
 from elastic_jax.run._footprint import compile_loop
 
+pytestmark = pytest.mark.slow
+
+
 SHAPES = {
     "embedding": (1003, 40),  # shards end within chunks, and the last chunks are shorter
     "layers": (3, 200, 67),  # split along an axis in the middle

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, compressors, stacked
 
@@ -64,8 +63,9 @@ def error(decoded, message):
 # Decoding
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.float64])
-@pytest.mark.parametrize("rounding", partly_in_ci(ROUNDINGS))
+@pytest.mark.parametrize("rounding", ROUNDINGS)
 @pytest.mark.parametrize("num_levels", [3, 16, 200, 65536])
 def test_messages_at_the_boundary_are_decoded_correctly(num_levels, rounding, dtype):
     """|x - y| = y_∞ in every coordinate, and the point next to x is found even if x and y are far from zero."""
@@ -118,6 +118,7 @@ def test_stochastic_rounding_needs_its_own_scale():
         assert (int(num_wrong) == 0) == is_right
 
 
+@pytest.mark.slow
 def test_a_receiver_with_another_key_decodes_noise():
     """Planted bug: the receiver has a different shift, so errors are as large as the distance between colours."""
     x, y = ends(jnp.float64)
@@ -149,6 +150,7 @@ def test_decoding_is_unbiased_and_has_the_variance_of_a_cell(num_levels, roundin
     assert np.abs(biased.mean(axis=0)).max() * math.sqrt(len(errors)) / errors.std() > band(24)
 
 
+@pytest.mark.slow
 def test_errors_of_two_coordinates_are_uncorrelated():
     """Tested over keys, for neighbours and for coordinates whose distance is a power of two."""
     places = np.array([0, 1, 2, 3, 5, 8, 64, 1024, 2**14, 2**15, 2**16, 2**17])
@@ -161,6 +163,7 @@ def test_errors_of_two_coordinates_are_uncorrelated():
         assert np.abs(parts.mean(axis=0)).max() <= band(len(places)) / math.sqrt(12 * len(drawn))
 
 
+@pytest.mark.slow
 def test_each_hashed_word_is_a_bijection():
     """For every b it is a bijection of a, and of the two words of the key, so uniform inputs stay exactly uniform."""
     firsts = np.arange(2**16, dtype=np.uint32) * np.uint32(2**16 + 3)
@@ -222,6 +225,7 @@ def test_the_error_depends_on_the_distance_not_on_the_norm():
     assert grows[1] > 100 * grows[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_levels", [16, 256])
 def test_float32_is_exact_up_to_its_limit_and_off_by_two_ulps_beyond(num_levels):
     """For |x| <= 2¹² q s nothing is lost at the boundary.
@@ -280,7 +284,8 @@ def packed_and_unpacked(codes, width):
     return words, module.unpack(words, width, codes.size)
 
 
-@pytest.mark.parametrize("width", partly_in_ci(range(1, 17)))
+@pytest.mark.slow
+@pytest.mark.parametrize("width", range(1, 17))
 @settings(deadline=None, max_examples=8)
 @given(size=st.sampled_from([0, 1, 29]), seed=st.integers(0, 2**31))
 def test_packed_codes_are_unpacked_correctly(width, size, seed):
@@ -342,6 +347,7 @@ def test_bits_are_the_size_of_the_code(num_levels, is_rotated):
     assert lattice(256, distance=1.0).bits(jax.ShapeDtypeStruct((1000,), jnp.float32)) == 8000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rounding", "is_rotated"), [("nearest", False), ("stochastic", True)])
 def test_trees_of_several_dtypes(rounding, is_rotated):
     """Each leaf keeps its dtype and shape.
@@ -368,6 +374,7 @@ def test_trees_of_several_dtypes(rounding, is_rotated):
             assert np.abs(error(leaf, message[name])).max() <= most * float(distance) + half
 
 
+@pytest.mark.slow
 def test_messages_can_be_mapped_over():
     """`vmap` over keys, messages, references and distances gives the individual results, with and without jit."""
     running = lattice(16)
@@ -409,8 +416,9 @@ def test_a_rotation_is_orthogonal_and_invertible(size):
 TURNED = jax.jit(jax.vmap(lambda key, v: module.rotate(v, module._signs(key), 0), (0, None)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [5, 5000])
-@pytest.mark.parametrize("kind", partly_in_ci(["flat", "one", "alternating", "gaussian", "chirp"]))
+@pytest.mark.parametrize("kind", ["flat", "one", "alternating", "gaussian", "chirp"])
 def test_the_bound_on_a_rotated_message_holds(size, kind):
     """No coordinate exceeds it in 50 rotations. Half of the bound would be exceeded in long messages."""
     places = np.arange(size)
@@ -429,6 +437,7 @@ def test_the_bound_on_a_rotated_message_holds(size, kind):
         assert found > claimed / 2.5
 
 
+@pytest.mark.slow
 def test_rotation_helps_if_few_coordinates_differ():
     """If one coordinate in 4096 differs, the same bits give a much smaller error. Failures are counted."""
     y = np.zeros(4096)

@@ -23,7 +23,6 @@ def matrix(values, *, rows=20, columns=12):
     return left[:, : len(values)] * np.asarray(values) @ right[:, : len(values)].T
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("num_iterations", [1, 3])
 @pytest.mark.parametrize(("values", "is_attained"), [(np.ones(12), True), (np.geomspace(1, 0.1, 12), False)])
 def test_a_matrix_keeps_the_declared_share_on_average(values, is_attained, num_iterations):
@@ -47,6 +46,7 @@ def test_a_matrix_of_that_rank_is_sent_exactly_and_so_are_vectors():
     assert compressors.power(4).bits(message) == 64 * (9 * 6 + 6)
 
 
+@pytest.mark.slow
 def test_power_sgd_sends_the_projection_of_the_mean_and_remembers_the_rest():
     """‖M̄‖² = ‖sent‖² + ‖M̄ - sent‖² for the mean message M̄, so nothing is lost."""
     algorithm = power_sgd.build(MATRICES, num_workers=4, step_size=0.2, rank=2)
@@ -62,6 +62,7 @@ def test_power_sgd_sends_the_projection_of_the_mean_and_remembers_the_rest():
     assert np.abs(params[-1]["kernel"] - plain[-1]["kernel"]).max() > 1e-3
 
 
+@pytest.mark.slow
 def test_momentum_acts_before_compression():
     """For constant gradients, x̂ plus the unsent rest equals SGD with momentum."""
     same = oracles.from_loss(lambda x, slope: sum(jnp.vdot(slope[k], x[k]) for k in x))
@@ -73,6 +74,7 @@ def test_momentum_acts_before_compression():
     jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, atol=1e-12), found, expected)
 
 
+@pytest.mark.slow
 def test_the_factors_converge_to_the_best_ones():
     """With one product per step on the same matrix, the error falls to that of the best approximation of this rank."""
     values = np.array([4.0, 3.0, 2.0, 1.0, 0.5])
@@ -89,6 +91,7 @@ def test_the_factors_converge_to_the_best_ones():
     np.testing.assert_allclose(left[-1], best, rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_power_sgd_converges_to_the_optimum_for_heterogeneous_workers():
     """This needs exact gradients. Top-k with the same memory does not converge."""
     algorithm = power_sgd.build(MATRICES, num_workers=4, step_size=0.1, rank=1)
@@ -97,6 +100,7 @@ def test_power_sgd_converges_to_the_optimum_for_heterogeneous_workers():
         np.testing.assert_allclose(found[-1].params[name], target.mean(axis=0), atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_parameters_can_have_half_precision(dtype):
     """State and updates keep the dtype, and the result is as close as the dtype allows."""

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, compressors
 from elastic_jax.compressors import Compressor
@@ -184,6 +183,7 @@ def test_compressors_with_a_variance_factor_are_unbiased(compressor, dtype):
     assert lost.mean() <= compressor.variance_factor(message) * norm_sq(message) + error
 
 
+@pytest.mark.slow
 def test_a_bias_is_noticed():
     """Negative control: top-k, a contracted compressor, and rounding to the nearest level fail the test above."""
     for compressor in (compressors.top_k(0.3), compressors.contracted(QSGD[3])):
@@ -269,6 +269,7 @@ def test_a_biased_compressor_cannot_be_contracted(biased):
 # The norm factor
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("compressor", "factor"),
@@ -302,6 +303,7 @@ def test_the_norm_factor_is_the_smallest_proved_one(compressor, factor):
         assert lengths.mean() <= found**2 * (1 + 1e-12) + error
 
 
+@pytest.mark.slow
 def test_a_wrong_claim_to_be_shrinking_is_noticed():
     """Negative control: the mean of ‖C(w)‖² for scaled random-k is larger than ‖w‖² by √3 squared."""
     wrong = SCALED_RANDOM_K._replace(is_shrinking=True)
@@ -352,7 +354,8 @@ EVERY = {
 }
 
 
-@pytest.mark.parametrize("name", partly_in_ci(EVERY))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EVERY)
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32, jnp.float64])
 def test_zeros_and_one_entry(name, dtype):
     """Zeros are returned as zeros. A single entry is returned unchanged, or divided if the compressor is contracted."""
@@ -366,6 +369,7 @@ def test_zeros_and_one_entry(name, dtype):
     np.testing.assert_allclose(compressed(compressor, one).astype(np.float64), whole, rtol=float(jnp.finfo(dtype).eps))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
 @pytest.mark.parametrize("size", [1e-30, 1e30])
 def test_squares_neither_overflow_nor_underflow(name, size):
@@ -377,6 +381,7 @@ def test_squares_neither_overflow_nor_underflow(name, size):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
 def test_a_nan_is_sent(name):
     """Otherwise, error feedback would hide it in its memory."""

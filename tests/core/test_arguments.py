@@ -13,7 +13,6 @@ import pytest
 from expected_errors import refuses, rejects
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from in_ci import partly_in_ci
 
 from elastic_jax import (
     algorithms,
@@ -36,6 +35,9 @@ from elastic_jax import (
     topologies,
 )
 from elastic_jax._core import arguments
+
+pytestmark = pytest.mark.slow
+
 
 VARIANTS = algorithms.variants()
 NUMBERS_OR_NOT = st.one_of(
@@ -142,7 +144,7 @@ BUILD_PARAMETERS = [
 
 @pytest.mark.parametrize(
     ("module", "parameter"),
-    partly_in_ci(BUILD_PARAMETERS, every=8),
+    BUILD_PARAMETERS,
     ids=[f"{module.__name__.rpartition('.')[2]}-{parameter.name}" for module, parameter in BUILD_PARAMETERS],
 )
 @settings(deadline=None, max_examples=25)
@@ -389,7 +391,7 @@ PART_PARAMETERS = [
 
 @pytest.mark.parametrize(
     ("make", "others", "name", "values"),
-    partly_in_ci(PART_PARAMETERS),
+    PART_PARAMETERS,
     ids=[f"{make.__module__}.{make.__name__}-{name}" for make, _, name, _ in PART_PARAMETERS],
 )
 @settings(deadline=None, max_examples=25)

@@ -33,6 +33,9 @@ from elastic_jax.problems import (
 )
 from elastic_jax.run import _launch
 
+pytestmark = pytest.mark.slow
+
+
 NOT_A_FUNCTION = st.integers() | st.text(max_size=3) | st.lists(st.integers(), max_size=2)
 NOT_A_FLAG = st.none() | st.integers() | st.text(max_size=3) | st.floats()
 SHORT_NAMES = ("iid", "map")

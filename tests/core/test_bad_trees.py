@@ -7,7 +7,6 @@ import pytest
 from expected_errors import refuses
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from in_ci import partly_in_ci
 from trees import assert_same
 
 from elastic_jax import algorithms, base, data, devices, metrics, oracles, run, stacked
@@ -16,6 +15,9 @@ from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.problems import log_cosh, logistic, mlp, quadratic, sequences, supervised, transformer
 from elastic_jax.run import _launch
 from elastic_jax.run._feed import Feed
+
+pytestmark = pytest.mark.slow
+
 
 VARIANTS = algorithms.variants()
 N = 4
@@ -94,7 +96,7 @@ def step(module, oracle):
     return jax.eval_shape(algorithm.step, jax.random.key(0), state, ())
 
 
-@pytest.mark.parametrize("module", partly_in_ci(VARIANTS.values()), ids=VARIANTS)
+@pytest.mark.parametrize("module", VARIANTS.values(), ids=VARIANTS)
 @settings(deadline=None, max_examples=10)
 @given(tree=TREES | NEARLY_PARAMS, num_losses=st.sampled_from([0, N - 1, N + 1]))
 def test_every_variant_refuses_wrong_results_of_a_stacked_oracle(module, tree, num_losses):

@@ -12,6 +12,9 @@ from jax.sharding import NamedSharding, PartitionSpec
 from elastic_jax import devices
 from elastic_jax._core import checksums
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 SPECS = [
     PartitionSpec(*axes)
     for axes in [*set(itertools.permutations(("workers", "model", None))), (), (None, ("workers", "model"))]

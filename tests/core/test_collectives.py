@@ -3,13 +3,14 @@
 import jax
 import jax.numpy as jnp
 import pytest
-from in_ci import partly_in_ci
 from jax import lax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as Spec
 
 from elastic_jax import devices
 from elastic_jax._engine import collectives
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
 def program(*lines, **computations):
@@ -131,15 +132,13 @@ SPLIT = Spec("workers", "model")
 
 @pytest.mark.parametrize(
     ("function", "result", "between", "within"),
-    partly_in_ci(
-        [
-            (lambda rows, _: rows.sum(0), Spec("model"), (400, 400), (0, 0)),
-            (lambda rows, _: rows, Spec(None, "model"), (400, 400), (0, 0)),
-            (lambda rows, _: rows, Spec("workers"), (0, 0), (400, 400)),
-            (lambda rows, _: lax.fori_loop(0, 3, lambda _, each: _rolled(each), rows), SPLIT, (1200, 1200), (0, 0)),
-            (lambda rows, is_due: lax.cond(is_due, _rolled, jnp.sin, rows), SPLIT, (0, 400), (0, 0)),
-        ]
-    ),
+    [
+        (lambda rows, _: rows.sum(0), Spec("model"), (400, 400), (0, 0)),
+        (lambda rows, _: rows, Spec(None, "model"), (400, 400), (0, 0)),
+        (lambda rows, _: rows, Spec("workers"), (0, 0), (400, 400)),
+        (lambda rows, _: lax.fori_loop(0, 3, lambda _, each: _rolled(each), rows), SPLIT, (1200, 1200), (0, 0)),
+        (lambda rows, is_due: lax.cond(is_due, _rolled, jnp.sin, rows), SPLIT, (0, 400), (0, 0)),
+    ],
 )
 def test_compiled_programs_have_their_known_bytes(function, result, between, within):
     """Each of 2 x 2 devices has 400 bytes."""

@@ -14,6 +14,9 @@ from commands import exit_status
 from elastic_jax import processes
 from elastic_jax._core import compilation_cache
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 HALF = len(zlib.compress(bytes(range(256)))) // 2
 
 

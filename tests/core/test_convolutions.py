@@ -20,6 +20,9 @@ from elastic_jax import devices
 from elastic_jax._engine import convolutions
 from elastic_jax._engine.convolutions import canonicalize, count_equations, has_convolution
 
+pytestmark = pytest.mark.slow
+
+
 compiled = partial(
     jax.jit,
     compiler_options={"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes": True},

@@ -20,6 +20,9 @@ from elastic_jax._core import opt_states, registry
 from elastic_jax._engine import constant_propagation, dataflow, forward_pass, jax_internals, switch, xla
 from elastic_jax._engine.xla import in_place
 
+pytestmark = pytest.mark.slow
+
+
 HOME = pathlib.Path(importlib.util.find_spec("elastic_jax").origin).parent
 INTERNALS = HOME / "_engine/jax_internals.py"
 UNSTABLE = re.compile(r"jax\.(_src|core|experimental|extend|interpreters|lib)\b|jaxlib\b")

@@ -4,12 +4,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import keys, run
 from elastic_jax._engine import threefry
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.problems import quadratic
+
+pytestmark = pytest.mark.slow
+
 
 DRAWS = {
     "normal": lambda key: jax.random.normal(key, (8, 33)),
@@ -32,7 +34,7 @@ DRAWS = {
 }
 
 
-@pytest.mark.parametrize("draw", partly_in_ci(DRAWS.values(), every=8), ids=DRAWS)
+@pytest.mark.parametrize("draw", DRAWS.values(), ids=DRAWS)
 def test_unrolled_keys_draw_the_same_numbers(draw):
     for key, for_init in ((jax.random.key(0), False), (jax.random.key(2**40 + 7), False), (jax.random.key(1), True)):
         unrolled = keys.unrolled(key, for_init=for_init)

@@ -15,7 +15,7 @@ from elastic_jax import data, links
 from elastic_jax._io import files
 from elastic_jax.data import libsvm, pairs, subwords, wmt
 
-pytestmark = [test_traces.pytestmark, pytest.mark.ci]
+pytestmark = [pytest.mark.slow, *test_traces.pytestmark]
 SENTENCES = [f"Grüße über {letter * number} Flüsse" for letter in "abcdefgh" for number in range(1, 9)]
 PAIRS = [f"page{number}\t{text}\t{text.upper()}" for number, text in enumerate(SENTENCES)]
 SEGMENTS = [f'<seg id="{number}">{text}</seg>' for number, text in enumerate(SENTENCES)]

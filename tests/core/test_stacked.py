@@ -7,12 +7,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 from trajectories import num_compilations
 from trees import assert_close, assert_same
 
 from elastic_jax import algorithms, stacked
 from elastic_jax.laws import settings
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
 
 N = 4
 
@@ -195,7 +197,7 @@ def test_elements_and_bytes_are_counted():
     assert stacked.num_bytes(()) == 0
 
 
-@pytest.mark.parametrize("name", partly_in_ci(algorithms.variants()))
+@pytest.mark.parametrize("name", algorithms.variants())
 def test_optimisers_may_use_the_loss(name, as_users_run):
     """`reduce_on_plateau` needs its value to lower the step size when the loss stops improving."""
     optimizer = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(patience=1, factor=0.5))

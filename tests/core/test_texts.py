@@ -20,6 +20,9 @@ from elastic_jax import clocks, data, delays, schedules
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._io import csv_tables, texts
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 TIMES = "worker,seconds\n0,0.5\n1,1234.25\n0,2\n"
 ARRIVALS = "seconds,worker,read\n0.5,0,0\n1.25,1,0\n1.5,0,1\n2.75,1,1\n"
 LIBSVM = "+1 1:0.5 3:3\n-1 2:1.25\n+1 1:1\n-1 3:2\n"

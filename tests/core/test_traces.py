@@ -94,7 +94,11 @@ READERS = {
     ),
 }
 every_reader = pytest.mark.parametrize("reader", READERS.values(), ids=READERS)
-pytestmark = pytest.mark.filterwarnings("ignore:.*(first step of worker|nearly the same time)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.ci,
+    pytest.mark.filterwarnings("ignore:.*(first step of worker|nearly the same time)"),
+]
 
 
 def save(path, rng, headings, rows, *, thousands=False):

@@ -9,6 +9,9 @@ from elastic_jax import links
 from elastic_jax._core import by_name, descriptions
 from elastic_jax._io import units
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 READ = {
     units.bandwidth: {
         1e10: ("1e10", "10Gbit", "10 Gbit/s", "10Gbps", "10Gb/s", "10gbit", "10 Gbits/sec", "1.25GB/s", "1250MBps"),

@@ -8,7 +8,7 @@ from jax import lax
 
 from elastic_jax._engine import hlo_cost
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 N, D = 64, 4096
 ROW = 4 * D

@@ -7,6 +7,9 @@ import pytest
 
 from elastic_jax import data
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 IMAGES = np.arange(10 * 6 * 5, dtype=np.uint8).reshape(10, 6, 5)
 LABELS = np.tile([3, 7], 5)
 WHOLE = {"x_train": IMAGES[:8], "y_train": LABELS[:8], "x_test": IMAGES[8:], "y_test": LABELS[8:]}

@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 from elastic_jax import data
 from elastic_jax.data import cifar, pickles
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 FORMS = ["bin", "python2", "protocol2", "protocol4_str", "protocol5"]
 VARIANTS = cifar.VARIANTS
 

@@ -14,6 +14,9 @@ import pytest
 from elastic_jax import data
 from elastic_jax.data import checksums, cifar, download, idx
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 CONTENT = bytes(np.random.default_rng(0).integers(0, 256, 300_000, np.uint8))
 
 

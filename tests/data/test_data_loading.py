@@ -13,6 +13,9 @@ from sklearn.datasets import dump_svmlight_file, load_digits
 from elastic_jax import data
 from elastic_jax.data import checksums, idx, libsvm
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 no_deadline = settings(deadline=None, max_examples=40)
 
 

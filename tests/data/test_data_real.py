@@ -9,7 +9,7 @@ import pytest
 from elastic_jax import data
 from elastic_jax.problems import bleu
 
-pytestmark = pytest.mark.realdata
+pytestmark = [pytest.mark.slow, pytest.mark.realdata]
 
 SETS = {
     # name: (image shape, mean grey level or channel means of the training set, in 1/255)

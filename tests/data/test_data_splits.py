@@ -15,6 +15,9 @@ from elastic_jax.data import splits
 from elastic_jax.oracles import batches
 from elastic_jax.problems import supervised
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 no_deadline = settings(deadline=None, max_examples=60)
 
 cases = st.tuples(

@@ -18,6 +18,9 @@ from elastic_jax.data import wmt as data_wmt
 from elastic_jax.data.help_pages import Block, Pair
 from elastic_jax.problems import sequences
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 FRAME = '<body><p dir="auto">Menu</p><div id="DisplayArea">{}</div>\n<div id="SearchFrame"></div><p>Footer</p></body>'
 ENGLISH = """<h1 id="hd_1" dir="auto">
 <a name="x"></a>Checking&nbsp;<i>Spelling</i></h1>

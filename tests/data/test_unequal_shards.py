@@ -19,6 +19,9 @@ from elastic_jax.cli.train import Train
 from elastic_jax.problems import finite_sum, supervised
 from elastic_jax.run._storage import run_folder
 
+pytestmark = pytest.mark.slow
+
+
 N, M = 40, 400
 RANDOM = np.random.default_rng(0)
 EXAMPLES = {"x": RANDOM.normal(size=(M, 6)), "y": np.arange(M, dtype=np.int32) % 4}

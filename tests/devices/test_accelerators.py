@@ -11,7 +11,7 @@ from elastic_jax import algorithms, problems
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.laws import cases, settings
 
-pytestmark = pytest.mark.usefixtures("as_users_run", "no_cpu")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run", "no_cpu")]
 PLATFORMS = ("cuda", "tpu")
 
 

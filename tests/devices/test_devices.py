@@ -16,13 +16,15 @@ import numpy as np
 import optax
 import pytest
 import trajectories
-from in_ci import partly_in_ci
 from jax.sharding import AxisType, Mesh, PartitionSpec
 
 from elastic_jax import algorithms, base, devices, mixings, oracles, topologies
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import gossip_sgd
 from elastic_jax.base import Stacked, StackedSlots
+
+pytestmark = pytest.mark.slow
+
 
 FIRST_OF_FAMILIES = trajectories.FIRST_OF_FAMILIES
 OTHERS = [name for name in trajectories.VARIANTS if name not in FIRST_OF_FAMILIES]
@@ -75,7 +77,7 @@ def test_threefry_keys_give_the_same_draws_on_a_mesh(variant, mesh):
     trajectories.assert_agree(sharded, alone, "float64")
 
 
-@pytest.mark.parametrize("variant", partly_in_ci(trajectories.VARIANTS))
+@pytest.mark.parametrize("variant", trajectories.VARIANTS)
 def test_workers_are_in_order_if_all_are_active(variant, key):
     """In this case, the oracle relies on the numbers 0, 1, ..., n - 1."""
     oracle = oracles.from_loss(lambda x, row: jnp.sum((x - row) ** 2))

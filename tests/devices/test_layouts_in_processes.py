@@ -26,7 +26,7 @@ from elastic_jax import devices, metrics, oracles, processes, run
 from elastic_jax.algorithms import outer_optimizer_sgd
 
 ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
-pytestmark = pytest.mark.filterwarnings("ignore:.*continues with other versions or devices")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*continues with other versions or devices")]
 NUM_PROCESSES = NUM_WORKERS = 4
 END = 10
 DRAW = np.random.default_rng(0)

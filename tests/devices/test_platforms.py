@@ -17,6 +17,9 @@ from elastic_jax.compressors import entrywise
 from elastic_jax.problems import finite_sum
 from elastic_jax.run import _reference
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 ORACLE = oracles.from_loss(lambda x, centre: jnp.sum((x - centre) ** 2) / 2)
 

@@ -32,6 +32,9 @@ from elastic_jax._core import layouts, products
 from elastic_jax._engine import collectives
 from elastic_jax.laws.cases import Case
 
+pytestmark = pytest.mark.slow
+
+
 N = 4
 MESHES = pytest.mark.parametrize("devices_per_worker", [1, 2], ids=["one axis", "two axes"])
 SHAPES = {"even": (64, 64), "one even axis": (67, 62), "odd": (5, 3, 7), "short": (3,), "number": (), "empty": (0, 4)}

@@ -12,6 +12,9 @@ import numpy as np
 import pytest
 from test_runs_in_processes import ends, launch
 
+pytestmark = pytest.mark.slow
+
+
 NUM_PROCESSES = 2
 DTYPE = "float64"
 

@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 import pytest
 import trajectories
-from in_ci import partly_in_ci
 from jax import lax
 from jax.extend.core import primitives
 
@@ -15,6 +14,9 @@ from elastic_jax._engine.jaxprs import equations
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import live
+
+pytestmark = pytest.mark.slow
+
 
 DIGITS = {"bfloat16": 7, "TF32": 10}
 """Remaining bits of the mantissa."""
@@ -112,7 +114,7 @@ def test_a_correct_run_violates_no_check(kind, as_users_run):
     assert [each.id for each in verdicts if each.verdict == "violated"] == []
 
 
-@pytest.mark.parametrize("variant", partly_in_ci(trajectories.VARIANTS))
+@pytest.mark.parametrize("variant", trajectories.VARIANTS)
 def test_no_variant_rounds_outside_the_network(variant, key):
     """For a loss without products, every remaining product names a precision."""
 

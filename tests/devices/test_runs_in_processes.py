@@ -23,6 +23,9 @@ import numpy as np
 import pytest
 from commands import with_test_modules
 
+pytestmark = pytest.mark.slow
+
+
 NUM_PROCESSES = 2
 NUM_WORKERS = 4
 VARIANTS = {

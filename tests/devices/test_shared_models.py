@@ -27,6 +27,8 @@ from elastic_jax._core import limits
 from elastic_jax.algorithms import outer_optimizer_sgd
 from elastic_jax.problems import language_model, sequences, supervised
 
+pytestmark = pytest.mark.slow
+
 
 def measure(size, num_workers, num_devices, top_k=None):
     """Return the footprint with AdamW in float32 and 8 x 1,024 tokens a worker, and the memory of `problem.init`."""

@@ -21,6 +21,8 @@ from elastic_jax.cli.reproduce import Reproduce
 from elastic_jax.run._storage import checkpointing, measurements
 from experiments.parts import record
 
+pytestmark = pytest.mark.slow
+
 
 def imitate_nfs(patch, root):
     """Keep a name under `root` missing once it was not found, until its folder is listed."""

@@ -26,7 +26,7 @@ from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
 from elastic_jax.run import _first_lanes, _launch, _loop, _outcome, _program
 from elastic_jax.run._storage import checkpointing
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 NUM_WORKERS = 4
 PARAMS = [np.full((256, 256), 0.01, np.float32) for _ in range(2)]
 DATA = np.ones((NUM_WORKERS, 2, 256), np.float32)

@@ -24,6 +24,9 @@ from elastic_jax.laws.cases import Case
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.problems import cnn, language_model
 
+pytestmark = pytest.mark.slow
+
+
 draw = np.random.default_rng(0).standard_normal
 PARAMS = {"bias": 0.1 * draw(2), "weight": 0.02 * draw((2, 2048))}
 """Names and first axes as in the laws, since some cases refer to them; the weight is large enough to be split."""

@@ -15,6 +15,9 @@ from experiments.parts import training_at_times
 from experiments.parts.experiment import Results
 from experiments.parts.training_at_times import Course
 
+pytestmark = pytest.mark.slow
+
+
 ADASYNC = adasync_against_fixed.Config(
     dataset="digits",
     reduce=1,

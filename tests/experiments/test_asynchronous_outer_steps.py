@@ -13,6 +13,9 @@ from experiments.parts import clusters
 from experiments.parts.experiment import Results
 from experiments.parts.inner_optimizers import renewed, scheduled
 
+pytestmark = pytest.mark.slow
+
+
 NOISE = np.array([-0.01, 0.0, 0.01])
 
 

@@ -16,6 +16,8 @@ from elastic_jax import figures
 from experiments.parts import record
 from experiments.parts.experiment import Results, experiment
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def smoke_run(as_users_run, tmp_path, monkeypatch):

@@ -17,6 +17,9 @@ from experiments.parts import cooperative_figures, record
 from experiments.parts.experiment import Results
 from experiments.parts.ways_of_mixing import Way
 
+pytestmark = pytest.mark.slow
+
+
 STORED = json.loads(
     (Path(__file__).parents[1] / "stored" / "experiments_of_size_paper.json").read_text(encoding="utf-8")
 )

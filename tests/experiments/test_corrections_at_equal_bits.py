@@ -10,6 +10,9 @@ from experiments.corrections_at_equal_bits import BITS, BUDGETS, FAST, SLOW, Con
 from experiments.parts import record
 from experiments.parts.experiment import Results
 
+pytestmark = pytest.mark.slow
+
+
 CONFIG = Config(
     alphas=(0.1,),
     ways=("gossip SGD", "exact diffusion"),

@@ -3,9 +3,13 @@
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from experiments import different_data_in_time
 from experiments.different_data_in_time import IA2, PLAIN, RINGLEADER, SIZES
+
+pytestmark = pytest.mark.slow
+
 
 CONFIG = replace(SIZES["smoke"], slowdowns=(4.0, 100.0), trained=(4.0, 30.0))
 STEADY = {4.0: 2**-2, 30.0: 2**-2}

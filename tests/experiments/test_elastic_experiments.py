@@ -14,6 +14,9 @@ from experiments import elastic_constants_in_training, how_b_scales, speed_up_in
 from experiments.parts import curves, relaxations, scaling_laws
 from experiments.parts.experiment import Results
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS = 6
 
 

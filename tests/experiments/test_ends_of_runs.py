@@ -28,6 +28,8 @@ from experiments.parts.answer import Answer
 from experiments.parts.experiment import Results
 from experiments.parts.ways_of_mixing import Way
 
+pytestmark = pytest.mark.slow
+
 
 def falling(ends, **labels):
     """Return the result of seeds that end after these seconds."""

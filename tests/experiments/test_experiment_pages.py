@@ -11,6 +11,9 @@ import experiments
 from experiments import local_against_gossip
 from experiments.parts import judging, pages, papers
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "experiments"
 ANSWERS = {name: json.loads((FOLDER / f"{name}.json").read_text(encoding="utf-8")) for name in experiments.names()}

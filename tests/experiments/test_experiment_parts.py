@@ -30,6 +30,8 @@ from experiments.parts import (
 )
 from experiments.parts.experiment import Results, experiment
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def samples():

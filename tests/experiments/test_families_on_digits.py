@@ -4,9 +4,12 @@ import json
 
 import numpy as np
 import offered
+import pytest
 
 from experiments import families_on_digits
 from experiments.parts.answer import Answer
+
+pytestmark = pytest.mark.slow
 
 
 def row(**changed) -> families_on_digits.Row:

@@ -26,6 +26,9 @@ from experiments.parts.images import Images
 from experiments.parts.mixing_floors import Mixed
 from experiments.parts.splits import IID
 
+pytestmark = pytest.mark.slow
+
+
 N = 4
 CURVATURES = np.array([0.3, 1.0]) * np.array([[0.5], [0.8], [1.2], [1.5]])
 CENTRES = np.array([[1.0, -1.0], [0.5, 2.0], [-1.0, 0.0], [0.2, 0.3]])

@@ -13,6 +13,8 @@ from experiments import incomplete_outer_gradients as experiment
 from experiments.incomplete_outer_gradients import LOST, PRETRAINED, PRUNED, Setting
 from experiments.parts.experiment import Results
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_message_is_lost_whole_or_not_at_all():
     """Messages are lost with the given probability, and arrive unchanged otherwise."""

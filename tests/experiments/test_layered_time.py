@@ -6,6 +6,8 @@ import pytest
 from experiments.parts import layered_time
 from experiments.parts.layered_time import Layers
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
 
 def layers(forward, backward, link) -> Layers:
     """Return three layers with equal times."""

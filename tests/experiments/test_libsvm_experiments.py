@@ -13,6 +13,9 @@ from experiments import ef21_against_classic, fedbuff_local_steps, local_gd_floo
 from experiments.parts import regressions, sparse_gradients
 from experiments.parts.experiment import Results
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = ("local_gd_floors", "fedbuff_local_steps", "proxskip_rounds", "ef21_against_classic")
 SEEDS = np.array([[0.99], [1.0], [1.01]])
 FEATURES, LABELS = np.array([[1.0, 0], [0, 2], [1, 1], [0, 0], [3, 0], [0, 1]]), np.array([1, 0, 1, 0, 0, 1])

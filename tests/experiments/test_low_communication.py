@@ -13,6 +13,9 @@ from experiments.parts import language_training, round_times
 from experiments.parts.experiment import Results
 from experiments.parts.language_training import ALIKE, DATA_PARALLEL, DELAYED, DILOCO, WAYS, Rates, Trained, Trainer
 
+pytestmark = pytest.mark.slow
+
+
 CONFIG = low.SIZES["smoke"]
 COMPUTING = np.array([[1.0, 2.0], [1.0, 2.0], [1.0, 4.0], [1.0, 1.0]])
 

@@ -18,6 +18,9 @@ from experiments.parts.experiment import Results
 from experiments.parts.meeting_times import Compute, Span
 from experiments.swarm_time_per_batch import Method
 
+pytestmark = pytest.mark.slow
+
+
 C, LINK = 0.5, Link(0.01, 0.24)
 M = 0.25
 SPAN = Span(12, 60)

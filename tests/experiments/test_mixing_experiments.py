@@ -18,6 +18,9 @@ from experiments.parts.images import Images
 from experiments.parts.mixing_floors import Mixed, constant
 from experiments.parts.ways_of_mixing import Way
 
+pytestmark = pytest.mark.slow
+
+
 N = 4
 AVERAGE = np.full((N, N), 1 / N)
 CURVATURES = np.array([0.3, 1.0])

@@ -11,6 +11,8 @@ import pytest
 from experiments import outer_error_memory as experiment
 from experiments.parts import record
 
+pytestmark = pytest.mark.slow
+
 
 def test_saved_bits_are_those_that_uncompressed_training_needs_for_the_same_loss():
     """It reaches a loss of 4 halfway between 20 and 80 bits on a logarithmic scale, after which it gets worse again."""

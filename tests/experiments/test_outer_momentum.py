@@ -30,6 +30,9 @@ from experiments.parts.outer_training import (
 )
 from experiments.parts.splits import IID
 
+pytestmark = pytest.mark.slow
+
+
 SMALL, SMOKE = outer_momentum.SIZES["small"], outer_momentum.SIZES["smoke"]
 TINY = dataclasses.replace(SMOKE, channels=(2,), num_examples=40, num_test=8, batch_size=2, num_workers=2, num_steps=5)
 SEEDS = 5

@@ -24,6 +24,9 @@ from experiments.parts import drawing, record, settings, sweeps
 from experiments.parts.experiment import Results
 from experiments.parts.judging import between, claim
 
+pytestmark = pytest.mark.slow
+
+
 NOISE = np.array([-0.01, 0.0, 0.01])
 
 

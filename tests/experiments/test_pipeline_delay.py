@@ -12,6 +12,8 @@ from experiments import pipeline_delay as experiment
 from experiments.parts.experiment import Results
 from experiments.pipeline_delay import ADAMW, FROM_FRESH, MUON, OWN, STAGES
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def params():

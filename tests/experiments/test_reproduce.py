@@ -20,6 +20,9 @@ from experiments.parts.answer import Answer
 from experiments.parts.experiment import Results, experiment
 from experiments.parts.judging import FAILS, HOLDS, PAPER, UNDECIDED, Claim
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 STORED = {name: json.loads((ROOT / f"docs/experiments/{name}.json").read_text("utf-8")) for name in experiments.names()}
 SMALL = swarm_against_others.SIZES["small"]

@@ -17,6 +17,9 @@ from experiments.parts.experiment import Results
 from experiments.quantised_swarm import EXACT, KINDS
 from experiments.swarm_against_others import LARGE_BATCH, SWARM, WAYS, Setting
 
+pytestmark = pytest.mark.slow
+
+
 NOISE = np.array([-0.05, 0.0, 0.05, 0.02, -0.02])
 SEEDS = len(NOISE)
 NETWORK = swarm_training.Network(

@@ -19,6 +19,9 @@ from experiments.parts.training_in_time import Path
 from experiments.slow_and_stale_time import EXPONENTIAL, PARETO, SHIFTED
 from experiments.variable_step_size import FIXED, VARIABLE
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS = 6
 TIMES = slow_and_stale_time.Config(
     num_workers=(2,), gradients=100, warm_up=10, rounds=200, pool=3, awaited=(2,), num_updates=100, num_seeds=6

@@ -12,6 +12,9 @@ from experiments.parts import curves, layers, sweeps
 from experiments.parts.experiment import Results
 from experiments.parts.images import reduced
 
+pytestmark = pytest.mark.slow
+
+
 SHARED = error_feedback.Config(fractions=(1.0, 0.1), delays=(4,))
 SCHEDULER = elastic_scheduler.Config(shares=(0.0, 0.5, 1.0), ratios=(1.0, 2.0), num_steps=8, num_points=4)
 COSTS = layers.Costs((1, 0), np.array([10, 30]), np.array([300, 100]))

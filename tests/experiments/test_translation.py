@@ -21,6 +21,9 @@ from experiments import translation
 from experiments.parts.experiment import Results
 from experiments.translation import LARGE_BATCH
 
+pytestmark = pytest.mark.slow
+
+
 # decoding
 
 

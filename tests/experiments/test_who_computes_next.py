@@ -12,6 +12,9 @@ from experiments.parts.assigned_runs import ALL, RULES, Traced
 from experiments.parts.experiment import Results
 from experiments.who_computes_next import EQUAL, ORDER, SECONDS, STEPS
 
+pytestmark = pytest.mark.slow
+
+
 CONFIG = dataclasses.replace(
     who_computes_next.SIZES["smoke"], laws=("constant",), exponents=(2, 5), num_steps=40, every=10, num_seeds=3
 )

@@ -48,7 +48,10 @@ PROGRAMS = {name: {} for name in (*algorithms.variants(), *usual_names.presets()
     LARGE.format(2, 8, 4, 2048, 16, 20, 8192): ON_A_MESH | {"memory": 8.5e9},
     TEN_BILLION: ON_A_MESH | {"memory": 36.5e9},
 }
-"""{variant and flags: limits that differ from `LIMITS`}."""
+"""{variant and flags: limits that differ from `LIMITS`}.
+
+These were set just above measured values. They guard against regressions, and do not show that a target was met.
+"""
 TYPICAL = (
     *("local_sgd", "outer_optimizer_sgd", "asynchronous_sgd", "k_async_sgd", TOP_K.format(0.01)),
     *("gossip_sgd --problem cnn", "local_sgd --num-seeds 4", TEN_BILLION),

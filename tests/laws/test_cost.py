@@ -14,6 +14,9 @@ from elastic_jax.laws import cost
 from elastic_jax.laws.cases import Case
 from elastic_jax.run import _program, _seeds
 
+pytestmark = pytest.mark.slow
+
+
 VARIANTS = algorithms.variants()
 
 

@@ -14,6 +14,9 @@ from elastic_jax._engine import hlo_cost
 from elastic_jax.algorithms.asynchronous import _channels
 from elastic_jax.run._footprint import compile_loop
 
+pytestmark = pytest.mark.slow
+
+
 N, D = 48, 1000
 ORACLE = oracles.from_loss(lambda x, batch: 0.5 * jnp.sum((x - batch) ** 2))
 METRICS = {"distance": metrics.consistency_distance_sq(1), "constant": metrics.consistency_constant(100)}

@@ -13,6 +13,8 @@ from elastic_jax import algorithms, clocks, compressors, laws, mixings, schedule
 from elastic_jax.laws.cases import PARTS, Case
 from laws.cases import DEFAULTS, PRESETS, SINGLE, check_first, once_each
 
+pytestmark = pytest.mark.slow
+
 
 def _sparse(n):
     return topologies.from_networkx(networkx.random_regular_graph(4, n, seed=0))

@@ -10,6 +10,8 @@ import pytest
 from elastic_jax import base, laws, stacked
 from elastic_jax.base import Stacked, Unmixed
 
+pytestmark = pytest.mark.slow
+
 
 class State(NamedTuple):
     num_steps: Any

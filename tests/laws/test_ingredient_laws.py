@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 from trees import assert_same
 
 from elastic_jax import (
@@ -31,7 +30,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms.local import _servers
 from proofs_check import live
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 N, NUM_STEPS = 6, 12
 """A mean of six equal numbers is rounded; that of four often is not."""
@@ -102,9 +101,7 @@ FURTHER = (
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "has_further"),
-    partly_in_ci(
-        [(name, more) for name in BUILDS for more in (False, True) if not more or takes(name, *dict(FURTHER))], 12
-    ),
+    [(name, more) for name in BUILDS for more in (False, True) if not more or takes(name, *dict(FURTHER))],
 )
 def test_frozen_weights_stay(name, has_further):
     """In x and in all views, bit for bit. Push-sum stores them times a weight, which is rounded."""
@@ -173,7 +170,7 @@ WAYS_TO_MOVE = {
 }
 
 
-@pytest.mark.parametrize("way", partly_in_ci(WAYS_TO_FREEZE | WAYS_TO_MOVE))
+@pytest.mark.parametrize("way", WAYS_TO_FREEZE | WAYS_TO_MOVE)
 def test_a_leaf_is_frozen_if_it_can_never_move(way):
     optimizer = (WAYS_TO_FREEZE | WAYS_TO_MOVE)[way]
     assert opt_states.fixed(optimizer, PARAMS).updates == (way in WAYS_TO_FREEZE, False)
@@ -243,9 +240,7 @@ def spoiling(build, **given):
     return right._replace(step=type(right.step)(step, **right.step.keywords))
 
 
-@pytest.mark.parametrize(
-    ("name", "has_further"), partly_in_ci([(name, more) for more in (True, False) for name in LEAVING], 7)
-)
+@pytest.mark.parametrize(("name", "has_further"), [(name, more) for more in (True, False) for name in LEAVING])
 def test_nothing_of_an_absent_worker_is_read(name, has_further):
     """The run does not stop, and its state, all metrics and all live checks are the same, bit for bit."""
     optimizer = {"optimizer": optax.adam(0.05)} if has_further else {}
@@ -363,7 +358,7 @@ RENEWING = (
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "renewing"),
-    partly_in_ci([(name, (each,)) for name in BUILDS for each in RENEWING if takes(name, each[0])], 100)
+    [(name, (each,)) for name in BUILDS for each in RENEWING if takes(name, each[0])]
     + [(name, ()) for name in algorithms.variants()],
     ids=str,
 )
@@ -396,7 +391,7 @@ def test_a_hyper_parameter_that_is_taken_for_a_count_is_noticed(monkeypatch):
         test_an_optimiser_gives_the_same_run_with_integers("federated_averaging_sgd", ())
 
 
-@pytest.mark.parametrize("name", partly_in_ci(BUILDS, 8))
+@pytest.mark.parametrize("name", BUILDS)
 def test_a_real_argument_can_be_an_integer(name):
     """Both are refused, or the algorithm has the same hyper-parameters, of the same types."""
 

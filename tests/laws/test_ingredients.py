@@ -7,13 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, problems, run, stacked
 from elastic_jax._engine.xla import jit_fast_compile
 from laws import ingredients
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 NUM_STEPS = 7
 FIRST = {name: next(iter(members.values())) for name, members in algorithms.families().items()}
@@ -65,7 +64,7 @@ def has_keys(optimizer):
     return any(jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) for leaf in jax.tree.leaves(optimizer.init(PARAMS)))
 
 
-@pytest.mark.parametrize("name", partly_in_ci(OPTIMIZERS, every=32))
+@pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_optax_optimiser_behaves_the_same_in_every_family(name):
     """Workers with equal gradients agree with optax's own loop, unless `init` refuses the optimiser."""
     optimizer = OPTIMIZERS[name]
@@ -112,9 +111,7 @@ def with_wrapper(place, name):
 
 
 @pytest.mark.each_value_once
-@pytest.mark.parametrize(
-    ("place", "name"), partly_in_ci([(each, name) for name in WRAPPERS for each in range(len(FORGETFUL))], 20)
-)
+@pytest.mark.parametrize(("place", "name"), [(each, name) for name in WRAPPERS for each in range(len(FORGETFUL))])
 def test_a_schedule_continues_in_every_wrapper(place, name):
     """A rate decreases at its step of the run, even if the optimiser was reset or paused."""
     np.testing.assert_allclose(with_wrapper(place, name)["w"], with_wrapper(place, "bare")["w"], rtol=1e-5)
@@ -172,7 +169,7 @@ PLANTED = [(family, name) for name in TREES for family in FIRST if name != MANY 
 
 
 @pytest.mark.each_value_once
-@pytest.mark.parametrize(("family", "name"), partly_in_ci(PLANTED, every=25))
+@pytest.mark.parametrize(("family", "name"), PLANTED)
 def test_all_trees_and_formats_can_be_trained_saved_and_resumed(family, name, tmp_path):
     """All workers are equal, so the distance shrinks by 1 - α/2 per step. The tree and its dtypes are kept."""
     module, params = FIRST[family], TREES[name]
@@ -216,7 +213,7 @@ def test_a_model_can_compute_in_half_precision():
     np.testing.assert_allclose(found["w"], 3.0, rtol=0.01)
 
 
-@pytest.mark.parametrize("name", partly_in_ci(TREES, every=6))
+@pytest.mark.parametrize("name", TREES)
 def test_all_trees_and_formats_can_be_compressed(name):
     """Every compressor is tested with error feedback."""
     for each in COMPRESSORS:
@@ -234,7 +231,7 @@ KEYS = ("threefry2x32", "rbg", "unsafe_rbg")
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("family", "kind", "is_partitionable"),
-    partly_in_ci([(family, kind, flag) for flag in (False, True) for kind in KEYS[::-1] for family in FIRST], every=24),
+    [(family, kind, flag) for flag in (False, True) for kind in KEYS[::-1] for family in FIRST],
 )
 def test_each_seed_is_an_independent_run_for_every_kind_of_key(family, kind, is_partitionable):
     """Seed 1 of three equals the run with its `seed_key`, also if JAX checks for NaNs and mixed types."""

@@ -9,7 +9,10 @@ from elastic_jax import laws
 from elastic_jax.algorithms import k_batch_sync_sgd
 from laws.cases import DEFAULTS, LIMITS, OF_VARIANTS, SINGLE, combined
 
-pytestmark = pytest.mark.grouped_by("cases")  # all laws of a case read one run, which is compiled once
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.grouped_by("cases"),
+]  # all laws of a case read one run, which is compiled once
 
 
 def listed(cases, mark=pytest.mark.ci):
@@ -19,13 +22,8 @@ def listed(cases, mark=pytest.mark.ci):
 
 OF_CASES = listed([case for case in SINGLE if not case.is_default], pytest.mark.full) | listed([*DEFAULTS, *LIMITS])
 TOGETHER = {
-    name: pytest.param(functools.partial(combined, name), id=f"{name}(combined arguments)", marks=pytest.mark.ci)
-    for name in OF_VARIANTS
+    name: pytest.param(functools.partial(combined, name), id=f"{name}(combined arguments)") for name in OF_VARIANTS
 }
-
-
-def as_quick(parameter):
-    return pytest.param(*parameter.values, id=parameter.id, marks=[*parameter.marks, pytest.mark.quick])
 
 
 def over(cases, *, having=None):
@@ -39,7 +37,6 @@ def over(cases, *, having=None):
 
     chosen = [OF_CASES[case] for case in cases if is_meant(case)]
     if cases is SINGLE:
-        chosen = [as_quick(each) if each.id in OF_VARIANTS else each for each in chosen]
         chosen += [TOGETHER[name] for name, own in OF_VARIANTS.items() if any(map(is_meant, own[1:]))]
 
     def decorate(test):

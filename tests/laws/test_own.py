@@ -23,6 +23,9 @@ from elastic_jax.laws import settings as law_settings
 from proofs_check import live, settings
 from proofs_check.worst_cases.bounds import instances
 
+pytestmark = pytest.mark.slow
+
+
 FILE = Path(__file__).with_name("majority_vote_sgd.py")
 EXAMPLES = Path(laws.__file__).with_name("examples")
 

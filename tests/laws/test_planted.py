@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import laws
 from elastic_jax._engine.xla import jit_fast_compile
@@ -16,8 +15,10 @@ from elastic_jax.oracles import strategies
 from laws.cases import DEFAULTS
 from laws.planted import BUGS
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.parametrize("bug", partly_in_ci(BUGS, every=12), ids=lambda bug: bug.case.name)
+
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.case.name)
 def test_a_planted_bug_is_caught(bug):
     """The law must raise `AssertionError`, which shows that it reached its comparison."""
     with pytest.raises(AssertionError):

@@ -8,6 +8,9 @@ import pytest
 from elastic_jax.laws import quick_keys
 from elastic_jax.laws.quick_keys import quick_key
 
+pytestmark = pytest.mark.slow
+
+
 NUM_KEYS = 1 << 12
 NUM_BINS = 16
 MOST = 364.0

@@ -18,6 +18,9 @@ from elastic_jax.run import _program
 from laws.cases import PRESETS, SINGLE, check_first, once_each
 from laws.planted import OF_TRAFFIC
 
+pytestmark = pytest.mark.slow
+
+
 VARIANTS = algorithms.variants()
 USUAL = {
     "compressor=top 1 %, error_feedback=True": {"compressor": compressors.top_k(0.01), "error_feedback": True},

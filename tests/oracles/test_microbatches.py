@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 from trees import assert_close
 
 from elastic_jax import oracles, problems
@@ -37,14 +36,12 @@ def evaluated(oracle, views=VIEWS, data=DATA, call=lambda oracle, *given: jax.ji
 
 @pytest.mark.parametrize(
     ("build", "function", "num_microbatches", "strategy"),
-    partly_in_ci(
-        [
-            (oracles.from_loss, mean, 3, "vmap"),
-            (oracles.from_loss, mean, 12, "map"),
-            (oracles.from_value_and_grad, jax.value_and_grad(mean), 4, "unrolled"),
-            (oracles.from_grad, jax.grad(mean), 2, "auto"),
-        ]
-    ),
+    [
+        (oracles.from_loss, mean, 3, "vmap"),
+        (oracles.from_loss, mean, 12, "map"),
+        (oracles.from_value_and_grad, jax.value_and_grad(mean), 4, "unrolled"),
+        (oracles.from_grad, jax.grad(mean), 2, "auto"),
+    ],
 )
 def test_parts_give_the_mean_of_the_whole_batch(build, function, num_microbatches, strategy):
     in_parts = build(function, num_microbatches=num_microbatches, strategy=strategy)
@@ -68,6 +65,7 @@ def test_each_part_of_each_worker_has_its_own_key():
     assert len(np.unique(grads)) == 2 * 4
 
 
+@pytest.mark.slow
 def test_half_precision_is_summed_in_float32():
     """In bfloat16, 256 + 1 is 256."""
     oracle = oracles.from_loss(lambda x, batch: jnp.mean(x * batch), num_microbatches=1024)
@@ -75,11 +73,13 @@ def test_half_precision_is_summed_in_float32():
     assert_close(found, (np.ones(1, jnp.bfloat16),) * 2)
 
 
+@pytest.mark.slow
 def test_a_gradient_that_is_not_finite_in_one_part_shows_in_the_loss():
     oracle = oracles.from_grad(lambda x, batch: x * jnp.mean(1 / batch), num_microbatches=2)
     np.testing.assert_array_equal(evaluated(oracle, np.ones(2), np.array([[1.0, 0.0], [1.0, 1.0]]))[0], [np.nan, 0])
 
 
+@pytest.mark.slow
 def test_memory_falls_with_the_number_of_parts():
     def temporary_bytes(num_microbatches):
         def compiled(oracle, *given):
@@ -93,6 +93,7 @@ def test_memory_falls_with_the_number_of_parts():
     assert temporary_bytes(8) < temporary_bytes(1) / 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "message"),
     [
@@ -108,6 +109,7 @@ def test_a_batch_without_equal_parts_is_refused(data, message):
         evaluated(oracles.from_loss(mean, num_microbatches=4), data=data, call=jax.eval_shape)
 
 
+@pytest.mark.slow
 def test_a_known_size_is_checked_at_once():
     with pytest.raises(ValueError, match="num_microbatches = 5 is out of range; it must divide the 32 examples"):
         oracles.from_loss(mean, batch_size=32, num_microbatches=5)
@@ -119,6 +121,7 @@ def views_of(problem, key, init=lambda init, key: init(key)):
     return init(lambda key: jax.tree.map(lambda leaf: leaf[None], problem.init(key)), key)
 
 
+@pytest.mark.slow
 def test_batch_normalisation_is_refused(key):
     problem = cnn.build(num_workers=1, norm="batch", num_microbatches=2)
     views = views_of(problem, key, jax.eval_shape)
@@ -126,6 +129,7 @@ def test_batch_normalisation_is_refused(key):
         jax.eval_shape(problem.oracle, key[None], views, problem.data, np.arange(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [name for name, each in problems.problems().items() if "batch_size" in inspect.signature(each.build).parameters],
@@ -135,6 +139,7 @@ def test_every_problem_with_batches_passes_it_on(name):
     assert problem.oracle.keywords["value_and_grad"].keywords["num_microbatches"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "language_model"])
 def test_our_models_give_the_gradient_of_the_whole_batch(name, key):
     whole, in_parts = (problems.problem(name).build(num_workers=1, batch_size=4, num_microbatches=m) for m in (1, 2))
@@ -142,6 +147,7 @@ def test_our_models_give_the_gradient_of_the_whole_batch(name, key):
     assert_close(evaluated(in_parts.oracle, views, whole.data), evaluated(whole.oracle, views, whole.data), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_exact_moments_do_not_depend_on_the_parts(key):
     whole, in_parts = (logistic.build(num_workers=2, batch_size=4, num_microbatches=m) for m in (1, 2))
     params = whole.init(key)

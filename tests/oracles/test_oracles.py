@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 import trajectories
-from in_ci import partly_in_ci
 from trees import assert_close
 
 from elastic_jax import base, devices, oracles
@@ -98,11 +97,10 @@ def rows(dtype: str) -> Any:
     return views, data, one_by_one(jax.value_and_grad(noisy_loss), views, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "dtype"),
-    partly_in_ci(
-        [*((each, "float64") for each in OPTIONS), *((each, "float32") for each in ("unrolled", "map", "mesh"))]
-    ),
+    [*((each, "float64") for each in OPTIONS), *((each, "float32") for each in ("unrolled", "map", "mesh"))],
 )
 def test_every_strategy_agrees_with_a_loop_over_workers(options, dtype):
     """Each worker's loss and gradient are at its own view, on its own row, with its own unchanged key."""
@@ -136,7 +134,8 @@ def drawn() -> Any:
     return call(oracle, telling_views(2), telling_data())
 
 
-@pytest.mark.parametrize("options", partly_in_ci(OPTIONS))
+@pytest.mark.slow
+@pytest.mark.parametrize("options", OPTIONS)
 def test_a_batch_comes_from_the_workers_own_shard(options, drawn):
     """Worker i draws real examples from shard i, and every strategy draws the same ones."""
     oracle = build(oracles.from_value_and_grad, tell, options, batch_size=2, takes_key=True)
@@ -219,7 +218,8 @@ def convolved() -> Any:
     return views, data, one_by_one(function, views, data)
 
 
-@pytest.mark.parametrize("options", partly_in_ci(["auto", "vmap", "unrolled", "map", "pmap", "groups of 3", "mesh"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["auto", "vmap", "unrolled", "map", "pmap", "groups of 3", "mesh"])
 def test_every_strategy_gives_the_same_convolutions_without_groups(options, convolved):
     """Grouped convolutions are slow on the CPU. There are none, even with an outer vmap over seeds."""
     views, data, expected = convolved
@@ -238,12 +238,14 @@ def grouped(jaxpr: Any) -> list[str]:
     return re.findall(r"(?:feature|batch)_group_count=(\d+)", str(jaxpr))
 
 
+@pytest.mark.slow
 def test_vmap_alone_groups_convolutions(convolved):
     """Negative control for the test above."""
     views, data, _ = convolved
     assert str(NUM_WORKERS) in grouped(jax.make_jaxpr(jax.vmap(jax.grad(convolutional_loss)))(views, data))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["auto", "mesh"])
 def test_oracles_can_be_vmapped_over_seeds(options, convolved):
     """Each of two seeds gets its individual results, also with convolutions."""
@@ -255,6 +257,7 @@ def test_oracles_can_be_vmapped_over_seeds(options, convolved):
     assert_close(jax.device_get(jax.tree.map(lambda leaf: leaf[1], both)), expected["all"], rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @ALL_OPTIONS
 def test_an_oracle_only_reads_the_rows_of_the_batch(options):
@@ -275,6 +278,7 @@ def test_an_oracle_only_reads_the_rows_of_the_batch(options):
         assert 0 < max(sizes) < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["vmap", "mesh", "mesh of 2, map"])
 def test_sharded_data_are_not_moved(options):
     """If data and views are sharded by worker, drawing and evaluating need no communication."""
@@ -289,6 +293,7 @@ def test_sharded_data_are_not_moved(options):
     assert not re.findall(r"(all-gather|all-reduce|collective-permute|all-to-all)\(", text)
 
 
+@pytest.mark.slow
 def test_a_subset_of_workers_is_evaluated_on_all_devices():
     """Batches are sent to the devices that evaluate them.
 
@@ -305,6 +310,7 @@ def test_a_subset_of_workers_is_evaluated_on_all_devices():
     assert "shard_map" in str(jax.make_jaxpr(spread)(*placed))
 
 
+@pytest.mark.slow
 def test_a_gradient_without_a_loss_reports_zero_or_nan():
     """The NaN shows divergence although there is no loss."""
     oracle = oracles.from_grad(lambda params, row: {"a": params["a"] * row, "b": params["b"]})
@@ -318,6 +324,7 @@ def test_a_gradient_without_a_loss_reports_zero_or_nan():
     assert [leaf.dtype for leaf in only] == [jnp.float32, jnp.float32]
 
 
+@pytest.mark.slow
 def test_data_without_leaves_are_accepted():
     """An analytic problem may need no data. Then n is unknown, and the mesh is used if its size divides k."""
     for options in ("auto", "map", "pmap", "groups of 3", "mesh"):
@@ -405,6 +412,7 @@ CHOICES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CHOICES)
 def test_auto_chooses_by_function_and_backend(case, monkeypatch):
     """It follows the rule of `strategies.resolve`, and the choice can be recorded."""
@@ -438,6 +446,7 @@ DEEP = {
 """Matrix products per worker, options with the number k of active workers, and the expected strategy."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DEEP)
 def test_models_with_many_matrix_products_are_heavy(case):
     """From 32 products on, workers run one by one on one of several devices. A single device uses unrolled groups."""
@@ -451,6 +460,7 @@ def test_models_with_many_matrix_products_are_heavy(case):
     assert oracles.chosen_strategy(oracle, shapes(k, 5, 5), shapes(n, 5, 5)).strategy == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [31, 32])
 @pytest.mark.parametrize(("options", "expected"), [({}, "unrolled"), ({"mesh": 4}, "map")])
 def test_with_convolutions_the_number_of_products_is_irrelevant(number, options, expected):
@@ -462,6 +472,7 @@ def test_with_convolutions_the_number_of_products_is_irrelevant(number, options,
     assert (found.strategy, found.rewrites_convolutions) == (expected, True)
 
 
+@pytest.mark.slow
 def test_unrolling_is_limited_by_compilation_time(monkeypatch):
     """The limit is on the number of equations of a whole group."""
     oracle = oracles.from_loss(convolutional_loss)
@@ -475,6 +486,7 @@ def test_unrolling_is_limited_by_compilation_time(monkeypatch):
     assert oracles.chosen_strategy(lambda *_: None, *convolutional_shapes(8)) is None
 
 
+@pytest.mark.slow
 def test_printing_an_oracle_shows_its_settings():
     """It shows the function and every option, for the record of a run."""
     oracle = oracles.from_loss(matrix_loss, batch_size=3, strategy="map")
@@ -491,6 +503,7 @@ def ask(k: int = NUM_WORKERS, data: Any = None, **options: Any) -> Any:
     return oracle(jax.random.split(jax.random.key(0), k), views, data, jnp.arange(k, dtype=jnp.int32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "error", "message"),
     [
@@ -523,12 +536,14 @@ def test_errors_name_the_argument_its_value_and_what_it_may_be(options, error, m
         ask(**options)
 
 
+@pytest.mark.slow
 def test_a_function_is_required():
     for make, name in ((oracles.from_loss, "loss"), (oracles.from_grad, "grad")):
         with pytest.raises(TypeError, match=f"{name} = 3 is a int"):
             make(3)
 
 
+@pytest.mark.slow
 def test_strategies_are_timed_on_this_machine():
     """All strategies are timed and sorted by speed. A function that is slow for one worker is slow in each."""
     problem = cnn.build(num_workers=4, strategy="map", channels=(4,))

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
+from marks import slow_except
 
 from elastic_jax import barriers, stacked
 
@@ -46,8 +46,8 @@ def holds(rule, fraction, own, whole, received, over, worker):
     return sizes[received].sum() >= fraction * target - 1e-12
 
 
-@pytest.mark.parametrize("over", partly_in_ci(barriers.PIECES))
-@pytest.mark.parametrize("order", barriers.ORDERS)
+@pytest.mark.parametrize("over", barriers.PIECES)
+@pytest.mark.parametrize("order", slow_except(barriers.ORDERS, "random"))
 @pytest.mark.parametrize("rule", ["number", "own_norm_sum", "own_norm_squared", "missing_norm"])
 def test_a_barrier_opens_at_the_first_piece_at_which_its_rule_holds(rule, order, over, updates, key):
     """The rule holds for the received pieces and fails without the last one, unless nothing was awaited."""

@@ -6,7 +6,6 @@ import heapq
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 from scipy import stats
 
 from elastic_jax import clocks
@@ -92,7 +91,7 @@ def test_means_agree_with_the_draws(name, draws):
     np.testing.assert_array_equal(clocks.finite_means(CLOCKS[name], num_workers=P), means)
 
 
-@pytest.mark.parametrize("name", partly_in_ci(CLOCKS))
+@pytest.mark.parametrize("name", CLOCKS)
 def test_means_of_order_statistics(name, draws):
     """The closed form equals the integral and, within 5 standard errors, the mean of sorted draws.
 
@@ -169,6 +168,7 @@ def simulated_staleness(clock, rule, num_workers, num_awaited, num_updates):
     return np.array(found, float)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(("n", "k"), [(1, 1), (2, 1), (5, 1), (4, 2), (5, 3), (5, 5)])
 @pytest.mark.parametrize("rule", ["k_async", "k_batch_async"])

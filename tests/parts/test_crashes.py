@@ -67,6 +67,7 @@ def test_the_worst_case_attains_the_bound(key):
         before = state.params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("substitute", [False, True])
 def test_a_crash_schedule_replays_bit_for_bit_from_a_file(substitute, key, tmp_path):
     """A schedule is recorded, saved with `np.savez`, loaded and replayed.
@@ -113,6 +114,7 @@ def run_of_three(model, key, **more):
     return states[1:], infos
 
 
+@pytest.mark.slow
 def test_each_worker_counts_the_updates_that_it_received(key):
     """Coordinate j of y^i counts the updates that i received from j.
 
@@ -176,6 +178,7 @@ def test_bounds_use_the_noise_if_it_suffices():
     assert bound(True, grad_second_moment=None) == pytest.approx((0.5 * 0.5 * 1.5) ** 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("substitute", [False, True])
 def test_one_sum_serves_all_survivors_in_a_step_without_a_crash(substitute, key, monkeypatch):
     def views():

@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 from trajectories import QUADRATIC, follow
 
 from elastic_jax import base, drops, oracles
@@ -53,6 +52,7 @@ def test_models_declare_the_longest_run_of_drops():
     assert drops.random(0.0).max_consecutive == drops.none().max_consecutive == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("piggyback", "substitute", "max_missing"), MODES)
 def test_a_drop_schedule_replays_bit_for_bit_from_a_file(piggyback, substitute, max_missing, key, tmp_path):
     """A schedule is recorded, saved with `np.savez`, loaded and replayed.
@@ -71,7 +71,8 @@ def test_a_drop_schedule_replays_bit_for_bit_from_a_file(piggyback, substitute, 
     assert np.any(drops.record(model, jax.random.key(1), num_steps=8, num_workers=N) != recorded)
 
 
-@pytest.mark.parametrize(("piggyback", "substitute", "max_missing"), partly_in_ci(MODES))
+@pytest.mark.slow
+@pytest.mark.parametrize(("piggyback", "substitute", "max_missing"), MODES)
 def test_each_view_counts_the_updates_that_were_received(piggyback, substitute, max_missing, key):
     """Coordinate j of worker i's view counts the updates and substitutes that it has from j, as in a slow reference."""
     recorded = drops.record(drops.random(0.5), key, num_steps=10, num_workers=N)
@@ -107,6 +108,7 @@ def test_each_view_counts_the_updates_that_were_received(piggyback, substitute, 
     assert missing.any()
 
 
+@pytest.mark.slow
 def test_every_worker_gives_the_same_x(key):
     """x_t = y_t^i + (1/n) Σ_j P_t^ij holds for every worker i."""
     states, _ = run(lossy_sgd.build(QUADRATIC, num_workers=N, drops=drops.random(0.5)), key)
@@ -115,6 +117,7 @@ def test_every_worker_gives_the_same_x(key):
         np.testing.assert_allclose(each, np.broadcast_to(each[:1], each.shape), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_without_a_budget_lost_updates_accumulate(key):
     """The distance grows linearly with the steps, and no bound is declared. With a budget it stays bounded."""
     oracle = oracles.from_loss(lambda x, row: jnp.sum(x) + 0 * jnp.sum(row))
@@ -136,6 +139,7 @@ def test_without_a_budget_lost_updates_accumulate(key):
     assert max(stays) == pytest.approx(stays[39]) == pytest.approx(bound**0.5)
 
 
+@pytest.mark.slow
 def test_bits_count_the_messages_that_are_needed(key):
     """Receivers without pending updates share one message, and each of the others gets its own."""
     table = np.ones((3, 3, 3), bool)

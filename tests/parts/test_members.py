@@ -42,6 +42,7 @@ def test_the_last_worker_stays(key):
     assert present.sum(axis=1).min() == 1
 
 
+@pytest.mark.slow
 def test_a_record_replays_in_a_run(key):
     """A run with the record has the same workers as one with the model, and starts from the first row at its end."""
     model = members.random(4, 2)
@@ -149,6 +150,7 @@ def test_wrong_sessions_are_refused(tmp_path):
 # Rounds of local steps.
 
 
+@pytest.mark.slow
 def test_a_worker_that_has_just_returned_does_not_count():
     """Three move by 1, 2 and 6 in a round, and the third has missed its first step: z moves by 3/2."""
     data = np.array([[0.5], [1.0], [6.0]])
@@ -163,6 +165,7 @@ def test_a_worker_that_has_just_returned_does_not_count():
     assert (infos.bits_sent[1] > 0).tolist() == [True, True, False]
 
 
+@pytest.mark.slow
 def test_if_nobody_leaves_the_method_does_not_change():
     """This holds for all rows, with momentum that is averaged, and for other weights."""
     more = {"step_size": None, "optimizer": optax.sgd(0.1, momentum=0.5), "opt_states_at_averaging": "averaged"}
@@ -175,6 +178,7 @@ def test_if_nobody_leaves_the_method_does_not_change():
     assert expected.membership == ()
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_never_there_leaves_the_method_of_the_others():
     found, _, params = run([[1, 0, 1]], 9)
     expected, _, expected_params = run(None, 9, data=TARGETS[[0, 2]])
@@ -182,6 +186,7 @@ def test_a_worker_that_is_never_there_leaves_the_method_of_the_others():
     np.testing.assert_allclose(params, expected_params, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_a_round_with_too_few_workers_is_lost():
     """All start again from the last average, and the next round counts all that are present from its start."""
     found, infos, _ = run([[1, 1, 1], [1, 0, 0], [1, 1, 1], [1, 1, 1]], 4, period=2, min_members=2)
@@ -191,6 +196,7 @@ def test_a_round_with_too_few_workers_is_lost():
     np.testing.assert_allclose(found.local_params[4], expected.local_params[2], atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("what", "velocity"), [("kept", [1, 2]), ("reset", [0, 0]), ("copied", [7, 14])])
 def test_a_worker_returns_with_the_state_that_was_chosen(what, velocity):
     """Worker 1 misses two steps: it has its own momentum, none, or that of worker 0. Schedules continue."""
@@ -204,6 +210,7 @@ def test_a_worker_returns_with_the_state_that_was_chosen(what, velocity):
     np.testing.assert_allclose(infos.updates[3, 1], 4 * np.add(velocity, [1, 2]), rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "message"),
     [
@@ -223,6 +230,7 @@ def test_arguments_that_do_not_fit_members_are_refused(more, message):
 NESTEROV = {"outer_optimizer": optax.sgd(0.7, momentum=0.9, nesterov=True), "build": outer_optimizer_sgd.build}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"compressor": compressors.top_k(0.5), "error_feedback": True}])
 def test_diloco_without_a_worker_is_that_of_the_others(more):
     """And if all stay, nothing changes."""
@@ -233,6 +241,7 @@ def test_diloco_without_a_worker_is_that_of_the_others(more):
         np.testing.assert_allclose(params, expected_params, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_diloco_counts_those_present_from_the_start_to_the_end_of_a_round():
     """The outer step is that of the two that stayed, and a round with only one of them is lost, with its memories."""
     data = np.array([[0.5], [1.0], [6.0]])
@@ -244,6 +253,7 @@ def test_diloco_counts_those_present_from_the_start_to_the_end_of_a_round():
     assert (infos.bits_sent > 0).tolist() == [[False] * 3, [True, True, False], [False] * 3, [False] * 3]
 
 
+@pytest.mark.slow
 def test_diloco_may_have_rounds_that_grow():
     """Rounds end where those of local SGD do."""
     _, infos, _ = run(None, 9, period=periods.post_local(3, start=2), **NESTEROV)

@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import networkx
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from marks import slow_except
 
 from elastic_jax import algorithms, clocks, links, metrics, mixings, oracles, shares, topologies
 from elastic_jax._core import sparse_matrices
@@ -42,7 +42,6 @@ ALL = {
     "one worker": mixings.average(1),
 }
 over_all = pytest.mark.parametrize("mixing", ALL.values(), ids=ALL)
-over_some = pytest.mark.parametrize("mixing", partly_in_ci(ALL.values()), ids=ALL)
 NUM_DRAWS = 64
 
 
@@ -57,7 +56,6 @@ def _draws(name):
     return np.asarray(jit_fast_compile(jax.vmap(ALL[name].matrix))(keys, np.arange(NUM_DRAWS, dtype=np.int32)), float)
 
 
-@pytest.mark.ci
 @over_all
 def test_every_matrix_is_doubly_stochastic(mixing):
     """Rows and columns sum to 1 in every draw."""
@@ -67,8 +65,8 @@ def test_every_matrix_is_doubly_stochastic(mixing):
     np.testing.assert_allclose(matrices.sum(2), 1, atol=1e-12)
 
 
-@over_some
-@pytest.mark.parametrize("dtype", partly_in_ci([jnp.float32, jnp.float64]))
+@over_all
+@pytest.mark.parametrize("dtype", slow_except([jnp.float32, jnp.float64], jnp.float64))
 def test_mixing_is_the_product_with_its_matrix(mixing, dtype):
     """`mix` returns W_k X for each leaf, with the matrix of the same key and k, and keeps dtypes."""
     generator = np.random.default_rng(6)
@@ -85,6 +83,7 @@ def test_mixing_is_the_product_with_its_matrix(mixing, dtype):
             np.testing.assert_allclose(mixed[name], expected, atol=50 * np.finfo(dtype).eps)
 
 
+@pytest.mark.slow
 @over_all
 def test_rows_converge_at_the_declared_rate(mixing):
     """E‖W X - X̄‖² <= (1 - p) ‖X - X̄‖² for every block, given all draws and the exact mean of their squares."""
@@ -101,7 +100,7 @@ def test_rows_converge_at_the_declared_rate(mixing):
     assert np.linalg.eigvalsh(mean)[-1] == pytest.approx(1 - mixing.contraction, abs=r * spread + 1e-9)
 
 
-@over_some
+@over_all
 def test_the_measured_rate_agrees_with_the_declared_one(mixing):
     """It is exact without randomness, else within five standard errors for 4,096 draws, plus bias."""
     measured = mixings.measured_contraction(mixing, key=jax.random.key(7))
@@ -109,6 +108,7 @@ def test_the_measured_rate_agrees_with_the_declared_one(mixing):
     assert measured == pytest.approx(mixing.contraction, abs=5 / np.sqrt(4096) if is_drawn else 1e-12)
 
 
+@pytest.mark.slow
 def test_a_mixing_that_is_lazier_than_declared_is_noticed():
     """A user's matrix mixes half as much as the p taken from another mixing says, and the measured p shows it."""
     mixing = mixings.sampled(6, 3)
@@ -268,6 +268,7 @@ def test_a_mixing_without_consensus_has_no_spread():
     assert mixings.spread(apart, period=1, num_workers=4) is None
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @over_all
 def test_a_mixing_is_drawn_if_its_matrix_depends_on_the_key(mixing):
@@ -369,6 +370,7 @@ def work_of_a_step(algorithm):
     return work(jax.make_jaxpr(step)(np.zeros(256), np.zeros(algorithm.num_workers)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("variant", "argument", "name"), CASES)
 def test_a_step_grows_with_the_edges(variant, argument, name):
     """There are twice as many edges, and four times as many pairs."""
@@ -425,6 +427,7 @@ def test_other_graphs_keep_the_product(topology):
     assert "gather" not in program
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("argument", "name"), MIXERS)
 def test_a_device_receives_less_than_twice_its_own_rows(argument, name):
     """However many neighbours they have, and even if rows are short."""
@@ -435,6 +438,7 @@ def test_a_device_receives_less_than_twice_its_own_rows(argument, name):
     assert max(collectives.traffic(program.as_text(), 4, 1).between_workers) < 2 * x.nbytes / 4
 
 
+@pytest.mark.slow
 def test_a_large_cycle_contracts_as_its_dense_product_does():
     n = 2 * sparse_matrices.WHOLE
     first, second, third = shares.directed_ring(n).matrices[0], irregular(n).mixing_matrix, with_hubs(n).mixing_matrix
@@ -458,6 +462,7 @@ TIMED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("variant", "argument", "name", "more"), TIMED)
 def test_times_need_no_matrix_and_are_those_of_the_matrix(variant, argument, name, more):
     listing = build(variant, argument, name, N, **more)

@@ -29,6 +29,7 @@ def test_the_period_is_asked_right_after_each_averaging():
     assert periods.averagings(periods.post_local(4, start=2), 14) == [1, 2, 6, 10, 14]
 
 
+@pytest.mark.slow
 def test_post_local_sgd_is_synchronous_at_first_and_then_has_a_fixed_period():
     """Until `start` all rows are those of synchronous SGD, and then those of local SGD from there."""
     _, found, infos, _ = run(periods.post_local(3, start=3))

@@ -107,6 +107,7 @@ def test_only_the_adversary_depends_on_the_writes(key):
     assert np.any(one != other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [reads.ages(3), reads.masks(3, 0.5), reads.alternating(3), reads.whole(0)])
 def test_a_run_with_a_replayed_record_is_the_same_run(model, key):
     """`trace` replays what `record` returns: a tree of parameters has the same views and ages in every step."""

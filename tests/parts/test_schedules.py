@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import algorithms, base, clocks, data, links, schedules, stacked
 from elastic_jax.laws import settings
@@ -70,7 +69,8 @@ def as_pairs(table):
     return [list(zip(*row, strict=True)) for row in zip(table.workers.tolist(), table.read_steps.tolist(), strict=True)]
 
 
-@pytest.mark.parametrize(("n", "k"), partly_in_ci(SIZES))
+@pytest.mark.slow
+@pytest.mark.parametrize(("n", "k"), SIZES)
 @pytest.mark.parametrize("rule", RULES)
 def test_waiting_rules_agree_with_an_event_simulation(rule, n, k):
     """Workers and read steps agree exactly, and seconds up to rounding."""
@@ -95,6 +95,7 @@ def test_ties_are_broken_by_the_workers_number(rule):
     np.testing.assert_allclose(table.elapsed, elapsed / 10, rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "k"), [(1, 2), (4, 3), (5, 1)])
 def test_k_batch_fresh_discards_gradients_at_older_parameters(n, k):
     """Workers are not stopped. Their gradients are awaited but not counted, and they restart at x_t."""
@@ -118,6 +119,7 @@ def test_k_batch_fresh_discards_gradients_at_older_parameters(n, k):
     assert (num_left_out > 0) == (n > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rule", "wrong"), [("k_async", "k_batch_async"), ("k_sync", "k_async")])
 def test_different_rules_give_different_schedules(rule, wrong):
     """Negative control: the test above notices a worker that restarts instead of waiting, or is not stopped."""
@@ -154,7 +156,7 @@ def assigned(schedule):
 
 
 @pytest.mark.parametrize(("c", "b"), [(None, 1), (1, 1), (5, 5), (3, 2)])
-@pytest.mark.parametrize("rule", partly_in_ci(ASSIGNING))
+@pytest.mark.parametrize("rule", ASSIGNING)
 def test_workers_process_their_assigned_jobs_in_order(rule, c, b):
     """The reference has a queue per worker. Only the assignment of jobs is taken from the states."""
     n = 5
@@ -281,7 +283,8 @@ def test_a_variant_equals_scheduled_sgd_with_its_schedule(name):
     np.testing.assert_array_equal(info.workers, other.workers)
 
 
-@pytest.mark.parametrize("name", partly_in_ci(EVERY))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EVERY)
 def test_views_are_past_parameters(name):
     """Views equal x_s with s = t - staleness, bit for bit."""
     params, info = trained(name)
@@ -290,6 +293,7 @@ def test_views_are_past_parameters(name):
         np.testing.assert_array_equal(view, params[t - info.staleness[t, k]])
 
 
+@pytest.mark.slow
 def test_several_gradients_of_one_worker_use_different_samples():
     """This holds within an update. Any K = n gradients use the data of their own workers."""
     table = schedules.replay(schedules.record(schedules.k_batch_sync(4, 4), quick_key(2), 12), num_workers=4)
@@ -327,6 +331,7 @@ def test_only_the_gradients_of_an_update_are_computed(name):
     assert rows == [3]
 
 
+@pytest.mark.slow
 def test_the_servers_optimiser_gets_the_mean_gradient():
     """Adam is applied to the mean of K gradients, and `updates` and `shift` add up to its step."""
     with jax.numpy_dtype_promotion("standard"):
@@ -348,6 +353,7 @@ def test_the_servers_optimiser_gets_the_mean_gradient():
         np.testing.assert_allclose(np.stack(moved), np.diff(params, axis=0)[:5], rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["k_async", "k_batch_async"])
 def test_staleness_is_compensated_by_distance(name):
     """Each gradient has α_k = min(C/‖x - v‖², α), and fresh ones have α."""
@@ -370,6 +376,7 @@ def test_staleness_is_compensated_by_distance(name):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["k_sync_sgd", "k_batch_async_sgd", "scheduled_sgd"])
 def test_messages_take_time(name):
     """With constant times, an update takes two messages longer, one in each direction with all parameters."""
@@ -385,6 +392,7 @@ def test_messages_take_time(name):
     assert np.all(slow.bits_sent == bits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "part", "has_message"),
     [
@@ -455,6 +463,7 @@ def test_the_error_for_a_wrong_trace_names_the_line(text, message, tmp_path):
         schedules.from_csv(path, num_workers=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -481,6 +490,7 @@ def test_a_schedule_must_have_the_right_number_of_workers():
     assert isinstance(build(settings.oracle, num_workers=3), base.Algorithm)
 
 
+@pytest.mark.slow
 def test_schedules_of_ten_thousand_workers():
     """The test uses schedules without parameters."""
     table = schedules.record(schedules.k_batch_async(10_000, 4), KEY, 200)
@@ -495,6 +505,7 @@ def delays_in_updates(info):
     return applied[steps] - applied[steps - info.staleness[:, 0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_strict", "largest"), [(True, 2), (False, 3)])
 def test_gradients_beyond_the_threshold_are_discarded(is_strict, largest):
     """For R = 3, gradients with δ < R, or δ <= R, are applied. All these δ occur, and older gradients have weight 0."""
@@ -511,6 +522,7 @@ def test_gradients_beyond_the_threshold_are_discarded(is_strict, largest):
     assert delays_in_updates(stopped).max() == largest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["proportional", "drop"])
 def test_late_gradients_have_smaller_steps(rule):
     """The factor is ρ = M/max(M, τ), or 0 beyond M."""
@@ -539,6 +551,7 @@ def flops(algorithm, problem):
     return jax.jit(algorithm.step).lower(KEY, state, problem.data).compile().cost_analysis()["flops"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "k"), [("k_async_sgd", 2), ("k_batch_async_sgd", 2), ("k_sync_sgd", 2)])
 def test_no_unused_gradient_is_computed(name, k):
     """For a convolutional network with 8 workers, check the rows requested from the oracle and the compiled operations.
@@ -591,6 +604,7 @@ def test_with_messages_the_second_moment_of_staleness_is_unknown():
         assert bounds == [None, None], name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "parts"), [("k_batch_sync_sgd", {}), ("adasync_sgd", {"waiting": "k_batch_sync"})])
 def test_every_recorded_time_is_used_in_order(name, parts):
     """This includes the worker whose gradient completes the update and that restarts with all others."""
@@ -599,6 +613,7 @@ def test_every_recorded_time_is_used_in_order(name, parts):
     assert run(algorithm, 5)[1].elapsed.tolist() == [1.0, 2.0, 4.0, 8.0, 16.0]
 
 
+@pytest.mark.slow
 def test_groups_take_as_long_as_the_notebook_of_asynchronous_diloco_prints():
     """Times of google-deepmind/asyncdiloco, with `max_wait_time` = 0.5, and of its synchronous rounds."""
     job = clocks.in_a_row(clocks.recorded([[0.58], [0.75], [1.51], [3.33]]), 20)

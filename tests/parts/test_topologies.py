@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from in_ci import partly_in_ci
+from marks import slow_except
 
 from elastic_jax import mixings, oracles, topologies
 from elastic_jax._core import descriptions, sparse_matrices
@@ -170,7 +170,7 @@ def test_neighbours_degrees_and_edges_agree():
 
 
 @over_all
-@pytest.mark.parametrize("dtype", partly_in_ci([jnp.float32, jnp.float64]))
+@pytest.mark.parametrize("dtype", slow_except([jnp.float32, jnp.float64], jnp.float64))
 def test_mixing_is_a_matrix_product(name, dtype, key):
     """Each leaf is multiplied by W, with rolls or a product. Dtypes and the mean over workers stay the same."""
     topology = ALL[name][0]
@@ -185,6 +185,7 @@ def test_mixing_is_a_matrix_product(name, dtype, key):
         np.testing.assert_allclose(np.mean(mixed[name_of_leaf], 0), np.mean(leaf, 0), atol=4 * tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @over_all
 def test_differences_are_what_mixing_removes(name, key):
@@ -219,6 +220,7 @@ def test_rings_and_tori_are_mixed_by_rolls_and_other_graphs_by_a_product():
     np.testing.assert_allclose(topologies.mix(directed, rows), directed.mixing_matrix @ np.asarray(rows))
 
 
+@pytest.mark.slow
 @over_all
 def test_mixing_contracts_the_distance_to_the_mean_by_zeta(name, key):
     """‖W X - X̄‖ <= ζ ‖X - X̄‖, with equality for an eigenvector."""
@@ -317,6 +319,7 @@ LARGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LARGE)
 def test_constants_of_large_graphs_agree_with_a_dense_decomposition(name, monkeypatch):
     """They are computed by Lanczos' method, or with the inverse if it does not converge."""

@@ -11,6 +11,9 @@ import pytest
 
 from elastic_jax import cli
 
+pytestmark = pytest.mark.slow
+
+
 pytest.importorskip("torch")
 
 PAGE = Path(__file__).parents[2] / "docs/recorded_runs.md"

@@ -10,6 +10,9 @@ import jax
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 pytest.importorskip("torch")
 
 PAGE = Path(__file__).parents[2] / "docs/examples/replay.py"

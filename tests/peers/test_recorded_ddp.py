@@ -10,6 +10,9 @@ import pytest
 from proofs_check import recorded
 from proofs_check.recorded import shown
 
+pytestmark = pytest.mark.slow
+
+
 pytest.importorskip("torch")
 
 JOB = """

@@ -12,6 +12,8 @@ import side_by_side
 
 from elastic_jax import oracles, presets, run
 
+pytestmark = pytest.mark.slow
+
 
 def needs(*packages):
     missing = [package for package in packages if importlib.util.find_spec(package) is None]

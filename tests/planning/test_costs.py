@@ -8,6 +8,8 @@ from jax import lax
 
 from elastic_jax import costs, devices, mixings
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
 
 def cost(function, *args):
     return costs.of(jax.make_jaxpr(function)(*args), jax.tree.leaves(args))

@@ -13,6 +13,9 @@ from elastic_jax import costs, data, devices, dry_run, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.problems import language_model, logistic, mlp
 
+pytestmark = pytest.mark.slow
+
+
 GPU, TPU = costs.ACCELERATORS["h100"], costs.ACCELERATORS["tpu-v5e"]
 
 

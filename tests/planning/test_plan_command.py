@@ -17,6 +17,9 @@ from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods
 from elastic_jax.cli.plan import Plan
 from elastic_jax.planning import Row, SmallestPeriod, ToLoss
 
+pytestmark = pytest.mark.slow
+
+
 NCCL = """#  Rank  0 Group  0 Pid 1 on a device  0
 #  Rank  1 Group  0 Pid 2 on a device  1
 #  size  count  type  redop  root  time  algbw  busbw #wrong

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import (
     algorithms,
@@ -29,13 +28,17 @@ from elastic_jax import (
 from elastic_jax._core import usual_names
 from elastic_jax.planning import _simulation
 
+pytestmark = pytest.mark.slow
+
+
 N = 4
 PARAMS = [jnp.zeros((4, 4), jnp.float32)] * 3
 METHODS = [
-    pytest.param(
-        name, marks=[pytest.mark.ci] if place % 13 == 0 else [pytest.mark.full] * (name in usual_names.presets())
-    )
-    for place, name in enumerate([*algorithms.variants(), *usual_names.presets()])
+    *algorithms.variants(),
+    *(
+        pytest.param(name, marks=() if name in ("ddp", "fedadam") else pytest.mark.full)
+        for name in usual_names.presets()
+    ),
 ]
 """Every variant, and some presets: the planner knows a preset only as a call of its variant."""
 LOG = np.random.default_rng(0).uniform(0.5, 1.5, (N, 6000))
@@ -185,7 +188,7 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize("form", partly_in_ci(FORMS, 4))
+@pytest.mark.parametrize("form", FORMS)
 def test_a_plan_gives_the_closed_form(form):
     name, link, bound, waiting = FORMS[form]
     row = planned(name, clocks.constant(1.0), link, num_workers=8, **bound)

@@ -12,6 +12,9 @@ from elastic_jax import algorithms, clocks, compressors, links, metrics, oracles
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
 from experiments import enough_bandwidth
 
+pytestmark = pytest.mark.slow
+
+
 NUM_PARAMETERS = 30_846_720
 CLOCK = clocks.constant(0.0253)
 MEASURED = [  # variant, period, bandwidth, number of steps, seconds per step

@@ -24,6 +24,8 @@ from elastic_jax.algorithms import (
     synchronous_sgd,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("build", "expected"),

@@ -9,6 +9,9 @@ import jax
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "from_pytorch.md"
 

@@ -12,7 +12,6 @@ import optax
 import pytest
 import trajectories
 from commands import exit_status
-from in_ci import partly_in_ci
 from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, base, compressors, oracles, presets, run
@@ -26,11 +25,13 @@ PRESETS = usual_names.presets()
 SMALL = ("--problem", "quadratic", "--problem-set", "dim=3", "--num-workers", 4, "--num-steps", 10)
 
 
+@pytest.mark.slow
 def test_the_listed_presets_are_those_of_the_module():
     assert set(PRESETS) == {name for name, value in vars(presets).items() if inspect.isfunction(value)}
     assert not PRESETS.keys() & algorithms.variants().keys()
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_preset_is_an_algorithm_of_its_variant_and_takes_all_that_it_lists(name, key):
@@ -45,6 +46,7 @@ def test_a_preset_is_an_algorithm_of_its_variant_and_takes_all_that_it_lists(nam
     assert about.paper
 
 
+@pytest.mark.slow
 def test_what_a_preset_decides_cannot_be_given():
     with pytest.raises(TypeError, match=r"^proximal = 0.1 is given, but presets.fedavg decides it; .* federated_av"):
         presets.fedavg(PUSH, num_workers=2, proximal=0.1)
@@ -58,6 +60,7 @@ def sent_after(algorithm, num_steps, params=None):
     return (np.flatnonzero(infos.bits_sent[:, 0]) + 1).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("preset", "arguments", "steps"),
     [
@@ -90,6 +93,7 @@ def test_ddp_has_the_defaults_of_each_hook():
         assert (bound["error_feedback"], bound["warmup_steps"]) == expected
 
 
+@pytest.mark.slow
 def test_easgd_computes_the_force_before_the_step():
     """The first step has no force; in the second, it is a (x - z) = 1/4 · 4."""
     algorithm = presets.easgd(PUSH, num_workers=1, step_size=1.0, elasticity=0.25)
@@ -100,6 +104,7 @@ def test_easgd_computes_the_force_before_the_step():
 # Federated methods.
 
 
+@pytest.mark.slow
 def test_fedprox_pulls_clients_towards_the_start_of_their_round():
     """With g = -4, α = 1/2 and μ = 1, a client moves by 2 and then by 1, in every round."""
     algorithm = presets.fedprox(PUSH, num_workers=2, step_size=0.5, period=2, mu=1.0, worker_weights=[3, 1])
@@ -108,6 +113,7 @@ def test_fedprox_pulls_clients_towards_the_start_of_their_round():
     np.testing.assert_array_equal(infos.grads[:, 0, 0], -4)
 
 
+@pytest.mark.slow
 def test_a_server_optimizer_sees_the_weighted_mean_of_sampled_clients_with_new_optimizers():
     """Two steps of new momentum 1/2 move a client by 2.5 times its gradient."""
     grads, weights = np.array([1.0, 2.0, 4.0, 8.0]), np.array([1.0, 2.0, 3.0, 4.0])
@@ -145,6 +151,7 @@ def test_the_first_step_of_a_server(preset, arguments, first_move):
     np.testing.assert_allclose(trajectories.states(algorithm, [[2]], 1)[2][0], -first_move, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preset", [presets.fedadam, presets.fedyogi, partial(presets.fedprox, mu=0.1)])
 def test_a_server_keeps_its_types_in_half_precision(preset, key):
     algorithm = preset(
@@ -154,6 +161,7 @@ def test_a_server_keeps_its_types_in_half_precision(preset, key):
     assert jax.eval_shape(algorithm.step, key, state, jnp.zeros(2))[0] == state
 
 
+@pytest.mark.slow
 def test_a_strong_proximal_term_has_no_bound():
     constants = base.Constants(grad_second_moment=1.0)
     bounds = [
@@ -166,6 +174,7 @@ def test_a_strong_proximal_term_has_no_bound():
 # The mean over senders, and the authors' chunks.
 
 
+@pytest.mark.slow
 def test_sparse_loco_averages_an_entry_over_its_senders():
     """Two workers send the first entry, one the second, and none the third."""
     grads, common = [[4, 1, 1], [2, 1, 1], [1, 6, 1]], {"num_workers": 3, "optimizer": optax.sgd(1.0), "period": 1}
@@ -177,12 +186,14 @@ def test_sparse_loco_averages_an_entry_over_its_senders():
     np.testing.assert_allclose(trajectories.states(by_n, grads, 1)[2][0], [-2, -2, 0])
 
 
+@pytest.mark.slow
 def test_zeros_of_a_dense_message_are_sent():
     common = {"num_workers": 2, "step_size": 1.0, "period": 1, "outer_optimizer": optax.sgd(1.0)}
     algorithm = outer_optimizer_sgd.build(PUSH, mean_over="senders", **common)
     np.testing.assert_allclose(trajectories.states(algorithm, [[4], [0]], 1)[2][0], [-2])
 
 
+@pytest.mark.slow
 def test_demo_keeps_k_frequencies_of_each_chunk_of_matrices_and_vectors():
     """With chunks of at most 4, a 6 × 8 matrix has four of 3 × 4, and a vector of 10 has five of 2."""
     from scipy.fft import dctn, idctn
@@ -209,6 +220,7 @@ def as_before_the_correction(folder):
         config.write_text(json.dumps(record))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sweep", [False, True])
 def test_a_stored_run_of_demo_goes_on_by_its_old_rule_and_says_so_each_time(is_sweep, tmp_path):
     targets = np.random.default_rng(0).standard_normal((4, 6))
@@ -233,6 +245,7 @@ def test_a_stored_run_of_demo_goes_on_by_its_old_rule_and_says_so_each_time(is_s
     assert not np.array_equal(resumed, after(12, None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [None, 2])
 def test_stored_params_are_what_a_worker_reads_next(seeds):
     targets = np.random.default_rng(0).standard_normal((4, 6))
@@ -248,6 +261,7 @@ def test_stored_params_are_what_a_worker_reads_next(seeds):
 # Names.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "name"),
     [
@@ -260,6 +274,7 @@ def test_names_are_found_as_people_write_them(text, name):
     assert algorithms.spelled(text) == name
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_every_name_leads_to_its_own_method():
     for name in [*PRESETS, *algorithms.variants()]:
@@ -267,11 +282,13 @@ def test_every_name_leads_to_its_own_method():
     assert [algorithms.variant(each.usual_name).build.__name__ for each in PRESETS.values()] == list(PRESETS)
 
 
+@pytest.mark.slow
 def test_an_unknown_name_suggests_the_nearest():
     with pytest.raises(ValueError, match=r"'DILOKO' is unknown; did you mean 'diloco'"):
         algorithms.variant("DILOKO")
 
 
+@pytest.mark.slow
 def test_the_list_shows_usual_names_and_papers(tmp_path, capsys):
     assert exit_status("list", "--json", tmp_path / "list.json") == 0
     assert "Douillard 2023, arXiv 2311.08105" in capsys.readouterr().out
@@ -280,19 +297,22 @@ def test_the_list_shows_usual_names_and_papers(tmp_path, capsys):
     assert [row["name"] for row in listed["presets"]] == list(PRESETS)
 
 
+@pytest.mark.slow
 def test_the_table_of_presets_is_up_to_date(request):
     page = (request.config.rootpath / "docs/variants.md").read_text(encoding="utf-8")
     assert list_command.with_presets(page) == page, "run `make docs`"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
-@pytest.mark.parametrize("name", partly_in_ci([name for name in PRESETS if name != "streaming_diloco"]))
+@pytest.mark.parametrize("name", [name for name in PRESETS if name != "streaming_diloco"])
 def test_every_preset_is_trained_and_checked_step_by_step(name, tmp_path):
     """Streaming needs a model with several leaves."""
     period = ("--set", "period=2") if "period" in inspect.signature(getattr(presets, name)).parameters else ()
     assert exit_status("train", "--algorithm", name, *SMALL, *period, "--prove", "--run-dir", tmp_path) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.usefixtures("as_users_run")
 def test_commands_take_usual_names_in_any_case(tmp_path, monkeypatch, capsys):

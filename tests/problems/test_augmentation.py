@@ -11,6 +11,9 @@ from elastic_jax import data, stacked
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.problems import augmentation, cnn, wide_resnet
 
+pytestmark = pytest.mark.slow
+
+
 PADDING = 2
 HEIGHT, WIDTH = 5, 6
 IMAGE = np.arange(1, HEIGHT * WIDTH * 2 + 1, dtype=np.uint8).reshape(HEIGHT, WIDTH, 2)

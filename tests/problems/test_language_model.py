@@ -17,6 +17,9 @@ from elastic_jax.algorithms import outer_optimizer_sgd, synchronous_sgd
 from elastic_jax.data import dictionary, subwords
 from elastic_jax.problems import flax_modules, language_model, sequences
 
+pytestmark = pytest.mark.slow
+
+
 DATASET = sequences.chain(length=6, num_train=64, num_test=8)
 
 

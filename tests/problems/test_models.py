@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import resnet_in_pytorch
 from flax import linen as nn
-from in_ci import partly_in_ci
 from numpy.testing import assert_allclose, assert_array_equal
 from trajectories import num_compilations
 
@@ -29,6 +28,9 @@ from elastic_jax.problems import (
     wide_resnet,
 )
 from elastic_jax.problems.sequences import END, FIRST_WORD, PADDING
+
+pytestmark = pytest.mark.slow
+
 
 CIFAR = data.Dataset(
     "zeros",
@@ -337,7 +339,7 @@ def test_a_constant_channel_is_not_divided_by_zero():
     assert (mean.tolist(), std.tolist()) == ([7.0], [1.0])
 
 
-@pytest.mark.parametrize("build", partly_in_ci([partial(mlp.build, widths=(32,)), partial(cnn.build, channels=(4, 8))]))
+@pytest.mark.parametrize("build", [partial(mlp.build, widths=(32,)), partial(cnn.build, channels=(4, 8))])
 def test_a_few_steps_of_synchronous_sgd_reduce_the_loss(build, digits, key):
     """Thirty steps with two workers more than halve f, and the accuracy on the test set exceeds one half."""
     problem = build(num_workers=2, dataset=digits, batch_size=32)

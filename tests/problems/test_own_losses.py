@@ -17,7 +17,7 @@ from elastic_jax.algorithms import local_sgd
 from elastic_jax.oracles import Weighted
 from elastic_jax.problems import classification, supervised
 
-pytestmark = pytest.mark.usefixtures("as_users_run")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 KEY = jax.random.key(0)
 
 

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
 
 from elastic_jax import data, problems
 from elastic_jax._engine.packing import Packed
@@ -17,6 +16,9 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Constants, Problem
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.problems import finite_sum, log_cosh, logistic, nonconvex_logistic, quadratic
+
+pytestmark = pytest.mark.slow
+
 
 NUM_WORKERS = 3
 RADIUS = 3.0
@@ -133,7 +135,7 @@ def violations(seen: Measured, constants: Constants) -> set[str]:
     return {name for name, holds in is_true.items() if not holds}
 
 
-@pytest.mark.parametrize("name", partly_in_ci(CASES))
+@pytest.mark.parametrize("name", CASES)
 def test_no_constant_is_contradicted_by_measurements(name):
     assert violations(measured(name), problem_of(name).constants) == set()
 

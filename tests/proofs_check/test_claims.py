@@ -31,6 +31,7 @@ def test_two_functions_are_judged_in_all_runs_at_once(case):
     assert judge(claim, case, weights=1.1).verdict == "violated"
 
 
+@pytest.mark.slow
 def test_expectations_are_taken_unless_each_run_is_a_place(case):
     """Gradients are ∇f(v) in the mean over all paths, not in every run."""
     unbiased = Claim("g", "upper", lambda run: run.grads[..., 0], lambda run: run.view_slopes[..., 0])
@@ -48,6 +49,7 @@ def test_a_lower_bound_exchanges_its_sides(case):
     assert judge(square.times(1e3), case).verdict == "violated"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("claim", "reason"),
     [
@@ -63,6 +65,7 @@ def test_what_a_run_does_not_have_skips_the_case(case, claim, reason):
     assert reason in found.reason
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_recording_are_read_at_once():
     """Sides have an axis of runs. Means are equal within statistical error, and bounds hold in every run."""
     runs = np.random.default_rng(0).standard_normal((4000, 3))
@@ -74,6 +77,7 @@ def test_the_runs_of_a_recording_are_read_at_once():
     assert judge(replace(least, right=np.median), case).verdict == "violated"
 
 
+@pytest.mark.slow
 def test_a_case_can_be_for_some_claims_only():
     """They are given by their names, also for a planted bug."""
     same, double = (
@@ -89,6 +93,7 @@ def test_a_case_can_be_for_some_claims_only():
     ]
 
 
+@pytest.mark.slow
 def test_a_distance_of_rounding_errors_is_zero():
     """So a view may differ in its last digits from parameters that it is promised to equal."""
     params = np.array([[3.0, 0.1 + 0.2], [3.0, 0.3]])

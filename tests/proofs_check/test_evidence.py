@@ -15,6 +15,9 @@ from proofs_check.own import checks, facts
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import attack, dimensions, programs, saved, semidefinite
 
+pytestmark = pytest.mark.slow
+
+
 GD, GRADIENTS = {"step_size": 1.0}, Constants(grad_second_moment=1.0)
 
 

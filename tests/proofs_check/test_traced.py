@@ -9,6 +9,9 @@ from jax import lax
 from proofs_check import rounding, traced
 from proofs_check.traced import ANY
 
+pytestmark = pytest.mark.slow
+
+
 X = np.ones(3)
 
 

@@ -12,6 +12,9 @@ from elastic_jax.problems import quadratic
 from proofs_check import hypotheses, planted, record, trajectory, two_samples
 from proofs_check.theory import consistency
 
+pytestmark = pytest.mark.slow
+
+
 OBJECTIVES = two_samples.objectives()
 STEP_SIZE = 0.125
 

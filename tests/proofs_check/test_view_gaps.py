@@ -16,6 +16,8 @@ from proofs_check import cases, claims, planted, settings, two_samples
 from proofs_check.theory.identities import conserved_mass
 from proofs_check.trajectory import Trajectory
 
+pytestmark = pytest.mark.slow
+
 
 class _State(NamedTuple):
     num_steps: jnp.ndarray

@@ -16,6 +16,9 @@ from elastic_jax._core import by_name
 from elastic_jax.cli import list as list_command
 from elastic_jax.problems import log_cosh
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 CHOICE = (ROOT / "docs/choose.md").read_text(encoding="utf-8")

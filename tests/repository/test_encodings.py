@@ -5,6 +5,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("elastic_jax", "proofs_check", "experiments", "tools", "docs/_site")
 ALWAYS_TEXT = {"read_text", "write_text", "TextIOWrapper", "FileHandler", "popen", "getoutput", "getstatusoutput"}

@@ -10,6 +10,9 @@ import pytest
 from elastic_jax import algorithms
 from elastic_jax._core import registry
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 SLOW = ("jax", "scipy", "networkx", "matplotlib", "sklearn", "orbax", "flax")
 OWN = ("elastic_jax", "proofs_check", "experiments")
 FAMILIES = [family.__name__ for family in algorithms.FAMILIES]

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 BESIDE = """
 import experiments.mine, experiments.swarm_spread, proofs_check.mine, tools.mine

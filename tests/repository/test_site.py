@@ -22,6 +22,8 @@ import latex
 import links
 import proofs
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
 
 @pytest.mark.parametrize(
     ("formula", "expected"),

@@ -15,6 +15,9 @@ from experiments.parts.listing import show, show_fields
 from proofs_check import listing
 from proofs_check.page import articles, tables
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/sources.md"
 MARK = usual_names.MARK.pattern
@@ -57,7 +60,6 @@ def faults(text: str) -> list[str]:
     return found
 
 
-@pytest.mark.ci
 def test_every_citation_has_the_mark_of_its_source():
     folders = {"elastic_jax": "*.py", "proofs_check": "*.py", "experiments": "*.py", "docs": "*.md"}
     paths = [ROOT / "README.md", *(path for name, files in folders.items() for path in (ROOT / name).rglob(files))]

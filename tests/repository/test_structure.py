@@ -16,6 +16,9 @@ import pytest
 import elastic_jax
 from elastic_jax import algorithms
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 HOME = pathlib.Path(elastic_jax.__file__).parent
 ROOT = HOME.parent
 VARIANTS = algorithms.variants()
@@ -99,7 +102,6 @@ def upward(files):
     ]
 
 
-@pytest.mark.ci
 def test_imports_only_point_down():
     """The levels are: arguments, base, parts, algorithms, run and metrics, laws, proofs_check, experiments, cli."""
     assert upward(PROJECT) == []
@@ -111,7 +113,6 @@ def circles(files):
     return [circle for circle in networkx.strongly_connected_components(graph) if len(circle) > 1]
 
 
-@pytest.mark.ci
 def test_no_modules_import_each_other():
     """Commands do, so that `--help` need not import JAX."""
     files = {name: path for name, path in PROJECT.items() if not name.startswith("elastic_jax.cli")}
@@ -125,7 +126,6 @@ def test_a_circle_through_a_package_is_noticed(tmp_path):
     assert circles(files) == [set(files)]
 
 
-@pytest.mark.ci
 def test_only_the_engine_looks_into_equations():
     fields = {"eqns", "primitive", "invars", "outvars", "constvars"}
     readers = {name for name, path in MODULES.items() if fields & {getattr(node, "attr", None) for node in nodes(path)}}
@@ -133,7 +133,6 @@ def test_only_the_engine_looks_into_equations():
     assert {name for name in readers if not name.startswith("elastic_jax._engine.")} == set()
 
 
-@pytest.mark.ci
 def test_only_the_engine_names_options_of_xla():
     """Benchmarks start processes with flags of their own."""
     naming = {name for name, path in MODULES.items() if re.search(r"[\"']xla_\w+[\"']", path.read_text())}

@@ -6,6 +6,9 @@ import numpy as np
 import pytest
 from trees import assert_close, assert_same
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 ONES = np.ones(2, np.float32)
 
 

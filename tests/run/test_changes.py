@@ -48,6 +48,7 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
 def test_a_wrapped_algorithm_keeps_its_variant_and_arguments(wrap, tmp_path):
@@ -118,6 +119,7 @@ HIDDEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(("changed", "is_taken"), [(1, True), (3, True), (4, False)])
 def test_a_change_in_a_later_batch_gives_a_warning_if_the_run_has_taken_it(changed, is_taken, tmp_path):
@@ -128,6 +130,7 @@ def test_a_change_in_a_later_batch_gives_a_warning_if_the_run_has_taken_it(chang
         start(tmp_path, 6, data=(DATA * (1.0 + (t == changed)) for t in range(9)))
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", HIDDEN)
 def test_a_change_that_the_record_cannot_show_gives_a_warning(name, tmp_path):
@@ -141,6 +144,7 @@ def test_a_change_that_the_record_cannot_show_gives_a_warning(name, tmp_path):
     start(tmp_path, 2, **make(1.0))
 
 
+@pytest.mark.slow
 def test_a_run_that_only_the_plain_loop_can_trace_says_that_it_is_not_compared(tmp_path):
     def loss(x, batch):
         assert not _engine.is_on(), "a bug in the engine"
@@ -150,12 +154,14 @@ def test_a_run_that_only_the_plain_loop_can_trace_says_that_it_is_not_compared(t
         assert start(tmp_path, 2, **with_oracle(oracles.from_loss(loss)), engine=False).num_steps == 2
 
 
+@pytest.mark.slow
 def test_a_loss_is_compared_on_another_mesh(tmp_path):
     start(tmp_path, 1, **HIDDEN["a number"][1](1.0))
     with pytest.warns(UserWarning, match="1 -> 2 devices"), pytest.warns(UserWarning, match=r"began: the loss\. "):
         start(tmp_path, 2, **HIDDEN["a number"][1](2.0), mesh=devices.make_mesh(2))
 
 
+@pytest.mark.slow
 def test_the_loss_of_a_sweep_is_compared(tmp_path):
     def sweep(value):
         build = partial(synchronous_sgd.build, oracles.from_loss(penalised(value)), num_workers=N)
@@ -167,6 +173,7 @@ def test_the_loss_of_a_sweep_is_compared(tmp_path):
         sweep(2.0)
 
 
+@pytest.mark.slow
 def test_the_content_of_a_file_that_a_part_has_read_is_compared(tmp_path):
     def replayed(seconds):
         (tmp_path / "times.csv").write_text(f"worker,seconds\n0,1\n1,2\n0,{seconds}\n1,2\n")
@@ -185,6 +192,7 @@ OTHER_BATCHES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OTHER_BATCHES)
 def test_other_batches_are_refused(name, tmp_path):
     def train(num_steps, examples=EXAMPLES, **given):
@@ -197,12 +205,14 @@ def test_other_batches_are_refused(name, tmp_path):
     train(4, start=2)
 
 
+@pytest.mark.slow
 def test_of_large_examples_only_some_rows_are_read(monkeypatch):
     monkeypatch.setattr(changes, "MOST_BYTES", EXAMPLES.nbytes // 3)
     sums = [changes._of_examples(np.where(row == EXAMPLES // 4, -1, EXAMPLES)) for row in (1, 2, 4)]
     assert sums[0] == sums[1] != sums[2]
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
 def test_a_folder_that_knows_only_the_wrapped_functions_resumes(wrap, tmp_path):
@@ -234,6 +244,7 @@ print(json.dumps(sums))
 """
 
 
+@pytest.mark.slow
 def test_checksums_are_the_same_in_every_process():
     """With other hashes of strings, and whatever was traced before."""
     names, found = list(algorithms.variants()), []
@@ -248,6 +259,7 @@ class Config:
     seed: int = 0
 
 
+@pytest.mark.slow
 def test_an_experiment_warns_of_a_file_that_has_changed(tmp_path):
     def measure(value, is_read=True):
         np.savez(tmp_path / "own.npz", x=np.full((10, 1), value), y=np.arange(10) % 2)

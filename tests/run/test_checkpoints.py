@@ -114,6 +114,7 @@ def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
             opened.restore(make_state())
 
 
+@pytest.mark.slow
 def test_a_run_that_skipped_a_checkpoint_saves_that_step_again(tmp_path: Path) -> None:
     """The unreadable checkpoint is set aside until there is a new one of that step."""
     with checkpointing.Checkpoints(tmp_path) as opened:
@@ -135,6 +136,7 @@ def test_a_run_that_skipped_a_checkpoint_saves_that_step_again(tmp_path: Path) -
     assert_same(found[1], make_state(11))
 
 
+@pytest.mark.slow
 def test_a_failed_save_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
@@ -195,6 +197,7 @@ def _empty(folder: Path) -> None:
             path.write_bytes(b"")
 
 
+@pytest.mark.slow
 def test_runs_in_threads_save_at_the_same_time(tmp_path):
     """Orbax numbers the checkpoints of a process, and waits forever if two of them get the same number."""
 

@@ -70,6 +70,7 @@ def test_estimates_and_bands_follow_from_the_formulas() -> None:
         np.testing.assert_allclose(found, values.mean() + np.array([0, -half, half]), rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_only_steps_in_which_all_workers_have_the_same_view_are_compared() -> None:
     """Other steps can have any gradients."""
     random = np.random.default_rng(0)
@@ -79,6 +80,7 @@ def test_only_steps_in_which_all_workers_have_the_same_view_are_compared() -> No
     np.testing.assert_allclose(noise.heterogeneity(as_run(rows, views)), noise.heterogeneity(as_run(rows[::2])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "given"), [("synchronous_sgd", {}), ("local_sgd", {"period": 4}), ("synchronous_sgd", {"optimizer": None})]
 )
@@ -99,6 +101,7 @@ def test_noise_and_heterogeneity_are_those_of_the_problem(name: str, given: Any,
         assert np.all(high - low < 0.2 * expected)
 
 
+@pytest.mark.slow
 def test_comparing_views_that_differ_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """In local steps, a worker's own noise moves its own view, and makes ζ² too small."""
     monkeypatch.setattr(noise, "has_common_view", lambda _: jnp.bool_(True))
@@ -107,6 +110,7 @@ def test_comparing_views_that_differ_would_be_noticed(monkeypatch: pytest.Monkey
     assert high < 0.9 * PROBLEM.constants.heterogeneity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip_sgd", "parameter_server_sgd"])
 def test_there_is_no_estimate_if_workers_never_compute_at_the_same_view(name: str) -> None:
     """All three numbers are NaN."""
@@ -114,6 +118,7 @@ def test_there_is_no_estimate_if_workers_never_compute_at_the_same_view(name: st
     assert all(np.isnan(values).all() for _, values in history.values())
 
 
+@pytest.mark.slow
 def test_a_mesh_and_a_resumed_run_give_the_same_estimate(tmp_path: Any) -> None:
     """Values that metrics carry are split over devices by worker, and saved in checkpoints, also within a round."""
     settings = {"given": {"period": 4}, "wanted": WANTED | MORE | {"alignment": metrics.momentum_alignment(50)}}
@@ -128,6 +133,7 @@ def test_a_mesh_and_a_resumed_run_give_the_same_estimate(tmp_path: Any) -> None:
             np.testing.assert_allclose(result.history[name][1], expected[name][1], rtol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["synchronous_sgd", "local_sgd"])
 def test_different_data_do_not_count_as_noise(name: str) -> None:
     """The critical batch size is b σ²/‖∇f‖², and workers' updates differ by more than noise, with known constants.
@@ -150,6 +156,7 @@ def test_different_data_do_not_count_as_noise(name: str) -> None:
     assert history["cosine"][1][:, -1].mean() == pytest.approx(with_data, rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_consistency_constant_is_the_largest_distance_over_the_step_size() -> None:
     """It includes the steps between measurements, and is NaN if there is no constant α."""
     wanted = {"b": metrics.consistency_constant(9), "distances": metrics.consistency_distance_sq(1)}
@@ -162,6 +169,7 @@ def test_the_consistency_constant_is_the_largest_distance_over_the_step_size() -
         assert np.isnan(start("local_sgd", 3, given=given, wanted=wanted).history["b"][1]).all()
 
 
+@pytest.mark.slow
 def test_the_curvature_is_the_largest_eigenvalue_of_the_hessian() -> None:
     """Power iteration reaches it from below."""
     problem = log_cosh.build(num_workers=N)
@@ -191,6 +199,7 @@ def measured(batches, wanted, *, build=synchronous_sgd.build, params=None, **set
     return {name: values for name, (_, values) in result.history.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float64", "bfloat16"])
 def test_a_step_with_three_gradients_has_the_values_computed_by_hand(dtype):
     """An update counts when the next step shows that its round has ended; sums of half precision are in float32."""
@@ -209,6 +218,7 @@ def test_a_step_with_three_gradients_has_the_values_computed_by_hand(dtype):
     assert all(np.isnan(values[0]) for values in history.values())
 
 
+@pytest.mark.slow
 def test_numerator_and_denominator_are_averaged_before_they_are_divided():
     """The second pair of steps alone has a signal of 0 - 2/3, and with more of them there is none."""
     centred = ROWS - ROWS.mean(0)
@@ -220,6 +230,7 @@ def test_numerator_and_denominator_are_averaged_before_they_are_divided():
     assert np.isnan(lost["batch"][1])
 
 
+@pytest.mark.slow
 def test_updates_of_zero_are_left_out():
     """A warm-up of the step size often starts at 0."""
     wanted = {"cosine": metrics.update_cosine(1), "rank": metrics.update_rank(1)}
@@ -228,6 +239,7 @@ def test_updates_of_zero_are_left_out():
     assert history["cosine"][2] == pytest.approx(13 / 19)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_fragments", [1, 2])
 def test_the_alignment_is_the_cosine_of_pseudo_gradient_and_momentum(num_fragments):
     """Both are old minus new, so that equal steps have 1; fragments are compared when they are sent."""
@@ -249,6 +261,7 @@ def test_the_alignment_is_the_cosine_of_pseudo_gradient_and_momentum(num_fragmen
         assert alignment[2:4] == pytest.approx([1, 1])
 
 
+@pytest.mark.slow
 def test_the_rank_of_a_matrix_is_the_exponential_of_an_entropy():
     """Singular values of 3 and 1 have shares of 3/4 and 1/4; vectors are left out."""
     grads = (np.diag([3.0, 1.0])[None], np.ones((1, 3)), np.ones((1, 2, 2)))

@@ -40,6 +40,7 @@ def by_hand(algorithm, num_steps, key):
     return algorithm.global_params(state)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", [*SERVED, "local_sgd", "gossip_sgd"])
 def test_final_values_are_of_the_model_after_the_last_step(name, tmp_path):
@@ -61,6 +62,7 @@ def test_final_values_are_of_the_model_after_the_last_step(name, tmp_path):
     assert pickle.loads(pickle.dumps(result)).final == result.final
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "engine"), [("vmap", True), ("loop", True), ("loop", False)])
 def test_a_sweep_has_the_final_value_of_each_point_and_seed(strategy, engine):
     build, key = partial(presets.fedadam, ORACLE, num_workers=4, period=3, num_sampled=2), jax.random.key(1)
@@ -70,6 +72,7 @@ def test_a_sweep_has_the_final_value_of_each_point_and_seed(strategy, engine):
     np.testing.assert_allclose(swept.last(), expected, rtol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip_sgd", "swarm_sgd", "overlap_local_sgd", "asynchronous_sgd", "fedavg"])
 def test_a_sweep_measures_what_a_run_measures(name):
     build, key = partial(algorithms.variant(name).build, ORACLE, num_workers=4), jax.random.key(0)
@@ -91,6 +94,7 @@ def test_a_folder_without_final_values_says_so_and_gets_them(tmp_path):
     assert comparisons.compare(comparisons.read([tmp_path]))[0].remarks == ()
 
 
+@pytest.mark.slow
 def test_a_replay_does_not_run_past_its_log():
     key = jax.random.key(0)
     schedule = schedules.replay(schedules.record(schedules.k_async(4, 1), key, 7), num_workers=4)
@@ -117,6 +121,7 @@ def test_parameters_that_the_last_step_has_lost_are_reported():
 EIGHT = optax.MultiSteps(optax.sgd(0.1), 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "name", "idle", "working", "words"),
     [
@@ -136,6 +141,7 @@ def test_a_run_says_if_it_never_does_what_its_method_is_for(build, name, idle, w
     train(build(ORACLE, num_workers=4, **{name: working}), 12)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_server_steps_that_round_away_are_reported():
     build, start = partial(presets.fedadam, ORACLE, num_workers=4), jnp.ones(2, jnp.bfloat16)
@@ -144,6 +150,7 @@ def test_server_steps_that_round_away_are_reported():
     train(build(server_step_size=0.1), 12, start)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "size"), [("float16", 70_000), ("bfloat16", 261)])
 def test_sums_over_a_data_set_are_not_in_half_precision(dtype, size):
     def loss(x, batch):

@@ -12,6 +12,9 @@ from elastic_jax import devices, metrics, oracles, run
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.run import _footprint, _loop, _program
 
+pytestmark = pytest.mark.slow
+
+
 SIDE = 128
 SIZE = 4 * SIDE * SIDE
 PARAMS = {"weight": jax.ShapeDtypeStruct((SIDE, SIDE), jnp.float32)}

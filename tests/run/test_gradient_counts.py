@@ -9,6 +9,9 @@ from jax import lax
 from elastic_jax import algorithms, base, metrics, oracles, run, stacked
 from elastic_jax._engine import oracle_calls
 
+pytestmark = pytest.mark.slow
+
+
 ORACLE = oracles.from_loss(lambda x, target: jnp.sum((x - target) ** 2) / 2)
 TARGETS = np.arange(8.0).reshape(4, 2)
 

@@ -18,11 +18,15 @@ from typing import Any
 
 import numpy as np
 import orbax.checkpoint as ocp
+import pytest
 import test_run
 from commands import with_test_modules
 from trees import assert_same
 
 from elastic_jax.algorithms import local_sgd
+
+pytestmark = pytest.mark.slow
+
 
 PATIENCE = 300
 """Seconds after which a process without progress counts as hanging."""

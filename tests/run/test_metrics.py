@@ -93,7 +93,6 @@ FORMULAS = {
 }
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("name", FORMULAS)
 def test_a_measure_agrees_with_its_formula(name: str, measured: Any) -> None:
     """They agree at every step, up to rounding."""
@@ -138,6 +137,7 @@ def test_staleness_and_simulated_seconds_are_those_of_the_algorithm() -> None:
     np.testing.assert_array_equal(history["s"][1], [1.0, 1.0, 2.0, 2.0])
 
 
+@pytest.mark.slow
 def test_a_moment_can_be_the_argument_of_a_jitted_function() -> None:
     """It has the algorithm, which consists of functions."""
     algorithm = local_sgd.build(ORACLE, num_workers=NUM_WORKERS)
@@ -147,6 +147,7 @@ def test_a_moment_can_be_the_argument_of_a_jitted_function() -> None:
     np.testing.assert_array_equal(history["t"][1], NUM_WORKERS + np.arange(3))
 
 
+@pytest.mark.slow
 def test_the_objective_uses_all_data_even_if_batches_are_fed() -> None:
     """A step only gets one batch, so the objective uses the problem's own data."""
     algorithm = local_sgd.build(oracles.from_loss(lambda x, batch: loss(x, batch["row"])), num_workers=NUM_WORKERS)
@@ -158,6 +159,7 @@ def test_the_objective_uses_all_data_even_if_batches_are_fed() -> None:
     np.testing.assert_allclose(history["f"][1][0], objective(PARAMS, CENTERS), rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", algorithms.variants())
 @pytest.mark.parametrize("num_workers", [2, 4])
@@ -178,6 +180,7 @@ def test_states_hold_the_bytes_they_promise(name: str, num_workers: int, key: ja
         assert metrics.promised_state_bytes(algorithm, params) == stacked.num_bytes(state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "formula", ["n.__class__", "open('x')", "n ** 9", "[n]", "unknown", "'n'", "n if n else P", "P + n P"]
 )
@@ -196,6 +199,7 @@ def test_formulas_only_contain_arithmetic(formula: str) -> None:
         local_sgd.State.__doc__ = docstring
 
 
+@pytest.mark.slow
 def test_an_invalid_cadence_is_refused() -> None:
     """The error gives the value and its range."""
     with pytest.raises(ValueError, match="every = 0"):
@@ -223,6 +227,7 @@ def test_empty_slots_are_left_out() -> None:
     assert values == {"loss": 3.0, "consensus_distance_sq": 1.0, "grad_second_moment": [1.0, 9.0, 0.0]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_fragments", [1, 2, 3])
 @pytest.mark.parametrize("outer_optimizer", [optax.sgd(1.0), optax.adam(0.1), None], ids=["sgd", "adam", "default"])
 def test_promised_bytes_of_fragments_are_exact(outer_optimizer: Any, num_fragments: int) -> None:

@@ -14,6 +14,7 @@ import optax
 import pytest
 from commands import exit_status
 from jax import lax
+from stored_runs import with_a_key
 from trees import assert_close, assert_same
 
 from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run, stacked
@@ -30,7 +31,7 @@ DRAW = np.random.default_rng(0)
 LABELS = np.arange(M, dtype=np.int32) % 4
 EXAMPLES = DRAW.normal(size=(M, 4)), LABELS
 ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
-pytestmark = pytest.mark.filterwarnings("ignore:.*(decoded wrongly|gathers|every device):")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*(decoded wrongly|gathers|every device):")]
 
 
 def dense(params, inputs):
@@ -286,20 +287,6 @@ def test_options_of_xla_that_forget_the_order_of_writes_are_noticed(monkeypatch)
     _program.compiled.cache_clear()
     assert not np.array_equal(start().history["moved"][1], expected)
     assert_same(start(engine=False).history["moved"][1], expected)
-
-
-def with_a_key(algorithm):
-    """Return the algorithm with a key in its state, from which it takes its steps."""
-
-    def step(_, state, data):
-        new_state, info = algorithm.step(state[1], state[0], data)
-        return (new_state, jax.random.fold_in(state[1], 1)), info
-
-    return algorithm._replace(
-        init=lambda key, params: (algorithm.init(key, params), key),
-        step=step,
-        global_params=lambda state: algorithm.global_params(state[0]),
-    )
 
 
 RESUMED = {

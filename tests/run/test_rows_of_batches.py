@@ -72,6 +72,7 @@ def test_rows_are_those_of_the_batches(sizes, batch_size):
             np.testing.assert_array_equal(rows[step], batch[own[step]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_every_variant_with_few_active_workers_gets_only_their_rows(name):
     """Its schedule is predicted, too. Nothing is compiled."""
@@ -93,6 +94,7 @@ def shapes_of_run(algorithm, params, batch):
     return program, _reading.Given(core, rows, KEY, batch, *[np.int32(0)] * 3, np.True_)
 
 
+@pytest.mark.slow
 def test_neither_the_batch_nor_the_state_is_copied():
     """Each has 256 rows of 8 kB."""
     algorithm = parameter_server_sgd.build(ORACLE, num_workers=256)
@@ -131,6 +133,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_draws_rows_for_several_steps_at_once(case, counted):
     algorithm, more = CASES[case]
@@ -141,6 +144,7 @@ def test_a_run_draws_rows_for_several_steps_at_once(case, counted):
     assert_as_with_whole_batches(found, algorithm, 5, **more)
 
 
+@pytest.mark.slow
 def test_a_metric_of_the_whole_batch_gets_it(counted):
     measured = {"mean": metrics.metric(lambda moment: moment.data["y"].mean(), 5)}
     found = start(SERVER, feed(), metrics=measured)
@@ -148,6 +152,7 @@ def test_a_metric_of_the_whole_batch_gets_it(counted):
     assert_as_with_whole_batches(found, SERVER, metrics=measured)
 
 
+@pytest.mark.slow
 def test_workers_that_depend_on_the_data_are_found_step_by_step(counted):
     def oracle(keys, views, batch, workers):
         return ORACLE(keys, views, batch, (1e6 * views["w"][:, 0]).astype(jnp.int32) % N)
@@ -158,6 +163,7 @@ def test_workers_that_depend_on_the_data_are_found_step_by_step(counted):
     assert_as_with_whole_batches(found, algorithm)
 
 
+@pytest.mark.slow
 def test_a_wrongly_foreseen_worker_is_noticed(counted, monkeypatch):
     prefetch = _reading._prefetch
 
@@ -172,7 +178,6 @@ def test_a_wrongly_foreseen_worker_is_noticed(counted, monkeypatch):
     assert_as_with_whole_batches(start(SERVER, feed(), chunk=40), SERVER)
 
 
-@pytest.mark.ci
 def test_a_run_resumes_with_rows_or_whole_batches(tmp_path, monkeypatch, counted):
     start(SERVER, feed(2), 7, run_dir=tmp_path)
     with monkeypatch.context() as patch:
@@ -188,6 +193,7 @@ def test_a_run_resumes_with_rows_or_whole_batches(tmp_path, monkeypatch, counted
     assert_as_with_whole_batches(start(SERVER, feed(9), run_dir=tmp_path), SERVER, 2)
 
 
+@pytest.mark.slow
 def test_a_run_stops_at_the_same_non_finite_loss():
     examples = {**EXAMPLES, "y": np.where(np.arange(200) == 17, np.nan, EXAMPLES["y"])}
     batches = partial(data.batches, examples, num_workers=N, batch_size=2)

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from in_ci import partly_in_ci
+from marks import slow_except
 from trajectories import FIRST_OF_FAMILIES
 from trees import assert_close, assert_same, assert_same_run
 
@@ -64,7 +64,7 @@ def start(algorithm: base.Algorithm, num_steps: int = 23, data: Any = CENTERS, *
 @pytest.mark.parametrize(
     "name",
     [
-        *partly_in_ci(FIRST_OF_FAMILIES),
+        *slow_except(FIRST_OF_FAMILIES, "local_sgd"),
         *(pytest.param(name, marks=pytest.mark.optimized, id=f"{name}, optimised") for name in algorithms.variants()),
     ],
 )
@@ -81,6 +81,7 @@ def test_chunks_and_interruptions_do_not_change_the_result(name: str, tmp_path: 
     assert_same_run(start(algorithm, run_dir=tmp_path, **settings), whole)  # no steps are left
 
 
+@pytest.mark.slow
 def test_resuming_does_not_recompile(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The compiled program also accepts a state that was restored from a checkpoint."""
     algorithm = build(local_sgd)
@@ -92,6 +93,7 @@ def test_resuming_does_not_recompile(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert "jit(advance)" not in caplog.text
 
 
+@pytest.mark.slow
 def test_chunks_do_not_change_the_result_if_losses_are_checked_between_them(
     tmp_path: Path, local: base.Algorithm
 ) -> None:
@@ -117,6 +119,7 @@ def test_step_t_uses_the_key_of_step_t(local: base.Algorithm) -> None:
     np.testing.assert_allclose(losses[-1], np.mean(info.losses), rtol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
 @pytest.mark.parametrize("num_steps", [1, 8, 9, 10, 40])
@@ -139,6 +142,7 @@ def num_steps_of(moment: metrics.Moment) -> Any:
     return moment.num_steps
 
 
+@pytest.mark.slow
 def test_metrics_of_a_large_state_are_measured_separately_with_equal_results(
     local: base.Algorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +163,7 @@ def both_states(moment: metrics.Moment) -> Any:
     return jnp.stack([moment.state.num_steps, moment.new_state.num_steps])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
 def test_a_metric_is_only_computed_at_its_cadence(local: base.Algorithm, check: str) -> None:
     """A callback in the metric runs at these steps and no others."""
@@ -205,6 +210,7 @@ def _farthest(carried: dict[str, Any], moment: metrics.Moment) -> dict[str, Any]
 RUNNING = metrics.Running(_nothing_yet, _farthest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"seeds": 2, "seed_strategy": "vmap"}, {"seeds": 2, "seed_strategy": "loop"}])
 def test_a_running_metric_includes_every_step_at_any_cadence(settings: Any, tmp_path: Path) -> None:
     """A running maximum that is read every 7 steps covers all steps, also with chunks and after resuming."""
@@ -245,6 +251,7 @@ def test_a_compensated_total_keeps_small_terms_in_single_precision() -> None:
     assert float(total[0]) + float(total[1]) == 2**24 + 1000
 
 
+@pytest.mark.slow
 def test_active_workers_are_counted_if_init_reads_its_parameters() -> None:
     """An `init` that uses NumPy needs arrays instead of traced values."""
     algorithm = build(parameter_server_sgd)
@@ -252,6 +259,7 @@ def test_active_workers_are_counted_if_init_reads_its_parameters() -> None:
     assert base.num_active(reading, PARAMS, CENTERS) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["vmap", "loop"])
 @pytest.mark.parametrize("is_pair", [False, True])
 def test_each_seed_is_an_independent_run(strategy: str, is_pair: bool) -> None:
@@ -270,6 +278,7 @@ def test_each_seed_is_an_independent_run(strategy: str, is_pair: bool) -> None:
     assert len({float(value) for value in many.params["w"][:, 0]}) == 3
 
 
+@pytest.mark.slow
 def test_seeds_in_threads_use_the_program_that_was_compiled_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """A context such as `jax.enable_x64` only applies to one thread. Other threads would trace the step differently."""
     monkeypatch.setattr("elastic_jax.run._loop._num_cores", lambda: 2)
@@ -296,6 +305,7 @@ def test_seeds_in_threads_use_the_program_that_was_compiled_before(monkeypatch: 
     np.testing.assert_array_equal(every.params["w"][2], last.params["w"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_pair", [False, True])
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_seeds_can_share_only_the_schedule(is_shared: bool, is_pair: bool) -> None:
@@ -372,6 +382,7 @@ def fed(kind: str, first: int) -> Any:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "first", "then"),
     [("own", 0, 0), ("own", 0, 5), ("own", 2, 2), ("grain", 0, 0), ("grain", 0, 5), ("grain loader", 0, 0)],
@@ -393,6 +404,7 @@ def test_a_loader_that_knows_its_position_skips_no_batch_twice(
     assert len(set(whole.tolist())) > 6
 
 
+@pytest.mark.slow
 def test_the_state_of_another_loader_is_ignored() -> None:
     """Instead, the batches that were already used are skipped."""
     expected = list(itertools.islice(fed("own", 0), 6))
@@ -413,6 +425,7 @@ def tell_tale(keys: Any, views: Any, data: Any, workers: Any, *, is_sticky: bool
     return losses, -jnp.ones_like(views)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("chunk", [None, 1, 10, 37, 38])
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
@@ -453,6 +466,7 @@ def test_divergence_is_handled_as_requested() -> None:
         result(38, check="every_step")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "strategy"), [("chunks", "vmap"), ("chunks", "loop"), ("every_step", "vmap")])
 def test_the_seed_that_diverged_is_named(check: str, strategy: str) -> None:
     """All of four random walks stop when the first one leaves its bounds. The error names its seed and step."""
@@ -511,6 +525,7 @@ def test_another_configuration_is_refused_with_all_differences(tmp_path: Path, l
         start(local, 3, run_dir=tmp_path, config={"note": {"kind": "first"}})
 
 
+@pytest.mark.slow
 def test_the_record_describes_the_run(tmp_path: Path, local: base.Algorithm) -> None:
     """config.json has the hyper-parameters, the key and the versions. metrics.csv has one number per row."""
     start(local, 5, run_dir=tmp_path, metrics={"loss": metrics.loss(2)})
@@ -554,6 +569,7 @@ def _send_when_there(path: Path, number: signal.Signals) -> None:
     os.kill(os.getpid(), number)
 
 
+@pytest.mark.slow
 def test_a_mesh_needs_one_compilation_and_gives_the_same_steps(
     local: base.Algorithm, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -567,6 +583,7 @@ def test_a_mesh_needs_one_compilation_and_gives_the_same_steps(
     assert len(compilations) == 1
 
 
+@pytest.mark.slow
 def test_the_callers_arrays_are_not_donated(local: base.Algorithm) -> None:
     """Parameters, data and key remain usable, although the state is donated."""
     key = jax.random.key(3)
@@ -575,6 +592,7 @@ def test_the_callers_arrays_are_not_donated(local: base.Algorithm) -> None:
         assert not any(leaf.is_deleted() for leaf in jax.tree.leaves((PARAMS, CENTERS, key)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "error", "message"),
     [
@@ -600,6 +618,7 @@ def test_a_wrong_argument_is_named(settings: dict[str, Any], error: type, messag
         start(local, **{"num_steps": 5, **settings})
 
 
+@pytest.mark.slow
 def test_the_step_is_traced_once_for_its_shapes() -> None:
     """Tracing a large model takes seconds, and seeds, metrics, checks and a second run need the same shapes."""
     traces = []
@@ -616,6 +635,7 @@ def test_the_step_is_traced_once_for_its_shapes() -> None:
     assert once < len(traces) <= 4 * once
 
 
+@pytest.mark.slow
 def test_steps_before_the_end_of_the_data_are_kept(tmp_path: Path, local: base.Algorithm) -> None:
     """A run can be resumed after a loader that ends early, a smaller last batch, or a callback that fails."""
     batches = [np.asarray(CENTERS)] * 12
@@ -650,6 +670,7 @@ def test_a_damaged_checkpoint_is_skipped_only_once(tmp_path: Path, local: base.A
     assert_same_run(again, start(local, 23))
 
 
+@pytest.mark.slow
 def test_a_run_without_held_out_examples_works(tmp_path: Path) -> None:
     """`metrics.evaluate` returns an empty tree in this case."""
     digits = data.load("digits")
@@ -665,6 +686,7 @@ def test_a_run_without_held_out_examples_works(tmp_path: Path) -> None:
         assert found.history["held_out"][1] == {}
 
 
+@pytest.mark.slow
 def test_an_error_between_two_seeds_saves_consistent_results(
     tmp_path: Path, local: base.Algorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -684,6 +706,7 @@ def test_an_error_between_two_seeds_saves_consistent_results(
     assert_same_run(start(local, 12, run_dir=tmp_path, **settings), start(local, 12, **settings))
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_no_truncated_table(
     tmp_path: Path, local: base.Algorithm, monkeypatch: pytest.MonkeyPatch
 ) -> None:

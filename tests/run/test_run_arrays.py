@@ -50,6 +50,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [None, 2])
 def test_a_resumed_run_only_reads_the_end_of_its_table(seeds: int | None, tmp_path: Path, reads: list[int]) -> None:
     """After several resumptions, history and table equal those of an uninterrupted run."""
@@ -92,6 +93,7 @@ CHANGES: dict[str, Callable[[Path], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 def test_the_table_is_read_if_the_arrays_do_not_match(
     change: Callable[[Path], Any], tmp_path: Path, reads: list[int]
@@ -108,6 +110,7 @@ def test_the_table_is_read_if_the_arrays_do_not_match(
     assert reads.count(0) == 2
 
 
+@pytest.mark.slow
 def test_a_process_may_end_after_writing_the_table_but_not_the_arrays(tmp_path: Path, reads: list[int]) -> None:
     """Rows that are newer than the arrays come after the checkpoint and are dropped.
 

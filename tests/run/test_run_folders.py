@@ -93,6 +93,7 @@ def described(optimizer):
     return json.loads(json.dumps(optimizer_trials.responses_of(optimizer, params=params)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "difference"),
     [
@@ -120,6 +121,7 @@ def test_another_part_or_optimiser_is_noticed(first, second, difference, tmp_pat
         start(tmp_path, 7, parts=second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "value", "difference"),
     [
@@ -133,6 +135,7 @@ def test_jax_settings_that_affect_results_are_compared(setting, value, differenc
         start(folder)
 
 
+@pytest.mark.slow
 def test_every_argument_is_in_the_record():
     """Records of two cases of the laws are only equal if the algorithms print the same, up to explicit defaults."""
     params = {"w": np.zeros(2, np.float32)}
@@ -145,6 +148,7 @@ def test_every_argument_is_in_the_record():
     assert len(seen) > 0.9 * len(SINGLE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DEFAULTS, ids=lambda case: case.name)
 def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     """If this fails, give `base.bind` the arguments that no function takes as `asked`."""
@@ -153,6 +157,7 @@ def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     assert run_records._asked(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
+@pytest.mark.slow
 def test_a_run_without_a_folder_does_not_look_for_the_module_of_its_step():
     """A step from a file that was executed, not imported, does not have one."""
     problem = logistic.build(num_workers=4, dim=2, num_examples=8)
@@ -173,6 +178,7 @@ def untidy(record):
     return "_before" if isinstance(record, str) else record
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
     """Not by the library's closures. Arguments of the variant, the problem and the metrics count, and the checks."""
@@ -202,6 +208,7 @@ def test_a_run_is_identified_by_what_was_asked_for(tmp_path):
     assert begin(6, clock=clocks.exponential()).num_steps == 6
 
 
+@pytest.mark.slow
 def test_every_constructor_of_a_part_records_its_call():
     """This keeps private names out of the record."""
     forgotten = []
@@ -215,6 +222,7 @@ def test_every_constructor_of_a_part_records_its_call():
     assert forgotten == []
 
 
+@pytest.mark.slow
 def test_a_part_keeps_its_record_when_pickled_and_loses_it_when_modified():
     part = compressors.top_k(0.2)
     record = {"part": "compressors.top_k", "fraction": 0.2}
@@ -233,6 +241,7 @@ with run_folder.held(Path(sys.argv[1])):
 """
 
 
+@pytest.mark.slow
 def test_a_second_process_is_refused_and_a_killed_one_leaves_no_lock(folder):
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     with subprocess.Popen([sys.executable, "-c", HOLD, str(folder)], stdout=subprocess.PIPE, text=True) as other:
@@ -246,6 +255,7 @@ def test_a_second_process_is_refused_and_a_killed_one_leaves_no_lock(folder):
     assert start(folder).num_steps == 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP])
 def test_without_file_locks_the_error_says_which_file_to_delete(code, tmp_path, monkeypatch):
     """A process that was killed on another machine leaves this file behind."""
@@ -273,6 +283,7 @@ def as_spreadsheets_do(text):
     return text.replace(",", ";")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
@@ -315,6 +326,7 @@ def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, m
     np.testing.assert_array_equal(found.params["w"], whole().params["w"])
 
 
+@pytest.mark.slow
 def test_a_bit_flipped_on_disk_never_changes_a_number(tmp_path):
     """For every file of a checkpoint, either the bit is irrelevant or the previous checkpoint is used."""
     trees = {step: {"w": np.random.default_rng(step).normal(size=500).astype(np.float32)} for step in (6, 12)}
@@ -345,6 +357,7 @@ def test_a_checkpoint_of_a_newer_version_is_refused(folder, monkeypatch):
         start(folder)
 
 
+@pytest.mark.slow
 def test_a_run_can_resume_on_other_devices(folder):
     with pytest.warns(UserWarning, match="1 -> 2 devices"):
         found = start(folder, mesh=devices.make_mesh(2))
@@ -366,6 +379,7 @@ def test_names_of_leaves_do_not_collide(tmp_path):
     assert found["a"]["b"].shape == (2,)
 
 
+@pytest.mark.slow
 def test_another_machine_may_round_differently(folder):
     """Only there may checksums of floats differ.
 
@@ -387,12 +401,14 @@ def test_another_machine_may_round_differently(folder):
         start(folder)
 
 
+@pytest.mark.slow
 def test_an_unreadable_configuration_is_named(folder):
     (folder / "config.json").write_text("")
     with pytest.raises(ValueError, match=r"config.json cannot be read .* restore it"):
         start(folder)
 
 
+@pytest.mark.slow
 def test_different_versions_give_a_warning(folder):
     path = folder / "config.json"
     record = json.loads(path.read_text())

@@ -9,7 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
 from jax import lax
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, run
@@ -18,6 +17,9 @@ from elastic_jax._engine import batching
 from elastic_jax._engine.jaxprs import equations
 from elastic_jax.algorithms import adasync_sgd, ia2_sgd, local_sgd, outer_optimizer_sgd, scaffnew_sgd, synchronous_sgd
 from elastic_jax.run import _launch, _loop, _program, _seeds
+
+pytestmark = pytest.mark.slow
+
 
 N = 4
 KEY = jax.random.key(3)
@@ -79,7 +81,7 @@ def conditions_in_a_batch(algorithm, keys, **sharing):
     ]
 
 
-@pytest.mark.parametrize("name", partly_in_ci(algorithms.variants(), 8))
+@pytest.mark.parametrize("name", algorithms.variants())
 def test_a_batch_keeps_every_condition_or_the_loss_is_noticed(name):
     algorithm = build(algorithms.variant(name))
     alone, batched = conditions_in_a_batch(algorithm, KEY, seeds=3)

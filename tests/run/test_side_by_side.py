@@ -14,6 +14,8 @@ from elastic_jax._reports import console
 from elastic_jax.algorithms import gossip_sgd, local_sgd, synchronous_sgd
 from experiments.parts import overlap
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.ci
 @pytest.mark.parametrize(

@@ -44,6 +44,7 @@ def agrees(found, place, single):
         np.testing.assert_allclose(leaf[place], other, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "over"),
     [
@@ -62,6 +63,7 @@ def test_settings_that_differ_in_numbers_share_a_program(name, over, problem, pa
         agrees(found, place, alone(problem, params, build(**point), seeds=2))
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_the_step_size_of_every_variant_can_be_traced(name, problem, params):
@@ -86,6 +88,7 @@ def test_a_users_optimiser_can_be_swept(problem, params):
     agrees(found, 2, alone(problem, params, build(0.1, 0.5)))
 
 
+@pytest.mark.slow
 def test_sizes_and_names_have_separate_programs(problem, params):
     """There is one program for each of their values, with all numbers that belong to it.
 
@@ -133,6 +136,7 @@ def test_nothing_lies_beyond_the_range_of_an_argument():
         assert found.best().edges == edges
 
 
+@pytest.mark.slow
 def test_a_sweep_can_be_resumed(problem, params, tmp_path):
     """Every program has a run folder that records its settings."""
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
@@ -157,6 +161,7 @@ def test_a_sweep_can_be_resumed(problem, params, tmp_path):
     np.testing.assert_array_equal(grown.history["objective"][1][[0, 2, 6, 8]], whole.history["objective"][1])
 
 
+@pytest.mark.slow
 def test_a_program_that_is_only_listed_keeps_its_folder(problem, params, tmp_path):
     """A process that comes a little after process 0 finds this. With another folder, the others would hang."""
     _sweeps.write_points(tmp_path, {"0": [("0.01",), ("0.1",)]})
@@ -165,6 +170,7 @@ def test_a_program_that_is_only_listed_keeps_its_folder(problem, params, tmp_pat
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0", "points.json"]
 
 
+@pytest.mark.slow
 def test_dtypes_of_parameters_are_kept(problem):
     """This includes half precision and mixed trees: a number is only traced if that does not change a dtype."""
     optimum = {"a": jnp.ones(3, jnp.bfloat16), "b": jnp.ones(2, jnp.float32)}
@@ -180,12 +186,14 @@ def test_dtypes_of_parameters_are_kept(problem):
         assert found.num_programs == (1 if len(params) == 1 else 2)
 
 
+@pytest.mark.slow
 def test_a_loaders_batches_cannot_be_shared(problem, params):
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
     with pytest.raises(TypeError, match="data is read batch by batch"):
         run.sweep(build, params, iter([problem.data]), over={"step_size": [0.1]}, num_steps=1, key=KEY)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("over", "message"),
@@ -202,6 +210,7 @@ def test_invalid_sweeps_are_refused(over, message, problem, params):
         swept(problem, params, build, over)
 
 
+@pytest.mark.slow
 def test_parts_are_distinguished_by_their_labels(problem, params):
     """An optimiser does not show its numbers, so two of them could not be distinguished without labels."""
 
@@ -243,6 +252,7 @@ def test_parts_that_differ_in_one_real_number_have_a_range():
         assert _sweeps.numbers_in(texts) is None
 
 
+@pytest.mark.slow
 def test_a_grid_is_widened_until_its_best_point_is_inside(problem, params, tmp_path, monkeypatch):
     """The result is that of the whole grid. Only the added points are run, and the same call resumes all of them."""
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
@@ -263,6 +273,7 @@ def test_a_grid_is_widened_until_its_best_point_is_inside(problem, params, tmp_p
     assert found.num_programs == 2
 
 
+@pytest.mark.slow
 def test_a_grid_in_which_all_runs_diverge_is_widened_downwards():
     problem = problems.problem("quadratic").build(num_workers=N)
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
@@ -274,6 +285,7 @@ def test_a_grid_in_which_all_runs_diverge_is_widened_downwards():
     assert found.num_programs == 2  # for two points at once, and for one
 
 
+@pytest.mark.slow
 def test_a_grid_without_real_numbers_cannot_be_widened(problem, params):
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
     for over in ({"step_size": [0.1]}, {"period": [1, 2]}):

@@ -13,6 +13,9 @@ from elastic_jax import base, laws, metrics, oracles, run
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.problems import flax_modules
 
+pytestmark = pytest.mark.slow
+
+
 N, T, KEY, START = 4, 5, jax.random.key(0), jnp.zeros(())
 DATA = jnp.arange(12.0).reshape(N, 3)
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
+from marks import slow_except
 
 from elastic_jax import (
     algorithms,
@@ -606,7 +606,13 @@ SETTINGS |= {name: (build(name), {}) for name in algorithms.variants() if name n
 FIRST = {variant(name): name for name in reversed(SETTINGS)}
 
 
-@pytest.mark.parametrize("name", partly_in_ci(SETTINGS, every=48))
+QUICK = (
+    *("synchronous", "delayed", "shared memory", "anchored", "a swarm", "push-sum, late messages", "trackers"),
+    *("drops with stand-ins", "messages with memories and stand-ins"),
+)
+
+
+@pytest.mark.parametrize("name", slow_except(SETTINGS, *QUICK))
 def test_correct_runs_pass_all_checks_and_each_bug_is_noticed(name: str) -> None:
     """Checks that are not skipped test every step. Each bug violates the check whose id is given with it."""
     judge = judge_of(name)
@@ -619,6 +625,7 @@ def test_correct_runs_pass_all_checks_and_each_bug_is_noticed(name: str) -> None
         assert id in violated, (bug, violated)
 
 
+@pytest.mark.slow
 def test_every_check_has_a_bug_that_violates_it() -> None:
     """The test above plants these bugs. The test of the descent lemma has the one for EC:P1."""
     made = {check.id for algorithm, _ in SETTINGS.values() for check in live.checks(algorithm, PARAMS) if check.measure}
@@ -635,6 +642,7 @@ def test_a_bug_in_a_later_step_is_reported_with_that_step() -> None:
     assert verdicts["EC:I1"].num_steps == 9
 
 
+@pytest.mark.slow
 def test_every_registered_variant_is_checked() -> None:
     """For each one, there is a check of the difference between x and its views."""
     assert set(FIRST) == set(algorithms.variants())
@@ -642,6 +650,7 @@ def test_every_registered_variant_is_checked() -> None:
         assert all(check.measure for check in live.checks(algorithm, PARAMS) if check.id.startswith("EC:I"))
 
 
+@pytest.mark.slow
 def test_reads_older_than_declared_and_a_bound_that_is_too_small_are_noticed() -> None:
     """Runs are compared with the declared arguments, not with the state alone."""
     algorithm = planted.older_reads(build("shared_memory_sgd", reads=reads.ages(2)))
@@ -652,6 +661,7 @@ def test_reads_older_than_declared_and_a_bound_that_is_too_small_are_noticed() -
     assert {"EC:I6", "EC:P4"} <= {verdict.id for verdict in judge(0) if verdict.verdict == "violated"}
 
 
+@pytest.mark.slow
 def test_rounding_errors_from_large_values_are_allowed_after_x_has_become_small() -> None:
     """While x shrinks by ten orders of magnitude, its copies still differ by the rounding errors of the first steps."""
     algorithm = build("lossy_sgd", BOWL, drops=drops.random(0.4))
@@ -743,6 +753,7 @@ def _with_velocities(key: Any, params: Any, *, init: Any) -> Any:
     return _State(init(key, params).history, params)
 
 
+@pytest.mark.slow
 def test_a_run_makes_the_checks_and_reports_violations_immediately(tmp_path: Any) -> None:
     """This works with chunks, several seeds and a resumed run. Each violation is reported once, during the run."""
     algorithm = planted.scaled_local_params(build("local_sgd", BOWL, period=4), factor=0.99)
@@ -804,6 +815,7 @@ def test_the_bound_is_that_of_the_theorem_for_all_steps_before_the_last() -> Non
     assert 0 < bound.measured < expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "given", "reason"),
     [

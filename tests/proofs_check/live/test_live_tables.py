@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from marks import slow_except
 
 from elastic_jax import algorithms, base, compressors, delays, devices, oracles, reads, run, stacked
 from elastic_jax._engine import hlo_cost
@@ -50,7 +51,6 @@ SETTINGS = {
     "a swarm": ("swarm_sgd", {"distribution": "geometric", "local_steps": 2}, {"local_params": "EC:I1"}),
     "controls": ("scaffold_sgd", {"num_sampled": 3, "period": 2}, {"controls": "CM:I1"}),
 }
-CASES = [pytest.param(name, marks=[pytest.mark.ci] * (name in ("server", "gossip"))) for name in SETTINGS]
 
 
 def build(name: str, oracle: Any = ORACLE) -> base.Algorithm:
@@ -123,7 +123,7 @@ def assert_all_hold(verdicts: dict[str, live.Verdict], num_steps: int = NUM_STEP
     ]
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", slow_except(SETTINGS, "server"))
 def test_a_bug_in_a_single_step_is_noticed_in_any_row(name: str) -> None:
     """Also in the first and the last step. It is reported after at most as many steps as the table has rows."""
     judge = judge_of(name)
@@ -141,6 +141,7 @@ def test_a_bug_in_a_single_step_is_noticed_in_any_row(name: str) -> None:
             assert 17 <= min(found, default=-1) < 17 + (38 if field == "history" else N), (field, bug.__name__, found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["server", "gossip"])
 def test_damage_just_before_a_checkpoint_is_noticed_after_it(name: str, tmp_path: Any) -> None:
     """The run is interrupted, so that its step 6 is not the last."""
@@ -156,6 +157,7 @@ def test_damage_just_before_a_checkpoint_is_noticed_after_it(name: str, tmp_path
     assert resumed == judge(2, 6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip", "gradient tables"])
 def test_a_checkpoint_without_a_ledger_resumes_and_is_checked(name: str, tmp_path: Any, monkeypatch: Any) -> None:
     """Earlier versions saved none. An extended run raises no false alarm, and a later bug is noticed."""
@@ -176,6 +178,7 @@ def test_a_checkpoint_without_a_ledger_resumes_and_is_checked(name: str, tmp_pat
     assert judge(2, 30, run_dir=tmp_path)[next(iter(SETTINGS[name][2].values()))].verdict == "violated"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["several readers", "gossip"])
 def test_seeds_under_vmap_are_checked(name: str) -> None:
     judge = partial(judge_of(name), seeds=3, seed_strategy="vmap")
@@ -183,6 +186,7 @@ def test_seeds_under_vmap_are_checked(name: str) -> None:
     assert judge(2, NUM_STEPS - 1)[next(iter(SETTINGS[name][2].values()))].verdict == "violated"
 
 
+@pytest.mark.slow
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("how", ["bfloat16", "float64", "mesh"])
 @pytest.mark.parametrize("name", ["a schedule", "gossip"])
@@ -205,6 +209,7 @@ FEW_ACTIVE = {"num_awaited": 2, "num_sampled": 2, "batch_size": 2, "local_steps"
 LONG_RINGS = {"delays": delays.uniform(MANY), "leaf_delays": MANY}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=[pytest.mark.ci] * (name == "parameter_server_sgd")) for name in algorithms.variants()],

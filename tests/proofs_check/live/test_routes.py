@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from in_ci import partly_in_ci
+from marks import slow_except
 
 from elastic_jax import algorithms, base, devices, metrics, oracles, presets, routes, run
 from elastic_jax._core import by_name, usual_names
@@ -89,12 +89,14 @@ def assert_passes(verdicts, needed=("route", "EC:P4")):
     assert {verdicts[id].verdict for id in needed} == {"holds"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("name", partly_in_ci(ROUTED, every=15))
+@pytest.mark.parametrize("name", ROUTED)
 def test_every_route_holds_with_every_optimiser(name, optimizer):
     assert_passes(check_steps(build(name, optimizer))[0])
 
 
+AVERAGED = "local_sgd num_sampled=2 worker_weights=(1,2,3,4) first_exchange=1 opt_states_at_averaging=averaged"
 OPTIONS = [
     *(f"elastic_jax.laws.examples.{kind}" for kind in ("local", "synchronous", "server", "gossip", "asynchronous")),
     f"synchronous_sgd {TOP}",
@@ -117,7 +119,7 @@ OPTIONS = [
     "k_batch_async_sgd num_awaited=3",
     "fedbuff_sgd num_awaited=2 local_steps=(1,2,3,2) members=random(4,2)",
     "local_sgd period=(1,2,4,2) opt_states_at_averaging=reset",
-    "local_sgd num_sampled=2 worker_weights=(1,2,3,4) first_exchange=1 opt_states_at_averaging=averaged",
+    AVERAGED,
     "local_sgd period=post_local(3,start=4) worker_weights=(1,2,3,4) opt_states_at_averaging=averaged",
     "federated_averaging_sgd num_workers=12 num_sampled=2 opt_states_at_joining=reset proximal=0.5",
     "federated_averaging_sgd server_optimizer=adam(0.01) worker_weights=(1,2,3,4) first_exchange=6",
@@ -138,11 +140,12 @@ OPTIONS = [
 ]
 
 
-@pytest.mark.parametrize("setting", partly_in_ci(OPTIONS, every=9))
+@pytest.mark.parametrize("setting", slow_except(OPTIONS, AVERAGED))
 def test_routes_hold_with_options(setting):
     assert_passes(check_steps(build(setting))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting",
     [
@@ -249,7 +252,8 @@ FAULTS = [
 ]
 
 
-@pytest.mark.parametrize(("setting", "old", "new"), partly_in_ci(FAULTS, every=10))
+@pytest.mark.slow
+@pytest.mark.parametrize(("setting", "old", "new"), FAULTS)
 def test_a_fault_in_the_source_is_noticed_in_its_first_step(setting, old, new, monkeypatch):
     module = copy_of(setting.split()[0], old, new, monkeypatch)
     verdicts, are_same = check_steps(build(setting, module=module), twin=build(setting))
@@ -258,6 +262,7 @@ def test_a_fault_in_the_source_is_noticed_in_its_first_step(setting, old, new, m
     assert min(set(noticed) - {None}, default=None) == np.argmin(are_same)
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_each_route_has_a_planted_fault_and_each_preset_a_route():
     assert len(ROUTED) >= 45
@@ -267,7 +272,8 @@ def test_each_route_has_a_planted_fault_and_each_preset_a_route():
         assert reason_of(getattr(presets, name)(ORACLE, num_workers=4)) == "", name
 
 
-@pytest.mark.quick
+@pytest.mark.slow
+@pytest.mark.ci
 def test_idle_rows_that_change_places_are_noticed_within_a_turn():
     """This keeps their mean, and so x."""
     right = build("swarm_sgd num_workers=12")
@@ -281,7 +287,6 @@ def test_idle_rows_that_change_places_are_noticed_within_a_turn():
     assert 30 <= check_steps(right._replace(step=step))[0]["route"].first_violated < 30 + 12
 
 
-@pytest.mark.quick
 def test_workers_that_start_apart_exceed_the_bound(monkeypatch):
     """Each step is right, but the accounts do not start at 0."""
     start = 'stacked.broadcast(arguments.float_params("params", params), num_workers)'
@@ -294,7 +299,6 @@ def reason_of(algorithm):
     return next(check.reason for check in live.checks(algorithm, PARAMS) if check.id == "route")
 
 
-@pytest.mark.ci
 def test_a_route_that_does_not_fit_steps_aside_and_says_why(monkeypatch):
     for setting in (
         "local_sgd members=random(4,2)",
@@ -327,6 +331,7 @@ def check_run(algorithm, params=PARAMS, **options):
     return live.check_run(algorithm, params, data, key=jax.random.key(0), progress=False, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting", [FAMILIES[0], *(pytest.param(each, marks=pytest.mark.full) for each in FAMILIES[1:])]
 )
@@ -335,12 +340,14 @@ def test_no_false_alarm_in_100_000_steps(setting):
     assert_passes({each.id: each for each in check_run(algorithm, num_steps=100_000, every=10_000).verdicts})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", FAMILIES)
 def test_mixed_precision_is_undecided_and_not_violated(setting):
     summary = check_run(build(setting), PARAMS | {"w": jnp.bfloat16(PARAMS["w"])}, num_steps=NUM_STEPS)
     assert {each.verdict for each in summary.verdicts} == {"holds", "undecided", "skipped"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", FAMILIES)
 def test_a_run_on_a_mesh_resumes_with_its_accounts(setting, tmp_path):
     mesh = devices.make_mesh(4)
@@ -362,6 +369,7 @@ def test_a_run_on_a_mesh_resumes_with_its_accounts(setting, tmp_path):
     np.testing.assert_allclose(resumed["sums"]["bound_sq"], whole["sums"]["bound_sq"], rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [*FAMILIES, "hierarchical_sgd"])
 def test_checks_gather_no_more_than_the_rows_of_a_pair(setting):
     mesh = devices.make_mesh(4)
@@ -373,6 +381,7 @@ def test_checks_gather_no_more_than_the_rows_of_a_pair(setting):
     assert max(math.prod(map(int, shape.split(","))) for shape in shapes) <= 2 * params.size
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_the_route_of_the_manual(monkeypatch):
     page = (Path(__file__).parents[3] / "docs/variants.md").read_text(encoding="utf-8")

@@ -29,6 +29,7 @@ def words(summary):
     return " ".join(str(summary).split())
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_b_is_that_of_all_steps_also_in_a_resumed_run(tmp_path):
     """Every tenth step comes just after an averaging, where the distance is 0."""
@@ -47,6 +48,7 @@ def test_b_is_that_of_all_steps_also_in_a_resumed_run(tmp_path):
     assert (tmp_path / "consistency.png").stat().st_size > 10_000
 
 
+@pytest.mark.slow
 def test_a_run_without_a_bound_says_why():
     summary = checked(local_sgd.build(ORACLE, num_workers=4, optimizer=optax.adam(0.1)))
     assert summary.constant is summary.bound is None
@@ -58,6 +60,7 @@ def test_a_run_without_a_bound_says_why():
     assert re.search(r"Views are \S+ \[\S+, \S+\] updates .* declares \S+ in expectation", words(summary))
 
 
+@pytest.mark.slow
 def test_a_run_above_its_bound_is_not_called_consistent():
     algorithm = local_sgd.build(ORACLE, num_workers=4)
     understated = algorithm._replace(consistency_bound=lambda constants, _: 1e-4 * constants.grad_second_moment)
@@ -65,6 +68,7 @@ def test_a_run_above_its_bound_is_not_called_consistent():
         assert "Views exceed what the theory allows" in words(checked(understated))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the run never")
 @pytest.mark.parametrize(("dtype", "verdict"), [("float32", "violated"), ("bfloat16", "undecided")])
 def test_a_check_does_not_hold_where_rounding_hides_the_updates(dtype, verdict):
@@ -75,6 +79,7 @@ def test_a_check_does_not_hold_where_rounding_hides_the_updates(dtype, verdict):
     assert (check.verdict, check.resolution >= 1) == (verdict, verdict == "undecided")
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_the_example_of_the_manual(capsys):
     page = (Path(__file__).parents[3] / "docs/proof_page.md").read_text(encoding="utf-8")
@@ -107,6 +112,7 @@ def assert_not_called_consistent(summary, reason):
     assert proofs_check.live.exit_status(summary.verdicts) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "given", "reason"),
     [
@@ -127,22 +133,26 @@ def test_a_correct_run_is_not_always_called_consistent(name, given, reason):
     assert_not_called_consistent(checked(algorithm, num_steps=100), reason)
 
 
+@pytest.mark.slow
 def test_nothing_follows_where_rounding_hides_the_checks():
     summary = checked(local_sgd.build(ORACLE, num_workers=4, step_size=0.01), "bfloat16")
     assert_not_called_consistent(summary, "rounding could hide")
 
 
+@pytest.mark.slow
 def test_a_declared_bound_that_does_not_depend_on_m_is_shown():
     algorithm = local_sgd.build(ORACLE, num_workers=4)._replace(consistency_bound=lambda *_: (0.00123 * 0.1) ** 2)
     assert_not_called_consistent(checked(algorithm), "declares 0.00123 in expectation. The mean over steps exceeds")
 
 
+@pytest.mark.slow
 def test_an_unbiased_compressor_only_adds_noise():
     summary = checked(algorithms.synchronous_sgd.build(ORACLE, num_workers=4, compressor=compressors.qsgd(4)))
     assert summary.is_consistent
     assert "The compressor is unbiased" in words(summary)
 
 
+@pytest.mark.slow
 def test_a_run_that_began_without_a_route_and_saved_nothing_starts_again(tmp_path, monkeypatch):
     algorithm = local_sgd.build(ORACLE, num_workers=4)
     with monkeypatch.context() as patched:

@@ -17,6 +17,9 @@ from proofs_check.own import evaluation, functions, members, outcomes, paths
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import ascent, saved
 
+pytestmark = pytest.mark.slow
+
+
 P = np.array([0.2, 0.7, 0.5])
 
 

@@ -12,6 +12,9 @@ from proofs_check.own import evaluation, functions, members
 from proofs_check.own.functions import DIM, RIDGES
 from proofs_check.own.statements import Statement
 
+pytestmark = pytest.mark.slow
+
+
 NUM_POINTS, NUM_MEMBERS = 48, 16
 CLASSES = {
     "convex": Constants(smoothness=2.0, strong_convexity=0.0, grad_variance=0.3, heterogeneity=0.5),

@@ -18,6 +18,9 @@ from elastic_jax.cli import _statements
 from proofs_check.own import calls, checks, runs, statements
 from proofs_check.own.statements import Statement
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[3]
 PARTS = {
     "head": '"""Gradient descent converges."""\nfrom elastic_jax import delays, topologies\n'

@@ -18,6 +18,9 @@ from proofs_check.own.paths import NUM_RARE, RARE, Paths
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases.bounds.search import LARGEST_SEED
 
+pytestmark = pytest.mark.slow
+
+
 ONE = Paths(8, 1, True, 1, 2, False)
 
 

@@ -15,6 +15,9 @@ sys.path.append(str(Path(__file__).parents[3] / "docs/_site"))
 import proofs
 import statements
 
+pytestmark = pytest.mark.slow
+
+
 STATEMENTS = proofs_check.statements()
 
 

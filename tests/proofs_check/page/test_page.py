@@ -25,6 +25,9 @@ from proofs_check.record import Check
 from proofs_check.report import Outcome
 from proofs_check.worst_cases import Found, attack, pictures, refutations, saved, shown
 
+pytestmark = pytest.mark.slow
+
+
 STATEMENTS = proofs_check.statements()
 VOID = {"meta", "br", "input"}
 

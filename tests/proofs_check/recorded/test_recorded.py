@@ -10,6 +10,9 @@ import pytest
 from elastic_jax import cli
 from proofs_check import recorded
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 T, N, D, ALPHA = 40, 4, 6, np.float32(0.05)
 RING = np.array([[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]], np.float32)
 

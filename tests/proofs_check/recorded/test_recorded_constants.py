@@ -14,6 +14,9 @@ from elastic_jax import cli
 from proofs_check import recorded
 from proofs_check.recorded import shown
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Path(__file__).parents[3] / "docs/recorded_runs.md"
 N, DIM, L = 4, 6, 2.0
 CENTRES = np.random.default_rng(7).normal(size=(N, DIM))

@@ -13,6 +13,9 @@ from elastic_jax.algorithms import shared_memory_sgd
 from proofs_check import recorded
 from proofs_check.recorded import shown
 
+pytestmark = pytest.mark.slow
+
+
 T, D, ALPHA = 60, 6, 0.05
 HOLD = dict.fromkeys(("EC:I1", "EC:I6", "EC:P5", "EC:E3"), "holds")
 

@@ -13,6 +13,9 @@ from proofs_check import recorded
 from proofs_check.own.statements import Method, Statement
 from proofs_check.recorded import own_statement, shown
 
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
 BFLOAT16, D = ml_dtypes.bfloat16, 6
 
 

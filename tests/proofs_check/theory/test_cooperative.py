@@ -13,6 +13,8 @@ from proofs_check import claims, mixed, settings, two_samples
 from proofs_check.theory.cooperative import anchored_gossip, late_averages, mixing_rate, noise, planted, rows, runs
 from proofs_check.theory.cooperative_rates import heterogeneous, heterogeneous_sharp, instances, linear_speedup, network
 
+pytestmark = pytest.mark.slow
+
 
 def build(variant, **given):
     return algorithms.variant(variant).build(two_samples.oracle, num_workers=4, step_size=0.1, **given)

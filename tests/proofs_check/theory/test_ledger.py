@@ -9,6 +9,9 @@ from proofs_check.worst_cases import ledger
 from proofs_check.worst_cases.bounds import exact, instances, kinds, search
 from proofs_check.worst_cases.ledger import Ledger
 
+pytestmark = pytest.mark.slow
+
+
 STEP_SIZE = 0.5
 
 

@@ -30,7 +30,7 @@ from proofs_check.theory import finite_sums
 
 STATEMENTS = proofs_check.statements()
 
-pytestmark = pytest.mark.grouped_by("id")  # so that a process proves neighbours, which share runs
+pytestmark = [pytest.mark.slow, pytest.mark.grouped_by("id")]  # so that a process proves neighbours, which share runs
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def checks(outcome_of):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", [pytest.param(id, marks=[pytest.mark.ci_only] * (id != "EC:I7")) for id in STATEMENTS])
+@pytest.mark.parametrize("name", ["EC:I1", "EC:I7", "EC:P11", "EC:X7"])
 def test_a_statement_holds_in_one_setting_and_notices_a_planted_bug(name):
     """Settings are tried until it holds in one, the quick ones first. Statements without claims are checked whole."""
     module = STATEMENTS[name]

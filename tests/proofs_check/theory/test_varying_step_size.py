@@ -3,9 +3,12 @@
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from proofs_check import settings
 from proofs_check.theory.rates import varying_step_size
+
+pytestmark = pytest.mark.slow
 
 
 def test_every_step_has_another_step_size():

@@ -8,6 +8,9 @@ import pytest
 from proofs_check.worst_cases import interpolation, membership, simplex
 from proofs_check.worst_cases.interpolation import Interpolant
 
+pytestmark = pytest.mark.slow
+
+
 NUM_POINTS, SIZE = 12, 3
 CLASSES = {"convex": (1.0, 0.0), "not convex": (1.0, -1.0), "strongly convex": (2.0, 0.3), "weakly convex": (2.0, -0.5)}
 """{name: (L, c)}."""

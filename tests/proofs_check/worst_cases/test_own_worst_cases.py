@@ -17,6 +17,9 @@ from proofs_check import claims, own
 from proofs_check.own import evaluation, members, statements
 from proofs_check.worst_cases import Found, attack, saved
 
+pytestmark = pytest.mark.slow
+
+
 STATEMENT = '''
 """Delays cost nothing."""
 from elastic_jax import delays

@@ -11,6 +11,9 @@ from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import interpolation, kinks, points, saved
 from proofs_check.worst_cases.saved import Instance
 
+pytestmark = pytest.mark.slow
+
+
 CONVEX, NOT_CONVEX = Constants(smoothness=1.0, strong_convexity=0.0), Constants(smoothness=1.0)
 
 

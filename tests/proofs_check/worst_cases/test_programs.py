@@ -10,6 +10,9 @@ from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import forms, programs, semidefinite
 from proofs_check.worst_cases.forms import Form
 
+pytestmark = pytest.mark.slow
+
+
 CONVEX = Constants(smoothness=1.0, strong_convexity=0.0, heterogeneity=0.0)
 
 

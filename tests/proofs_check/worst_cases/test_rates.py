@@ -14,6 +14,9 @@ from proofs_check.cases import Case
 from proofs_check.own import evaluation, functions, members
 from proofs_check.worst_cases import attack, rates, stored
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Path("docs/statements/tightness.md").read_text(encoding="utf-8")
 OF_CLAIMS = [rate for rate in rates.RATES if isinstance(rate.form, int)]
 

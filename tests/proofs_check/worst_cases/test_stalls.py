@@ -40,6 +40,9 @@ from proofs_check.worst_cases.interpolation import Interpolant
 from proofs_check.worst_cases.similar import SIMILAR
 from proofs_check.worst_cases.steepest import Class
 
+pytestmark = pytest.mark.slow
+
+
 BOX = {"low": jnp.full(2, -1.5), "high": jnp.full(2, 1.5)}
 BOTH = jnp.arange(2)
 

@@ -19,6 +19,9 @@ from proofs_check.worst_cases import saved
 from proofs_check.worst_cases.bounds import instances, kinds, search, verdicts
 from proofs_check.worst_cases.bounds.search import Sizes
 
+pytestmark = pytest.mark.slow
+
+
 FILES = sorted(instances.FOUND.glob("*.npz"))
 SMALL = Sizes(num_screened=6, num_climbed=2, num_ascents=30)
 LATE = "asynchronous_sgd (a constant delay)"

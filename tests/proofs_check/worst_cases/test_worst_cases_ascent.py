@@ -10,6 +10,9 @@ from proofs_check import claims
 from proofs_check.own import evaluation, functions, statements
 from proofs_check.worst_cases import ascent, schedules
 
+pytestmark = pytest.mark.slow
+
+
 DELAYED = """
 from elastic_jax import delays
 from elastic_jax.base import Constants

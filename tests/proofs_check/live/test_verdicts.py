@@ -1,0 +1,129 @@
+"""From the ratios of single steps to a verdict, an exit status and an answer, on numbers that are given by hand."""
+
+from types import SimpleNamespace
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from trajectories import QUADRATIC
+
+from elastic_jax import algorithms, base, compressors
+from proofs_check import live
+from proofs_check.live import carried, rounding, sums
+from proofs_check.live.answer import Answer
+from proofs_check.live.variant import Variant
+from proofs_check.live.verdict import Verdict, verdict
+
+CHECK = live.Check("id", "what")
+EPS = float(np.finfo(np.float32).eps)
+update_record = jax.jit(carried._updated)
+
+
+def record_of(ratios):
+    """None is a step in which nothing was measured, whose ratio must not count."""
+    record = carried.start(measures={"id": print})["id"]
+    for t, ratio in enumerate(ratios):
+        comparison = rounding.Comparison(np.float32(99 if ratio is None else ratio), np.bool_(ratio is not None))
+        record = update_record(record, comparison, np.int32(t))
+    return record
+
+
+@pytest.mark.parametrize(
+    ("ratios", "resolution", "expected"),
+    [
+        ([0.5, 1, None, 1], 0.9, (3, 1, 1, None, "holds")),
+        ([None, 0], np.inf, (1, 0, 1, None, "holds")),
+        ([0.5], 1, (1, 0.5, 0, None, "undecided")),
+        ([1.001, 3, 2], 5, (3, 3, 1, 0, "violated")),
+        ([0.5, np.nan, 0.5], 0, (3, np.nan, 1, 1, "violated")),
+        ([0.5, np.inf], 0, (2, np.inf, 1, 1, "violated")),
+        ([None], 0, (0, None, None, None, "vacuous")),
+    ],
+)
+def test_a_verdict_follows_from_the_ratios(ratios, resolution, expected):
+    found = verdict(CHECK, record_of(ratios), resolution)
+    np.testing.assert_equal(
+        (found.num_steps, found.worst, found.worst_step, found.first_violated, found.verdict), expected
+    )
+
+
+def test_one_seed_is_enough_for_a_violation():
+    records = map(record_of, ([0.5, None, 0.5], [0, 2, 0], [0, 0, 4]))
+    found = verdict(CHECK, jax.tree.map(lambda *seeds: np.stack(seeds), *records))
+    assert found == Verdict("id", "what", 2, 4, 2, 1, "violated")
+
+
+def verdicts_of(words):
+    return [Verdict(id, "", 1, 0, 0, 7 if word == "violated" else None, word, "why") for id, word in words.items()]
+
+
+@pytest.mark.parametrize(
+    ("words", "status"), [("holds skipped undecided vacuous", 0), ("holds violated", 1), ("skipped", 1)]
+)
+def test_the_exit_status(words, status):
+    assert live.exit_status(verdicts_of(dict(enumerate(words.split())))) == status
+
+
+def test_comparisons_allow_the_documented_rounding():
+    x = jnp.full(9, 5, jnp.float32)
+    step = rounding.Step(SimpleNamespace(params=x), x[0], 0, 0, largest_update=np.float32(2))
+    allowed = (16 + 2 * 3) * EPS * 5
+    equal = rounding.close(step, -x, num_terms=3, drift=1e-5)
+    assert (equal.ratio, equal.resolution) == pytest.approx((5 / (allowed + 1e-5), (allowed + 1e-5) / 2))
+    assert rounding.same(x - 1, x, num_terms=3).ratio == pytest.approx(1 / allowed)
+    assert rounding.same(np.arange(2), 1).ratio == rounding.holds(False).ratio == np.inf
+    below = rounding.at_most(step, x.at[0].set(1), 2 * x, scale=1e6)
+    assert below.ratio == pytest.approx(5 / (10 + 8 * 3 * EPS * (10 + 1e6)))
+    assert rounding.worst(below, equal).ratio == equal.ratio
+    assert rounding.worst(below, equal._replace(is_measured=False)).ratio == below.ratio
+
+
+def answer(name="local", given=(), words=(), grads=(1, 1, 1), smoothness=None, **totals):
+    """Return the answer about three steps, in each of which `sums` gains `totals`."""
+    variant = Variant(algorithms.variant(f"{name}_sgd").build(QUADRATIC, num_workers=4, **dict(given)), np.zeros(3))
+    totals = (
+        dict.fromkeys(sums.NAMES, 0)
+        | {"distance_sq": 0.04, "bound_sq": 0.09, "update_sq": 0.01, "num_parallel": 1}
+        | totals
+    )
+    values = {"largest_grad": np.square(grads), "sums": {name: np.full(3, each) for name, each in totals.items()}}
+    result = SimpleNamespace(history={live.NAME: (np.arange(3), values)}, divergence=None, num_steps=3)
+    return Answer(variant, result, verdicts_of({"route": "holds", **dict(words)}), 0.3, base.Constants(smoothness))
+
+
+@pytest.mark.parametrize(
+    ("run", "is_consistent", "said"),
+    [
+        ({}, True, "Views are 2 updates from x; the bound allows 3."),
+        ({}, True, "B = 3; the variant declares 4.5."),
+        ({"smoothness": 10}, True, "(EC:X8) applies"),
+        ({"smoothness": 11}, True, "is above 1/L"),
+        ({"num_parallel": 0, "num_single": 1}, True, "(EC:X7) applies"),
+        ({"num_parallel": (1, 0, 1)}, True, "No rate is concluded"),
+        ({"words": {"route": "violated"}}, False, "No, from step 7 on."),
+        ({"words": {"EC:P4": "violated"}}, False, "Views exceed what the theory allows"),
+        ({"words": {"finite": "violated"}}, False, "has diverged"),
+        ({"words": {"route": "undecided"}}, False, "rounding could hide"),
+        ({"words": {"route": "skipped"}}, False, "not checked against a route"),
+        ({"grads": (1, 1, 1.6)}, False, "seems to diverge"),
+        ({"grads": (1, 11, 11)}, False, "seems to diverge"),
+        ({"grads": (1, 1, 99), "loss": (3, 2, 1)}, True, "Yes, all 3 steps."),
+        ({"grads": (1, 1, 101), "loss": (3, 2, 1)}, False, "seems to diverge"),
+        ({"num_other_moves": (0, 1, 0)}, False, "x does not move by −α times the gradients"),
+        ({"given": {"optimizer": optax.adam(0.1)}}, False, "such as Adam"),
+        ({"given": {"step_size": lambda _: 0.1}}, False, "defined for a constant step size"),
+        ({"name": "synchronous", "given": {"compressor": compressors.top_k(0.3)}}, False, "is biased"),
+        ({"name": "synchronous", "given": {"compressor": compressors.qsgd(4)}, "bound_sq": 0}, True, "is unbiased"),
+        ({"name": "lossy", "given": {"piggyback": False}}, False, "permanently lost"),
+        ({"name": "ringmaster"}, False, "declares no bound"),
+        ({"name": "parameter_server", "distance_sq": 0.2}, False, "is on an expectation"),
+        ({"name": "parameter_server", "distance_sq": 0.22}, False, "exceeds the declared bound"),
+    ],
+)
+def test_what_follows_from_a_run(run, is_consistent, said):
+    found = answer(**run)
+    text = " ".join(found.parts().values())
+    assert said in text
+    assert found.is_consistent == ("is elastically consistent" in text) == is_consistent
