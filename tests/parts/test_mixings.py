@@ -385,6 +385,8 @@ def mixed(argument, name, number, rows):
     return jax.tree.map(jnp.add, *made.push(KEY, number, rows))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("argument", "name"), MIXERS)
 def test_the_result_is_that_of_the_matrix(argument, name):
     """In all dtypes; and a NaN reaches the workers that have a share of its row."""

@@ -83,6 +83,8 @@ def test_waiting_rules_agree_with_an_event_simulation(rule, n, k):
     assert table.repeats.tolist() == counts
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", [*RULES, "pure"])
 def test_ties_are_broken_by_the_workers_number(rule):
     """Times are tenths of a second, for which sums in float32 would break ties by rounding."""

@@ -17,7 +17,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from marks import slow_except
 from trajectories import FIRST_OF_FAMILIES
 from trees import assert_close, assert_same, assert_same_run
 
@@ -61,10 +60,12 @@ def start(algorithm: base.Algorithm, num_steps: int = 23, data: Any = CENTERS, *
     return run.run(algorithm, PARAMS, data, num_steps=num_steps, **settings)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name",
     [
-        *slow_except(FIRST_OF_FAMILIES, "local_sgd"),
+        *FIRST_OF_FAMILIES,
         *(pytest.param(name, marks=pytest.mark.optimized, id=f"{name}, optimised") for name in algorithms.variants()),
     ],
 )
@@ -317,6 +318,8 @@ def test_seeds_can_share_only_the_schedule(is_shared: bool, is_pair: bool) -> No
     assert np.unique(np.asarray(many.params["w"]), axis=0).shape[0] == 3
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_runs_with_several_seeds_resume(tmp_path: Path, local: base.Algorithm) -> None:
     """An extended run with several seeds equals an uninterrupted one, for both strategies."""
     for strategy in ("vmap", "loop"):

@@ -76,6 +76,8 @@ def test_the_step_size_of_every_variant_can_be_traced(name, problem, params):
     jax.eval_shape(start, jax.ShapeDtypeStruct((), params.dtype))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_users_optimiser_can_be_swept(problem, params):
     """`build` may be any function of the numbers."""
 
@@ -102,6 +104,8 @@ def test_sizes_and_names_have_separate_programs(problem, params):
     agrees(found, 6, alone(problem, params, build(step_size=0.1, period=3)))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_best_setting_is_returned_with_its_band():
     """Diverged runs are excluded. If the best value is at the edge of the sweep, a better one may lie beyond."""
     problem = problems.problem("quadratic").build(num_workers=N)

@@ -85,7 +85,7 @@ LATE = {"delays": delays.trace(DELAYS)}
 @compare(
     LATE | {"compressor": HALF, "error_feedback": True, "optimizer": ADAMW},
     LATE | {"drops": DROPS, "compressor": HALF, "max_delay": 4},
-    LATE | {"drops": DROPS, "max_lost": 5, "fifo": False, "substitute": True},
+    LATE | {"drops": DROPS, "max_lost": 5, "fifo": False, "substitute": True, "optimizer": ADAMW},
 )
 def test_asynchronous_sgd(
     run,

@@ -223,8 +223,9 @@ def _check(build, equations, arguments):
     taken = inspect.signature(build).parameters
     implied = {name: value for name, value in {"clock": CLOCK, "own_optimizers": True}.items() if name in taken}
     algorithm = build(oracle, num_workers=N, **implied | arguments)
-    route = _route.find(algorithm) if "optimizer" in arguments else "one case of each variant is enough"
-    xs, infos, of_route = _run_library(algorithm, None if isinstance(route, str) else route)
+    route = _route.find(algorithm)
+    is_followed = isinstance(route, _route.Route) and "optimizer" in arguments  # these cases have most options
+    xs, infos, of_route = _run_library(algorithm, route if is_followed else None)
 
     own = {name: value for name, value in arguments.items() if name not in ("step_size", "optimizer", "link", "clock")}
     run = Run(arguments.get("optimizer") or arguments.get("step_size", 0.1), arguments.get("link"))
@@ -287,5 +288,7 @@ def _follow_route(route, algorithm, moment, accounts):
     fields = moment.new_state._asdict() | moment.info._asdict()
     pairs = {name: (fields[name], value) for name, value in {**flow.params, **flow.schedule, **flow.info}.items()}
     pairs |= {name: (stacked.take_rows(fields[name], rows), value) for name, (rows, value) in flow.rows.items()}
+    if flow.views is not None:
+        pairs["views"] = moment.info.views, flow.views
     bounds, accounts = _route.settle(flow, accounts)
     return accounts, (pairs, bounds)
