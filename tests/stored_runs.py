@@ -110,7 +110,9 @@ def archive(path, folders):
 
 
 if __name__ == "__main__":
+    import stored_runs  # 0.2.0 records the module of a wrapped step, which must be that of the tests
+
     with tempfile.TemporaryDirectory() as runs:
         for name in sys.argv[2:] or CASES:
-            start(name, STORED_STEPS, Path(runs, name))
+            stored_runs.start(name, STORED_STEPS, Path(runs, name))
         archive(sys.argv[1], sorted(Path(runs).iterdir()))

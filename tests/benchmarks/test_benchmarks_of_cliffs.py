@@ -63,7 +63,6 @@ def test_every_case_can_be_measured(case):
     assert row.baseline > 0
 
 
-@pytest.mark.ci
 def test_the_record_of_small_cases(tmp_path, monkeypatch):
     monkeypatch.setattr(_cliffs, "CASES", [shrunk(case) for case in _cliffs.CASES])
     words = "metric", "data.batches: `federated", "AdaSync", "Dirichlet(0.01)", "peak memory"

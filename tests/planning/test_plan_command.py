@@ -182,7 +182,6 @@ def ignored(start, effect):
             yield flag, other
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("runs")
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
 def test_each_flag_has_an_effect_with_each_other_or_is_named(start, effect):
@@ -198,7 +197,6 @@ def test_an_ignored_flag_is_noticed(effect, monkeypatch):
     assert {("latency", "link"), ("num_steps", "curves")} <= set(ignored(STARTS["without a link"], effect))
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -216,7 +214,6 @@ def test_the_reason_for_a_refusal_is_named(capsys, flags, message):
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("flags", "unused", "message"),
     [
@@ -245,7 +242,6 @@ def test_an_input_without_an_effect_gives_a_warning_and_the_same_plan(plan, flag
     assert record["decision"] == without["decision"]
 
 
-@pytest.mark.ci
 def test_of_a_repeated_list_the_last_one_counts(plan):
     with pytest.warns(UserWarning, match="--period is given twice"):
         _, record = plan(

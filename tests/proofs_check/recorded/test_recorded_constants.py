@@ -181,7 +181,6 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("change", "verdict", "reason"),
     [
