@@ -6,7 +6,7 @@ import numpy as np
 
 from elastic_jax import compressors, mixings, shares, topologies
 from elastic_jax.compressors.compressor import Nearness
-from equations.tiny import (
+from in_numpy.tiny import (
     ADAMW,
     ALL,
     BITS,

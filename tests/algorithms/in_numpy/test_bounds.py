@@ -7,7 +7,7 @@ import pytest
 
 from elastic_jax import algorithms, base, mixings, topologies
 from elastic_jax._core import by_name
-from equations.tiny import oracle
+from in_numpy.tiny import oracle
 
 ALPHA, M, SIGMA, L = 0.01, 3.0, 0.2, 2.0
 EYE, RING = np.eye(4), topologies.ring(4).mixing_matrix

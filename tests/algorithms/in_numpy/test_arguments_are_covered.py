@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from elastic_jax import algorithms, barriers, clocks, deadlines, oracles, schedules
-from equations import test_asynchronous, test_decentralized, test_local, test_synchronous
-from equations.tiny import KEY
+from in_numpy import test_asynchronous, test_decentralized, test_local, test_synchronous
+from in_numpy.tiny import KEY
 
 TESTS = vars(test_asynchronous) | vars(test_decentralized) | vars(test_local) | vars(test_synchronous)
 IN_EVERY_CASE = {"oracle", "num_workers", "clock", "own_optimizers"}

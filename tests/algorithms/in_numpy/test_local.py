@@ -4,7 +4,7 @@ import jax
 import numpy as np
 
 from elastic_jax import mixings
-from equations.tiny import (
+from in_numpy.tiny import (
     ADAMW,
     ALL,
     BITS,

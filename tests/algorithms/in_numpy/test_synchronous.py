@@ -5,7 +5,7 @@ import scipy.fft
 
 from elastic_jax import barriers, clocks, compressors, crashes, deadlines
 from elastic_jax.compressors import low_rank
-from equations.tiny import (
+from in_numpy.tiny import (
     ADAMW,
     ALL,
     BITS,

@@ -6,7 +6,7 @@ import jax
 import numpy as np
 
 from elastic_jax import clocks, compensations, delays, reads, schedules
-from equations.tiny import (
+from in_numpy.tiny import (
     ADAMW,
     ALL,
     BITS,
