@@ -129,7 +129,10 @@ class Checkpoints:
         )
 
     def _handler(self, in_flight: int, *, is_raw: bool) -> Any:
-        """Return a handler that compresses or unpacks at most so many bytes at a time; no piece may be larger."""
+        """Return a handler that compresses or unpacks at most so many bytes at a time; no piece may be larger.
+
+        With `is_raw`, keys are saved and read as their data, without the name of their generator.
+        """
         import orbax.checkpoint as ocp
 
         limits = dict.fromkeys(("save_concurrent_gb", "restore_concurrent_gb"), 1.01 * in_flight / 1e9)
