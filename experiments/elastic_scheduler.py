@@ -73,7 +73,7 @@ class Config:
     """The thresholds β of the scheduler."""
     ratios: tuple[float, ...] = (0.5, 1.0, 2.0)
     """ρ: time on the link / compute time, for one iteration."""
-    step_size: float = 0.1
+    step_size: float = field(default=0.1, metadata={record.FORMER_SMOKE: 0.1})
     """Initial α of the search."""
     num_seeds: int = 5
     num_points: int = 25
@@ -90,6 +90,8 @@ class Config:
     num_search_seeds: int = field(default=1, metadata={record.FORMERLY: 1})
     num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
     """Training images that are held out to judge step sizes; with 0 the training loss judges them."""
+    is_tuned: bool = field(default=True, metadata={record.FORMERLY: True})
+    """The step size is searched; otherwise it is `step_size`."""
 
     def replaced(self) -> Config:
         """Return the configuration with which older folders of size small continue."""
@@ -108,6 +110,8 @@ SIZES: Mapping[str, Config] = {
         shares=(0.5, 1.0),
         ratios=(1.0,),
         num_points=4,
+        step_size=0.02,
+        is_tuned=False,  # a search ends near the edge of stability, where rounding decides the result
     ),
     "small": replace(
         TUNED, dataset="fashion_mnist", depth=8, num_steps=1875, shares=(0.25, 0.5, 1.0), step_size=0.2, num_seeds=8
@@ -143,7 +147,9 @@ def measure(config: Config, run_dir: Path) -> Results:
             return 1 - float(runs.evaluated(tuning, ends.params)["test_accuracy"].mean())
         return float(curves.last_quarter(ends.history["losses"][1]).mean())
 
-    step_size = sweeps.best(sweeps.kept_search(run_dir, "search", cost, config.step_size))
+    step_size = config.step_size
+    if config.is_tuned:
+        step_size = sweeps.best(sweeps.kept_search(run_dir, "search", cost, step_size))
     report(f"control: α = {step_size:g}, {len(costs.order)} layers")
     trained = []
     for kind, share in settings(config):

@@ -19,7 +19,7 @@ in its caption.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path as Folder
 
@@ -68,7 +68,7 @@ class Config(Softmax):
     """α."""
     mean_seconds: float = 1.0
     """Seconds of a gradient, exponential."""
-    horizon: float = 40_000.0
+    horizon: float = field(default=40_000.0, metadata={record.FORMER_SMOKE: 12_000.0})
     """Approximate seconds: each server makes the expected number of updates in this time."""
     num_points: int = 60
     """Number of measurements, evenly spaced in the logarithm of updates."""
@@ -87,7 +87,7 @@ ORDERED = ((ASYNC, K_BATCH), (K_BATCH, SYNC))
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         dataset="digits",
-        horizon=12_000.0,
+        horizon=200.0,  # in a long run, rounding decides the order of some arrivals
         num_points=30,
         goals=(2.1, 1.9),
         early=20.0,

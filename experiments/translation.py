@@ -102,7 +102,7 @@ class Config:
     """Pairs of one worker."""
     num_steps: int = 2500
     """Gradients per worker, on average."""
-    step_size: float = 2e-3
+    step_size: float = field(default=2e-3, metadata={record.FORMER_SMOKE: 1e-2})
     """Highest step size of the schedule."""
     warm_up: int = 300
     """Steps of an optimiser until the highest step size."""
@@ -156,7 +156,7 @@ SIZES: Mapping[str, Config] = {
         num_workers=4,
         batch_size=8,
         num_steps=240,
-        step_size=1e-2,
+        step_size=3e-3,  # larger steps amplify rounding
         warm_up=50,
         num_test=200,
         num_points=12,

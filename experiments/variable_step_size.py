@@ -20,7 +20,7 @@ second half, on all training data, is above f(x_0).
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path as Folder
 
@@ -58,7 +58,9 @@ class Config(Softmax):
     """C/α, parameter units squared."""
     step_size: float = 0.01
     """α of the paper."""
-    multiples: tuple[float, ...] = (0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
+    multiples: tuple[float, ...] = field(
+        default=(0.5, 1.0, 2.0, 4.0, 8.0, 16.0), metadata={record.FORMER_SMOKE: (1.0, 4.0)}
+    )
     """Multiples of this α in the sweep; they must include 1."""
     num_steps: int = 2000
     every: int = 50
@@ -75,7 +77,7 @@ SIZES: Mapping[str, Config] = {
         num_workers=20,
         batch_size=20,
         step_size=0.5,
-        multiples=(1.0, 4.0),
+        multiples=(0.5, 1.0),  # larger steps amplify rounding
         num_steps=400,
         every=20,
         fine=20,

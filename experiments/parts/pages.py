@@ -4,7 +4,7 @@
     python -m experiments.parts.pages NAME=FOLDER ...       after taking the results of these runs
 
 NAME.json, NAME.csv and NAME.png are a run's answer, points and figure. The text between the two marks of a page is
-written by hand and kept. smoke/NAME.csv has the points of size smoke from the same commit.
+written by hand and kept. smoke/NAME.csv has the points of size smoke from the same code.
 """
 
 from __future__ import annotations

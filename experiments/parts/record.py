@@ -31,6 +31,8 @@ PIECES = "pieces"
 SECONDS = "_seconds"
 FORMERLY = "formerly"
 """Key in the metadata of a field that corrects a result: the value with which folders without the field were made."""
+FORMER_SMOKE = "former_smoke"
+"""Key in the metadata of a field: a value that size smoke had before, with which its folders continue."""
 
 Config = TypeVar("Config")
 _is_reading: ContextVar[bool] = ContextVar("is_reading", default=False)
@@ -50,6 +52,8 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
     given: Any = config
     described, defaults = _described(given, size), _described(type(given)(), size)
     former = {each.name: each.metadata[FORMERLY] for each in fields(given) if FORMERLY in each.metadata}
+    if size == "smoke":
+        former |= {each.name: each.metadata[FORMER_SMOKE] for each in fields(given) if FORMER_SMOKE in each.metadata}
     path = run_dir / CONFIG
     if path.exists() and (run_dir / PIECES).exists():
         try:
@@ -57,7 +61,8 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
         except ValueError as error:
             raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
         replaced = given.replaced() if hasattr(given, "replaced") else None
-        old = {name: value for name, value in former.items() if found.get(name) == value != described[name]}
+        as_stored = json.loads(json.dumps(former))
+        old = {name: value for name, value in as_stored.items() if found.get(name) == value != described[name]}
         if (
             replaced
             and old
@@ -83,7 +88,7 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
                 f"{name} = {getattr(config, name)!r}, give another --run-dir",
                 stacklevel=2,
             )
-        config = replace(given, **old) if old else config
+        config = replace(given, **{name: former[name] for name in old}) if old else config
     (run_dir / PIECES).mkdir(parents=True, exist_ok=True)
     write_atomically(path, json.dumps(described, indent=2) + "\n")
     return config

@@ -7,6 +7,7 @@ the stored ones, in units of the tolerance:
 """
 
 import csv
+import re
 import sys
 from pathlib import Path
 
@@ -17,23 +18,17 @@ RELATIVE = 1e-2
 """Share of a value by which it may move."""
 OF_COLUMN = 1e-5
 """Share of a column's median magnitude by which any of its values may move too, since differences lose digits."""
+AFTER_A_JUMP = 0.1
+"""Share by which an `UNSTABLE` value may move: a guard against regressions, not a target."""
 UNSTABLE = {
-    "elastic_scheduler": 0.4,  # its search may end at twice the step size
-    "error_against_time": 0.02,
-    "outer_error_memory": 0.02,
-    "quantised_swarm": 0.02,
-    "swarm_all_at_once": 0.02,
-    "swarm_spread": 0.02,  # the slowest direction of a symmetric graph is not unique, and LAPACK picks one
-    "translation": 0.05,
-    "variable_step_size": 0.02,
+    "elastic_scheduler": r".*: test_accuracy",  # one image is 3 % of the lowest accuracy
+    "quantised_swarm": r"4 bits.*: (.*loss|accuracy|half_way).*",  # a number may round to the next of 16 levels
+    "translation": r".*: bleu.*",  # greedy decoding may choose another word
 }
-"""Experiments that amplify rounding, so that single points depend on the processor; and the share by which the mean
-magnitude of one of their columns may move.
+"""Patterns of "method: column" for values that can jump when the last bit of a parameter changes.
 
 All experiments were run with AVX-512 and with AVX (`XLA_FLAGS=--xla_cpu_max_isa=AVX OPENBLAS_CORETYPE=Sandybridge`),
-which has no fused multiply-add. The points of the others moved by at most 0.05 of the tolerance. With AVX and AVX2,
-these means moved by at most 0.5 %; those of `translation` by 1.8 %, and those of `elastic_scheduler` by 19 %.
-The points that were stored on an Intel Xeon also pass on an AMD EPYC (Zen 3).
+which has no fused multiply-add. These values moved by at most 3.7 %, and all others by at most 0.3 of the tolerance.
 """
 
 
@@ -48,7 +43,7 @@ def of_run(run_dir):
     return columns(next(path for name in ("metrics.csv", "points.csv") if (path := run_dir / name).exists()))
 
 
-def excess(old, new):
+def excess(old, new, shares=RELATIVE):
     """Return how far each cell has moved, in units of the tolerance; ∞ for another text, or a value that is lost."""
     is_same = np.array(old) == np.array(new)
     try:
@@ -56,30 +51,20 @@ def excess(old, new):
     except ValueError:
         return np.where(is_same, 0.0, np.inf)
     sizes = np.abs(before[np.isfinite(before)])
-    allowed = RELATIVE * np.abs(before) + OF_COLUMN * (np.median(sizes) if sizes.size else 0.0)
+    allowed = shares * np.abs(before) + OF_COLUMN * (np.median(sizes) if sizes.size else 0.0)
     with np.errstate(all="ignore"):
         return np.where(is_same, 0.0, np.nan_to_num(np.abs(after - before) / allowed, nan=np.inf, posinf=np.inf))
 
 
-def has_same_mean(old, new, share):
-    """Return whether two columns have numbers in the same cells, whose mean magnitudes differ by at most `share`."""
-    try:
-        before, after = (np.abs([float(cell or "nan") for cell in cells]) for cells in (old, new))
-    except ValueError:
-        return False
-    is_finite = np.isfinite(before)
-    is_alike = np.array_equal(is_finite, np.isfinite(after))
-    return is_alike and abs(after[is_finite].sum() - before[is_finite].sum()) <= share * before[is_finite].sum()
-
-
-def differences(stored, found, share=None):
-    """Return a sentence for each column that has moved; with a `share`, on average. A new column moves no result."""
-    said = []
+def differences(stored, found, unstable=None):
+    """Return a sentence for each column in which a value has moved. A new column moves no result."""
+    said, methods = [], next(iter(stored.values()))
     for heading, old in stored.items():
         new = found.get(heading, ())
+        can_jump = [bool(unstable and re.fullmatch(unstable, f"{method}: {heading}")) for method in methods]
         if len(new) != len(old):
             said.append(f"{heading} had {len(old)} values, and has {len(new)}")
-        elif (moved := excess(old, new)).max() > 1 and not (share and has_same_mean(old, new, share)):
+        elif (moved := excess(old, new, np.where(can_jump, AFTER_A_JUMP, RELATIVE))).max() > 1:
             row = moved.argmax()
             said.append(
                 f"{heading} has moved in {(moved > 1).sum()} of {len(old)} lines, most in line {row + 2}: "

@@ -69,15 +69,20 @@ def test_points_that_have_moved_ask_for_a_new_run(old, new, said, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "has_moved"),
-    [("0.25", "0.26", False), ("0.25", "0.27", True), ("0,\n", "0,0\n", True), ("gossip,0", "swarm,0", True)],
+    ("losses", "bits", "has_moved"),
+    [("1 1.09", "1 1", False), ("1 1.11", "1 1", True), ("1.02 1", "1 1", True), ("1 1", "1 1.02", True)],
 )
-def test_an_unstable_experiment_is_judged_by_the_means_of_its_columns(old, new, has_moved, tmp_path):
-    assert set(smoke_points.UNSTABLE) < set(experiments.names())
-    (tmp_path / "swarm_spread.csv").write_text(STORED)
-    (tmp_path / "points.csv").write_text(STORED.replace(old, new))
-    with pytest.raises(AssertionError, match="Run it again") if has_moved else contextlib.nullcontext():
-        smoke_points.check("swarm_spread", tmp_path, tmp_path)
+def test_only_the_named_methods_and_columns_may_jump(losses, bits, has_moved):
+    stored = {"kind": ["exact", "4 bits"], "loss": ["1", "1"], "bits": ["1", "1"]}
+    found = stored | {"loss": losses.split(), "bits": bits.split()}
+    assert bool(smoke_points.differences(stored, found, smoke_points.UNSTABLE["quantised_swarm"])) == has_moved
+
+
+@pytest.mark.parametrize("name", smoke_points.UNSTABLE)
+def test_any_column_in_reverse_order_is_noticed(name):
+    stored = smoke_points.columns(smoke_points.STORED / f"{name}.csv")
+    for heading in (heading for heading, cells in stored.items() if cells != cells[::-1]):
+        assert smoke_points.differences(stored, stored | {heading: stored[heading][::-1]}, smoke_points.UNSTABLE[name])
 
 
 def test_rounding_and_a_new_column_move_nothing_but_points_must_be_stored(tmp_path):

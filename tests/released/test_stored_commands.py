@@ -7,6 +7,7 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import offered
 import pytest
@@ -22,6 +23,8 @@ WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engin
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
+OLD_SET_UPS = dict.fromkeys(("interrupted", "changed experiment"), ("--set", "is_halved=False"))
+"""{name: the same for the set-up of an experiment, in all archives}."""
 NEWER_CHECKS = {"route", "optimizers", "EC:P11"}
 """Checks that no stored run was begun with."""
 IN_CI = ("prove", "seeds", "devices", "own problem", "demo", "preset with a server", "sweep", "many workers of swarm")
@@ -68,7 +71,11 @@ def results(name, *flags):
     words = stored_commands.words(name, END)
     if "--num-devices" in words and name != "processes":  # tests have started JAX with four
         words[words.index("--num-devices") + 1] = "4"
-    assert exit_status(*words, *flags, "--json", "result.json") == 0
+    if flags and flags[0] in words:  # a flag that is given twice only counts once
+        place = words.index(flags[0])
+        words[place : place + 1], flags = flags, ()
+    with mock.patch.object(sys, "path", [*sys.path]):  # or this own_line.py would hide that of the next folder
+        assert exit_status(*words, *flags, "--json", "result.json") == 0
     record = json.loads(Path("result.json").read_text(encoding="utf-8"))
     proofs = [
         {key: check[key] for key in ("id", "statement", "verdict", "num_steps")} for check in record.get("proofs", [])
@@ -89,7 +96,7 @@ def uninterrupted(name, *flags):
 )
 def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     """Every stored checkpoint and piece is used, not computed again."""
-    old_rule = OLD_RULES.get((archive.name, name), ())
+    old_rule = OLD_RULES.get((archive.name, name), OLD_SET_UPS.get(name, ()))
     expected, restored, restore = uninterrupted(name, *old_rule), set(), Checkpoints.restore
     monkeypatch.chdir(tmp_path)
     with tarfile.open(archive) as packed:
@@ -103,7 +110,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(Checkpoints, "restore", watched)
-    with pytest.warns(UserWarning, match="old rule") if old_rule else contextlib.nullcontext():
+    with pytest.warns(UserWarning, match="old rule|continues with it") if old_rule else contextlib.nullcontext():
         found = results(name)
     assert checkpoints or pieces
     assert restored == checkpoints

@@ -119,3 +119,13 @@ def test_a_folder_of_a_reworked_experiment_keeps_its_set_up(name, changes, tmp_p
     with pytest.warns(UserWarning, match="earlier set-up"):
         config = record.open_folder(begun(tmp_path, stored), replace(script.SIZES["small"], **changes), size="small")
     assert config == replace(script.EARLIER_SMALL, **changes) == record.restored(config, stored)
+
+
+@pytest.mark.parametrize(
+    "name", ["elastic_scheduler", "error_against_time", "swarm_spread", "translation", "variable_step_size"]
+)
+def test_a_folder_of_size_smoke_keeps_its_set_up(name, tmp_path):
+    current, stored = experiments.experiment(name).SIZES["smoke"], SIZES["1b35f98"][f"{name} smoke"]
+    with pytest.warns(UserWarning, match="continues with it"):
+        config = record.open_folder(begun(tmp_path, stored), current, size="smoke")
+    assert current != config == record.restored(current, stored)
