@@ -14,9 +14,6 @@ from scipy import optimize
 from elastic_jax import algorithms, clocks, oracles, schedules
 from elastic_jax.laws.quick_keys import quick_key
 
-pytestmark = pytest.mark.slow
-
-
 N = 5
 SPEEDS = clocks.per_worker(clocks.constant(), (1.0, 1.37, 0.71, 2.1, 0.53))
 TARGETS = jnp.asarray(np.random.default_rng(3).normal(size=(N, 2)))
@@ -42,6 +39,7 @@ def updates_of(algorithm, num_steps, data=TARGETS):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_awaited", [1, 2, 5])
 @pytest.mark.parametrize("waiting", schedules.growing.RULES)
 def test_with_constant_k_it_equals_the_algorithm_with_fixed_k(waiting, num_awaited):
@@ -60,6 +58,7 @@ def test_with_constant_k_it_equals_the_algorithm_with_fixed_k(waiting, num_await
     assert len({tuple(x) for x, *_ in found}) > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiting", schedules.growing.RULES)
 def test_k_grows_as_the_loss_falls_without_recompiling(waiting):
     """K never decreases, follows the rule for the loss after each window, and needs only one compiled program."""
@@ -89,6 +88,7 @@ def test_k_grows_as_the_loss_falls_without_recompiling(waiting):
     assert last > 2
 
 
+@pytest.mark.slow
 def test_only_gradients_that_are_used_are_computed():
     """An arrival computes one gradient. The losses of all workers are in a branch that is taken once per window."""
     rows = []
@@ -115,7 +115,6 @@ def root(rule, k0, p, ratio, shape=1.0):
     return optimize.brentq(lambda k: cost(k) - cost(k0) - math.log(ratio), 1e-9, p - 1e-12)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("clock", "rule", "shape"),
     [
@@ -155,6 +154,7 @@ def test_other_clocks_minimise_the_bound_over_integers_to_within_one():
         assert found > k0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "now", "expected"),
     [
@@ -173,12 +173,14 @@ def test_unusual_losses(first, now, expected):
     assert int(grown.awaited(jnp.float32(first), jnp.float32(now), jnp.int32(2))) == expected
 
 
+@pytest.mark.slow
 def test_with_equal_times_it_waits_for_all_workers():
     """Waiting costs nothing if all workers finish at the same time, so K is n after the first window."""
     grown = schedules.growth(clocks.constant(), 6, 2, rule="k_sync")
     assert int(grown.awaited(jnp.float32(1.0), jnp.float32(1.0), jnp.int32(2))) == 6
 
 
+@pytest.mark.slow
 def test_infinite_waiting_times_are_refused():
     heavy = clocks.per_worker(clocks.pareto(0.15), (1.0, 2.0, 3.0, 4.0))
     with pytest.raises(ValueError, match=r"^clock has an infinite E X_\{K:P\} for K = 2, P = 4"):

@@ -181,8 +181,6 @@ def response(matrix, delay, num_steps):
     return worst
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("delay", [0, 1, 2])
 @pytest.mark.parametrize("name", ["directed ring", "uneven", "a matrix", "everybody"])
 def test_the_spread_is_the_worst_case_of_accumulated_steps(name, delay):

@@ -129,7 +129,6 @@ def test_a_delay_reaches_only_the_neighbours():
     assert seconds(synchronous_sgd.build(ORACLE, num_workers=6), 2, clock=times).tolist() == [3, 6]
 
 
-@pytest.mark.slow
 def test_the_slowest_pair_of_neighbours_sets_the_pace():
     pace = clocks.per_worker(clocks.constant(), (1.0, 1.0, 1.0, 0.5, 1.0, 1.0))
     gossip = gossip_sgd.build(ORACLE, num_workers=6)
@@ -202,7 +201,6 @@ def _to_the_next(num_workers):
     return shares.directed_ring(num_workers)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_workers_wait_for_what_they_hear(name):
     build, wait = CASES[name]

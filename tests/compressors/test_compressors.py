@@ -14,7 +14,7 @@ from hypothesis.extra import numpy as arrays
 from jax import lax
 
 from elastic_jax import compressors, stacked
-from elastic_jax.compressors import entrywise
+from elastic_jax.compressors import casts, entrywise
 from elastic_jax.compressors.compressor import SCOPES
 from elastic_jax.laws.quick_keys import quick_key
 
@@ -369,3 +369,14 @@ def test_messages_keep_tree_shapes_and_dtypes(name, dtype):
     sent = jax.eval_shape(functools.partial(compressors.compress, CONTRACTIONS[name]), KEY, message)
     assert jax.tree.map(jnp.shape, sent) == jax.tree.map(jnp.shape, message)
     assert jax.tree.map(jnp.result_type, sent) == jax.tree.map(jnp.result_type, message)
+
+
+@pytest.mark.parametrize("size", [12, 14])
+def test_a_ring_adds_each_chunk_in_its_own_order(size):
+    """Chunks have an even length. Chunk c starts at worker c - 1 and goes down the ring, which float16 shows."""
+    rows = np.random.default_rng(0).normal(size=(3, size)).astype(np.float16)
+    chunks = np.arange(size) // {12: 4, 14: 6}[size]
+    first, second, third = (rows[(chunks - hop) % 3, np.arange(size)] for hop in (1, 2, 3))
+    np.testing.assert_array_equal(jax.jit(casts._ring_sum)(rows), first + second + third)
+    mean = jax.jit(lambda rows: casts._mean(rows, (), 0, dtype="float16")[0])(3 * rows.astype(np.float32))
+    np.testing.assert_allclose(mean, first + second + third, atol=0.01)

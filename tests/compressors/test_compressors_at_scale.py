@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from jax.sharding import NamedSharding
+from marks import slow_except
 from trees import assert_close
 
 from elastic_jax import algorithms, compressors, devices, keys, oracles, reads, run
@@ -24,9 +25,6 @@ from elastic_jax.algorithms.synchronous import _dct, _hooks
 from elastic_jax.compressors import entrywise, low_rank
 from elastic_jax.compressors.compressor import scoped
 from elastic_jax.run._footprint import compile_loop
-
-pytestmark = pytest.mark.slow
-
 
 SHAPES = {
     "embedding": (1003, 40),  # shards end within chunks, and the last chunks are shorter
@@ -96,6 +94,7 @@ def largest_array(program):
     return max(math.prod(map(int, shape.split(","))) for shape in re.findall(r"\w\[([\d,]+)\]\{", program.as_text()))
 
 
+@pytest.mark.slow
 def test_the_law_covers_every_compressor():
     made = {name for name, item in vars(compressors).items() if hasattr(item, "__wrapped__")}
     used = {name.split(",")[0].split()[0] for name in COMPRESSORS}
@@ -103,7 +102,7 @@ def test_the_law_covers_every_compressor():
     assert made <= used
 
 
-@pytest.mark.parametrize("name", COMPRESSORS)
+@pytest.mark.parametrize("name", slow_except(COMPRESSORS, "top_k of chunks"))
 def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared(name):
     compressor, rows = COMPRESSORS[name], messages(2, has_ties="top_k" in name)
     compress = partial(compressors.compress_rows, compressor, jax.random.split(jax.random.key(1), 2))
@@ -118,6 +117,7 @@ def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared
     assert "model" in name or largest < 2 * WHOLE  # no leaf of two workers
 
 
+@pytest.mark.slow
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(("n", "devices_per_worker"), [(1, 2), (4, 2), (2, 4)])
 @pytest.mark.parametrize("name", ["top_k, random values", "qsgd of chunks"])
@@ -128,6 +128,7 @@ def test_fewer_or_more_workers_than_groups_of_devices(name, n, devices_per_worke
     assert largest < max(1, n // 2) * WHOLE
 
 
+@pytest.mark.slow
 def test_leaves_are_gathered_one_after_the_other():
     mesh = devices.make_mesh(4, devices_per_worker=4)
     sharding = NamedSharding(mesh, jax.P(layouts.AXIS, layouts.MODEL_AXIS))
@@ -164,6 +165,7 @@ AROUND = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AROUND)
 def test_what_surrounds_a_compressor_does_not_gather(name):
     n, function = AROUND[name]
@@ -172,6 +174,7 @@ def test_what_surrounds_a_compressor_does_not_gather(name):
     assert largest < WHOLE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 8])
 @pytest.mark.parametrize(
     "mean", [_over_senders, partial(_hook, compressors.float16(), 0), partial(_hook, compressors.bfloat16(), 1)]
@@ -180,6 +183,7 @@ def test_means_that_are_not_sums_keep_their_order_on_one_axis(mean, n):
     assert_close(on_mesh(mean, messages(n), 1)[0], jax.jit(mean)(messages(n)), atol=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_leaves", [1, 2])
 def test_a_run_draws_only_its_share_of_the_random_numbers(num_leaves):
     """On a CPU, runs have a generator of their own."""
@@ -210,6 +214,7 @@ def halved(key, message):
 HALVED = compressors.Compressor(halved, *compressors.identity()[1:7])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "words"),
     [
@@ -224,17 +229,20 @@ def test_a_compressor_that_gathers_says_so_once(compressor, words):
     assert len(said) == 1
 
 
+@pytest.mark.slow
 def test_a_quantizer_that_gathers_says_so():
     with pytest.raises(UserWarning, match=r"quantizer = compressors.lattice\(.* whole of a message"):
         _train(compressors.lattice(is_rotated=True), 2, variant=swarm_sgd, name="quantizer")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("case", [(HALVED, 1), (HALVED, 2, 64), (HALVED._replace(gathers="nothing"), 2)])
 def test_nothing_is_said_on_one_axis_or_if_little_is_gathered(case):
     _train(*case)
 
 
+@pytest.mark.slow
 def test_what_is_gathered_is_checked_and_not_recorded():
     with pytest.raises(ValueError, match=r"compressor.gathers = 'none'"):
         compressors.check(HALVED._replace(gathers="none"))
@@ -271,6 +279,7 @@ def assert_as_leaf_by_leaf(function, monkeypatch, *arguments):
     assert_close(actual, jax.jit(partial(function))(*arguments), atol=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stacks_of_three")
 @pytest.mark.parametrize("name", [*PER_PLACE, "chunk_top_k", "own, of leaves"])
 def test_the_result_is_that_of_one_leaf_after_the_other(name, monkeypatch):
@@ -278,17 +287,20 @@ def test_the_result_is_that_of_one_leaf_after_the_other(name, monkeypatch):
     assert_as_leaf_by_leaf(compress, monkeypatch, jax.random.split(KEY), MIXED)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stacks_of_three")
 def test_generators_that_depend_on_vmap_keep_their_numbers(monkeypatch):
     compress = partial(compressors.compress, compressors.random_k(0.3))
     assert_as_leaf_by_leaf(compress, monkeypatch, jax.random.key(0, impl="unsafe_rbg"), MIXED)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stacks_of_three")
 def test_unseen_writes_are_those_of_one_leaf_after_the_other(monkeypatch):
     assert_as_leaf_by_leaf(reads.ages(2).draw, monkeypatch, KEY, 0, MIXED)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stacks_of_three")
 def test_each_matrix_keeps_its_factor(monkeypatch):
     def step(key, rows):
@@ -297,6 +309,7 @@ def test_each_matrix_keeps_its_factor(monkeypatch):
     assert_as_leaf_by_leaf(step, monkeypatch, KEY, MIXED)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stacks_of_three")
 @pytest.mark.parametrize(("name", "devices_per_worker"), [("random_k", 1), ("random_k", 2), ("lattice", 2)])
 def test_equal_leaves_on_a_mesh_are_not_gathered(name, devices_per_worker):
@@ -307,6 +320,7 @@ def test_equal_leaves_on_a_mesh_are_not_gathered(name, devices_per_worker):
     assert largest <= (3 * 64 * 80 if devices_per_worker == 1 else 64 * 80 // 2)
 
 
+@pytest.mark.slow
 def test_outside_of_a_program_a_function_gets_numbers():
     assert kernels.map_leaves(lambda place, leaf: place + float(leaf), [jnp.ones(())] * 20) == list(range(1, 21))
 
@@ -330,6 +344,7 @@ def instructions_of_a_layer(name, **given):
     return more.count(" = ") - few.count(" = ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "given"),
     [("sparta_sgd", {}), ("demo_sgd", {}), ("power_sgd", {}), ("synchronous_sgd", {"compressor": compressors.qsgd(4)})],
@@ -354,17 +369,20 @@ def different_kernels(program):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["random_k", "qsgd of chunks", "power", "lattice", "own, of leaves"])
 def test_a_large_leaf_adds_no_kernel_if_its_shape_is_known(name):
     few, more = (different_kernels(compiled_for(COMPRESSORS[name], number)) for number in (3, 5))
     assert 0 < len(more) <= len(few)
 
 
+@pytest.mark.slow
 def test_large_leaves_are_not_stacked():
     program = compiled_for(compressors.qsgd(4), kernels.FEWEST_STACKED)
     assert f"f32[{kernels.FEWEST_STACKED}," not in program.as_text()
 
 
+@pytest.mark.slow
 def test_a_function_is_traced_once_for_each_shape():
     sizes = []
 
@@ -377,6 +395,7 @@ def test_a_function_is_traced_once_for_each_shape():
     assert sorted(sizes) == [3, 4]
 
 
+@pytest.mark.slow
 def test_sparta_draws_the_numbers_of_a_large_leaf_once():
     """A draw is twenty rounds of Threefry, each of which shifts to the left."""
     text = compiled_step("sparta_sgd", 1, 230).as_text()
@@ -384,6 +403,7 @@ def test_sparta_draws_the_numbers_of_a_large_leaf_once():
     assert sum(hlo_text.num_bytes(shape) >= 4 * 230**2 for shape in shapes) == 20
 
 
+@pytest.mark.slow
 def test_all_passes_of_a_selection_read_the_same_magnitudes():
     """If XLA computed them again, it could round them differently, and other than k entries would be kept."""
     program = jax.jit(lambda x, y: entrywise.by_digits(jnp.abs(x * y + x), 50)).lower(*np.ones((2, 999))).compile()

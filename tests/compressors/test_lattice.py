@@ -416,7 +416,6 @@ def test_a_rotation_is_orthogonal_and_invertible(size):
 TURNED = jax.jit(jax.vmap(lambda key, v: module.rotate(v, module._signs(key), 0), (0, None)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [5, 5000])
 @pytest.mark.parametrize("kind", ["flat", "one", "alternating", "gaussian", "chirp"])
 def test_the_bound_on_a_rotated_message_holds(size, kind):

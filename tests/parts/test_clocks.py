@@ -299,3 +299,8 @@ def test_the_error_for_a_wrong_file_names_the_line(text, num_workers, message, t
         clocks.from_csv(path, num_workers=num_workers)
     with pytest.raises(FileNotFoundError, match="does not exist; it must be a file with the columns"):
         clocks.from_csv(tmp_path / "none.csv")
+
+
+def test_slower_workers_take_fewer_steps_but_at_least_one():
+    clock = clocks.per_worker(clocks.constant(), (2.0, 1.0, 0.7, 0.1))
+    assert clocks.steps_by_speed(clock, num_workers=4, most=10) == (10, 5, 3, 1)

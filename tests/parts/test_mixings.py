@@ -256,7 +256,7 @@ def test_the_spread_is_reached_by_the_worst_gradients(mixing, period):
     reached = 0.0
     for t in range(300 * period, 301 * period):
         # a gradient of step s is mixed by all mixings at the ends of steps s, ..., t - 1
-        num_mixings = [sum((u + 1) % period == 0 for u in range(s, t)) for s in range(t)]
+        num_mixings = [t // period - s // period for s in range(t)]
         reached = max(reached, np.sum([np.abs(powers[m]).sum(axis=1) for m in num_mixings], axis=0).max())
     assert claimed == pytest.approx(reached, rel=1e-6, abs=1e-9)
 

@@ -157,7 +157,9 @@ def assigned(schedule):
     return states, rounds
 
 
-@pytest.mark.parametrize(("c", "b"), [(None, 1), (1, 1), (5, 5), (3, 2)])
+@pytest.mark.parametrize(
+    ("c", "b"), [(3, 2), *(pytest.param(*sizes, marks=pytest.mark.slow) for sizes in [(None, 1), (1, 1), (5, 5)])]
+)
 @pytest.mark.parametrize("rule", ASSIGNING)
 def test_workers_process_their_assigned_jobs_in_order(rule, c, b):
     """The reference has a queue per worker. Only the assignment of jobs is taken from the states."""
@@ -683,3 +685,14 @@ def test_the_largest_distance_of_workers_in_turn(rule, num_awaited, largest):
 def test_other_tables_are_refused(wrong):
     with pytest.raises((TypeError, ValueError), match=r"^read_steps"):
         schedules.tree_distances(wrong)
+
+
+def test_only_rules_with_queues_can_have_more_jobs_than_workers():
+    assert [rule(2, num_jobs=3).num_slots for name, rule in ASSIGNING.items() if name != "pure"] == [3] * 3
+    with pytest.raises(ValueError, match="num_jobs"):
+        ASSIGNING["pure"](2, num_jobs=3)
+
+
+def test_a_second_moment_covers_the_staleness_up_to_its_root():
+    schedule = schedules.k_async(3, 1, clock=clocks.constant())
+    assert [schedule.covers(3, staleness) for staleness in (2, 3)] == [True, False]

@@ -5,9 +5,6 @@ import pytest
 
 from elastic_jax import links
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
-
-
 LATENCY, BANDWIDTH = 5e-6, 8e10
 SIZES = (0, *(8 * 16**power for power in range(8)))
 LOG = "node-1:880:887 [0] NCCL INFO Launch mode Parallel"

@@ -15,9 +15,6 @@ from proofs_check.own import checks, facts
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import attack, dimensions, programs, saved, semidefinite
 
-pytestmark = pytest.mark.slow
-
-
 GD, GRADIENTS = {"step_size": 1.0}, Constants(grad_second_moment=1.0)
 
 
@@ -62,6 +59,7 @@ def start(run):
     return run.values[0] + run.start_distance_sq + norms_sq(run.slopes[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("left", "right", "is_one_sided"),
     [
@@ -85,6 +83,7 @@ def distance(run):
     return run.start_distance_sq
 
 
+@pytest.mark.slow
 def test_all_reasons_for_a_missing_exact_search_are_given():
     given = {"delays": delays.geometric(1e-9, max_delay=2), "optimizer": optax.chain(optax.clip(1e30), optax.sgd(1.0))}
     sides = last_value, lambda run: jnp.minimum(distance(run), 1e30)
@@ -95,6 +94,7 @@ def test_all_reasons_for_a_missing_exact_search_are_given():
     assert "left(run)" not in reasons
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "left", [lambda run: run.params[1, 3] ** 2, lambda run: last_value(run) + 1e-30 * run.params[1, 0]]
 )
@@ -103,6 +103,7 @@ def test_a_polynomial_that_treats_coordinates_differently_is_no_form(left):
     assert programs.solve(statement, statement.methods["it"]).startswith("left(run) is not a sum of squares")
 
 
+@pytest.mark.slow
 def test_wrong_multipliers_make_nothing_exact(monkeypatch):
     statement = stated("synchronous_sgd", GD, convex(1.0), last_value, distance, 2)
     assert programs.search(statement, statement.methods["it"]).limit == pytest.approx(1 / 10, rel=1e-5)
@@ -111,6 +112,7 @@ def test_wrong_multipliers_make_nothing_exact(monkeypatch):
     assert not programs.search(statement, statement.methods["it"]).is_exact
 
 
+@pytest.mark.slow
 def test_steps_that_are_lost_in_the_parameters_refute_nothing():
     """An identity for α = 1e-13, but x_1 - x_0 keeps three digits of the step, or none."""
     sides = (lambda run: 1e-26 * norms_sq(run.slopes[0])), (lambda run: norms_sq(run.params[1] - run.params[0]))
@@ -118,6 +120,7 @@ def test_steps_that_are_lost_in_the_parameters_refute_nothing():
     assert attack.worst(statement, statement.methods["it"]).verdict == "not refuted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dimension", "verdict"), [(4, "not refuted"), (None, "not refuted"), ("any", "exceeded")])
 def test_a_claim_that_fails_only_in_high_dimension(dimension, verdict, tmp_path):
     """The scaled sign loses 1 - 1/d of a unit vector, and never more."""
@@ -133,6 +136,7 @@ def test_a_claim_that_fails_only_in_high_dimension(dimension, verdict, tmp_path)
     assert again.left[0] / again.right[0] == pytest.approx(largest.check.ratio)
 
 
+@pytest.mark.slow
 def test_a_fraction_that_means_something_else_is_named():
     given = {"compressor": compressors.top_k(0.0025)}
     statement = stated("synchronous_sgd", given, GRADIENTS, lambda _: 0.0, lambda _: 1.0, dimension=None)
@@ -142,6 +146,7 @@ def test_a_fraction_that_means_something_else_is_named():
     assert list(dimensions.remarks(statement.in_dimension(2000), statement.methods["it"])) == []
 
 
+@pytest.mark.slow
 def test_a_second_moment_holds_at_the_last_point_too():
     """No gradient is taken at x_T, and with α = 3/L a quadratic would have a larger one there."""
     sides = (lambda run: norms_sq(run.slopes)), (lambda _: 1.0)
@@ -258,6 +263,7 @@ def case(seed):
     return pytest.param(seed, id=f"{bound.__name__}, {twist.__name__}, {factor}", marks=marks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [case(seed) for seed in range(len(CASES))])
 def test_no_verdict_is_unsound(seed):
     (bound, twist, factor), generator = CASES[seed], np.random.default_rng(seed)

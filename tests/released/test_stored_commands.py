@@ -1,6 +1,7 @@
 """Folders that the commands of released versions wrote are resumed, with the result of an uninterrupted command."""
 
 import contextlib
+import dataclasses
 import functools
 import json
 import sys
@@ -17,14 +18,15 @@ from stored_commands import COMMANDS
 from trees import assert_close
 
 from elastic_jax.run._storage.checkpointing import Checkpoints
+from experiments import swarm_spread
 
 END = 60
 WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engine", "details"}
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
-OLD_SET_UPS = dict.fromkeys(("interrupted", "changed experiment"), ("--set", "is_halved=False"))
-"""{name: the same for the set-up of an experiment, in all archives}."""
+OLD_SET_UP = dataclasses.replace(swarm_spread.SIZES["smoke"], is_halved=False)
+"""That of the experiment in all archives."""
 NEWER_CHECKS = {"route", "optimizers", "EC:P11"}
 """Checks that no stored run was begun with."""
 IN_CI = ("prove", "seeds", "devices", "own problem", "demo", "preset with a server", "sweep", "many workers of swarm")
@@ -34,6 +36,7 @@ pytestmark = [
     pytest.mark.usefixtures("as_users_run"),
     pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
     pytest.mark.filterwarnings("ignore:(?s).*was started on another machine or with other versions"),
+    pytest.mark.filterwarnings("ignore:.*was started with is_halved = False"),
 ]
 
 
@@ -71,9 +74,6 @@ def results(name, *flags):
     words = stored_commands.words(name, END)
     if "--num-devices" in words and name != "processes":  # tests have started JAX with four
         words[words.index("--num-devices") + 1] = "4"
-    if flags and flags[0] in words:  # a flag that is given twice only counts once
-        place = words.index(flags[0])
-        words[place : place + 1], flags = flags, ()
     with mock.patch.object(sys, "path", [*sys.path]):  # or this own_line.py would hide that of the next folder
         assert exit_status(*words, *flags, "--json", "result.json") == 0
     record = json.loads(Path("result.json").read_text(encoding="utf-8"))
@@ -85,7 +85,11 @@ def results(name, *flags):
 
 @functools.cache
 def uninterrupted(name, *flags):
-    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        contextlib.chdir(folder),
+        mock.patch.dict(swarm_spread.SIZES, smoke=OLD_SET_UP),
+    ):
         return results(name, *flags)
 
 
@@ -96,7 +100,7 @@ def uninterrupted(name, *flags):
 )
 def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     """Every stored checkpoint and piece is used, not computed again."""
-    old_rule = OLD_RULES.get((archive.name, name), OLD_SET_UPS.get(name, ()))
+    old_rule = OLD_RULES.get((archive.name, name), ())
     expected, restored, restore = uninterrupted(name, *old_rule), set(), Checkpoints.restore
     monkeypatch.chdir(tmp_path)
     with tarfile.open(archive) as packed:
@@ -110,7 +114,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(Checkpoints, "restore", watched)
-    with pytest.warns(UserWarning, match="old rule|continues with it") if old_rule else contextlib.nullcontext():
+    with pytest.warns(UserWarning, match="old rule") if old_rule else contextlib.nullcontext():
         found = results(name)
     assert checkpoints or pieces
     assert restored == checkpoints

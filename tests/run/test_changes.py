@@ -15,7 +15,7 @@ import pytest
 
 from elastic_jax import _engine, algorithms, base, clocks, compressors, data, devices, metrics, oracles, run
 from elastic_jax.algorithms import ef21_sgd, k_async_sgd, local_sgd, synchronous_sgd
-from elastic_jax.run._storage import changes
+from elastic_jax.run._storage import changes, comparison
 from experiments.parts import record
 
 N, KEY, START = 2, jax.random.key(0), jnp.zeros(4)
@@ -272,3 +272,28 @@ def test_an_experiment_warns_of_a_file_that_has_changed(tmp_path):
         data.load(tmp_path / "own.npz")
     with pytest.warns(UserWarning, match=r"own\.npz has changed"):
         measure(2.0, is_read=False)  # all pieces are finished
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "new", "is_same"),
+    [
+        ("step_size", 0.3, 0.1 + 0.2, True),
+        ("step_size", 0.3, 0.3 + 1e-9, False),
+        ("step_size", 0.0, 1e-13, False),
+        ("mixing.contraction", 0.3, 0.3 + 1e-9, True),
+        ("optimizer.trial[0]", 0.3, 0.30001, True),
+        ("optimizer.trial[0]", 0.3, 0.301, False),
+        ("parallel", "True", True, True),
+        ("parallel", "false", True, False),
+        ("parallel", False, True, False),
+        ("link", "none", None, True),
+        ("period", 4, [4], True),
+        ("period", 4, 5, False),
+        ("period", [4], [4, 4], False),
+        ("config.problem", "./own.py", "own.py", True),
+        ("config.problem", "./own.py", "other.py", False),
+        ("data[0]", "uint32[2]", "key<fry> uint32[2]", True),
+    ],
+)
+def test_which_recorded_values_count_as_the_same(path, old, new, is_same):
+    assert (not list(comparison.differences(old, new, path))) == is_same

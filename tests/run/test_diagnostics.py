@@ -199,7 +199,6 @@ def measured(batches, wanted, *, build=synchronous_sgd.build, params=None, **set
     return {name: values for name, (_, values) in result.history.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float64", "bfloat16"])
 def test_a_step_with_three_gradients_has_the_values_computed_by_hand(dtype):
     """An update counts when the next step shows that its round has ended; sums of half precision are in float32."""
@@ -218,7 +217,6 @@ def test_a_step_with_three_gradients_has_the_values_computed_by_hand(dtype):
     assert all(np.isnan(values[0]) for values in history.values())
 
 
-@pytest.mark.slow
 def test_numerator_and_denominator_are_averaged_before_they_are_divided():
     """The second pair of steps alone has a signal of 0 - 2/3, and with more of them there is none."""
     centred = ROWS - ROWS.mean(0)
@@ -239,7 +237,6 @@ def test_updates_of_zero_are_left_out():
     assert history["cosine"][2] == pytest.approx(13 / 19)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_fragments", [1, 2])
 def test_the_alignment_is_the_cosine_of_pseudo_gradient_and_momentum(num_fragments):
     """Both are old minus new, so that equal steps have 1; fragments are compared when they are sent."""
@@ -261,7 +258,6 @@ def test_the_alignment_is_the_cosine_of_pseudo_gradient_and_momentum(num_fragmen
         assert alignment[2:4] == pytest.approx([1, 1])
 
 
-@pytest.mark.slow
 def test_the_rank_of_a_matrix_is_the_exponential_of_an_entropy():
     """Singular values of 3 and 1 have shares of 3/4 and 1/4; vectors are left out."""
     grads = (np.diag([3.0, 1.0])[None], np.ones((1, 3)), np.ones((1, 2, 2)))

@@ -12,9 +12,6 @@ from elastic_jax import devices, metrics, oracles, run
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.run import _footprint, _loop, _program
 
-pytestmark = pytest.mark.slow
-
-
 SIDE = 128
 SIZE = 4 * SIDE * SIDE
 PARAMS = {"weight": jax.ShapeDtypeStruct((SIDE, SIDE), jnp.float32)}
@@ -32,6 +29,7 @@ def batches(num_workers=4, side=SIDE):
     return jax.ShapeDtypeStruct((num_workers, 2, side), jnp.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_devices", "devices_per_worker", "side"),
     [(None, 1, SIDE), (None, 1, 4), (4, 1, SIDE), pytest.param(4, 2, SIDE, marks=pytest.mark.ci), (4, 2, 4)],
@@ -69,6 +67,7 @@ def test_local_sgd_has_its_known_footprint(devices_per_worker, rows, average):
     assert (found.within_worker > 0) == (devices_per_worker > 1)
 
 
+@pytest.mark.slow
 def test_a_measurement_counts_only_in_the_steps_in_which_it_is_due():
     mesh = devices.make_mesh(4)
     rare, always = (
@@ -80,6 +79,7 @@ def test_a_measurement_counts_only_in_the_steps_in_which_it_is_due():
     assert rare.between_workers >= 3 * SIZE
 
 
+@pytest.mark.slow
 def test_nothing_is_allocated():
     """The state would have 1.1 TB, in a leaf whose entries cannot be counted in 32 bits."""
     params = {"weight": jax.ShapeDtypeStruct((2**18, 2**18), jnp.float32)}
@@ -88,6 +88,7 @@ def test_nothing_is_allocated():
     assert found[2:] == (0, 0, 0, 0)
 
 
+@pytest.mark.slow
 def test_it_prints_as_a_table():
     assert str(run.Footprint(5_400_000_000, 8_200_000_000, 1_070_000_000, 12, 0)).splitlines() == [
         "On each device:",
@@ -100,6 +101,7 @@ def test_it_prints_as_a_table():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
@@ -117,6 +119,7 @@ def test_a_wrong_argument_is_named(changed, message):
         run.footprint(**{"algorithm": local(None), "params": PARAMS, "data": batches(), **changed})
 
 
+@pytest.mark.slow
 def test_workers_must_divide_over_the_mesh():
     with pytest.raises(ValueError, match="num_workers = 3 cannot be split"):
         run.footprint(local(None, 3), PARAMS, batches(3), mesh=devices.make_mesh(2))

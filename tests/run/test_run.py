@@ -428,8 +428,6 @@ def tell_tale(keys: Any, views: Any, data: Any, workers: Any, *, is_sticky: bool
     return losses, -jnp.ones_like(views)
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("chunk", [None, 1, 10, 37, 38])
 @pytest.mark.parametrize("check", ["chunks", "every_step"])
 def test_a_run_stops_at_the_first_loss_that_is_not_finite(check: str, chunk: int | None) -> None:
@@ -638,7 +636,6 @@ def test_the_step_is_traced_once_for_its_shapes() -> None:
     assert once < len(traces) <= 4 * once
 
 
-@pytest.mark.slow
 def test_steps_before_the_end_of_the_data_are_kept(tmp_path: Path, local: base.Algorithm) -> None:
     """A run can be resumed after a loader that ends early, a smaller last batch, or a callback that fails."""
     batches = [np.asarray(CENTERS)] * 12

@@ -277,7 +277,6 @@ def test_a_grid_is_widened_until_its_best_point_is_inside(problem, params, tmp_p
     assert found.num_programs == 2
 
 
-@pytest.mark.slow
 def test_a_grid_in_which_all_runs_diverge_is_widened_downwards():
     problem = problems.problem("quadratic").build(num_workers=N)
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)

@@ -1,14 +1,17 @@
 """Each way to run gives the numbers of a loop in NumPy: in its result, in its folder, and when it is resumed."""
 
 import functools
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
-from elastic_jax import base, metrics, run
+from elastic_jax import base, members, metrics, optimizers, oracles, run
 from elastic_jax.algorithms import local_sgd
+from elastic_jax.run import _reference, _sweeps
 
 KEY = jax.random.key(3)
 CENTERS = np.array([[1.0], [4.0]])
@@ -47,9 +50,9 @@ def assert_measured(found, expected):
     "way",
     [
         {"check": "chunks", "chunk": 3, "checkpoint_every": 4},
-        {"engine": False},
         {"seeds": 2, "seed_strategy": "loop"},
         {"seeds": 2, "seed_strategy": "vmap", "share_schedule": True},
+        {"seeds": 2, "seed_strategy": "vmap", "engine": False},
     ],
     ids=str,
 )
@@ -76,3 +79,53 @@ def test_a_sweep(tmp_path):
     best = sweep.best()
     assert (best.point, best.edges) == ({"step_size": 0.06}, ())
     assert best.value == pytest.approx(np.mean([x**2 for x, _ in expected[2:4]]))
+
+
+def test_a_sweep_is_widened_until_its_best_point_is_inside_and_resumes(tmp_path):
+    """X passes 0 after 11 steps of about 0.06."""
+    options = {"over": {"step_size": (0.015, 0.03)}, "num_steps": 11, "widen": "objective", "run_dir": tmp_path}
+    sweep = run.sweep(build, START, CENTERS, **options, **OPTIONS)
+    sizes = [0.015, 0.03, 0.06, 0.12]
+    assert [point["step_size"] for point in sweep.points] == sizes
+    assert_measured(sweep, [by_hand(KEY, size) for size in sizes])
+
+    points = _sweeps._points(build, _sweeps.labelled_values({"step_size": [*sizes, 0.5]}))
+    programs = _sweeps._programs(tmp_path, points, ["step_size"], is_first=True)
+    found = [(len(program.points), (tmp_path / program.folder).exists()) for program in programs]
+    assert found == [(2, True), (1, True), (1, True), (1, False)]
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "limits"),
+    [("period", range(1, 4), (1,)), ("period", (2, 3, 4), ()), ("period", (1, 2), None), ("step_size", (0.1, 0.2), ())],
+)
+def test_the_ends_of_a_grid_that_are_limits_of_the_argument(name, values, limits):
+    has_ends = _sweeps._has_ends(_sweeps.labelled_values({name: values})[name])
+    assert (_sweeps._limits(build, name, values) if has_ends else None) == limits
+
+
+def test_the_plain_reference():
+    state, history = _reference.run(build(), START, lambda _: CENTERS, 11, KEY, METRICS)
+    final = {"objective": np.mean(state.local_params) ** 2}
+    assert_measured(SimpleNamespace(history=history, final=final), [by_hand(KEY)])
+
+
+def test_distances_in_updates_and_the_constant_have_their_values():
+    """Updates are -0.1 and -0.3, so after 0, 1 and 2 local steps both workers are 0, 0.1 and 0.2 from x."""
+    algorithm = local_sgd.build(oracles.from_loss(jnp.vdot), num_workers=2, period=3)
+    expected = {"distance_in_updates": np.sqrt(1 / 3), "consistency_constant": 2}
+    expected |= {f"{name}_bound": value for name, value in expected.items()}
+    measured = {name: getattr(metrics, name)(1) for name in expected}
+    _, history = _reference.run(algorithm, START, lambda _: np.array([[1.0], [3.0]]), 4, KEY, measured)
+    assert {name: values[2] for name, (_, values) in history.items()} == pytest.approx(expected)
+    assert history["consistency_constant"][1][3] == pytest.approx(2)
+
+
+@pytest.mark.usefixtures("as_users_run")
+def test_a_schedule_free_model_leaves_out_absent_workers():
+    """X = (y - (1 - β) z)/β."""
+    optimizer = optax.contrib.schedule_free_sgd(0.1, b1=0.75)
+    algorithm = build(num_workers=3, optimizer=optimizer, members=members.random(4, 2))
+    state = jax.jit(algorithm.init)(KEY, START)
+    state = optax.tree.set(state, z=jnp.array([[2.0], [99.0], [6.0]]), is_present=np.array([True, False, True]))
+    assert jax.jit(optimizers.evaluation_params)(jnp.array([7.0]), state) == pytest.approx(8)

@@ -161,6 +161,7 @@ def test_outer_optimizer_sgd(
 @compare(
     {},
     REAL | {"group_optimizer": ADAMW, "outer_optimizer": ADAMW, "global_period": 2, "merge": 0.3},
+    REAL | {"global_period": 2, "merge": 0.3},  # the route does not cover an optimiser of the groups
     {"num_groups": 4, "period": 2, "global_period": 3, "first_exchange": 5, "first_group_exchange": 3},
 )
 def test_hierarchical_sgd(

@@ -37,6 +37,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.problems import quadratic
 from proofs_check import live, planted
+from proofs_check.live import rounding
 
 NUM_WORKERS = 4
 NUM_STEPS = 400
@@ -606,13 +607,7 @@ SETTINGS |= {name: (build(name), {}) for name in algorithms.variants() if name n
 FIRST = {variant(name): name for name in reversed(SETTINGS)}
 
 
-QUICK = (
-    *("synchronous", "delayed", "shared memory", "anchored", "a swarm", "push-sum, late messages", "trackers"),
-    *("drops with stand-ins", "messages with memories and stand-ins"),
-)
-
-
-@pytest.mark.parametrize("name", slow_except(SETTINGS, *QUICK))
+@pytest.mark.parametrize("name", slow_except(SETTINGS, "synchronous", "delayed"))
 def test_correct_runs_pass_all_checks_and_each_bug_is_noticed(name: str) -> None:
     """Checks that are not skipped test every step. Each bug violates the check whose id is given with it."""
     judge = judge_of(name)
@@ -625,9 +620,96 @@ def test_correct_runs_pass_all_checks_and_each_bug_is_noticed(name: str) -> None
         assert id in violated, (bug, violated)
 
 
+def violations(algorithm: base.Algorithm, ids: Any, bugs: list[Any], params: Any) -> list[set[str]]:
+    """Return which of these checks fail in 24 steps of a quadratic: without a bug, and with each one.
+
+    Without records, the other checks and the network, the program compiles much faster than that of `checked`.
+    """
+    checks = [check for check in live.checks(algorithm, params) if check.id in ids]
+    assert {check.id for check in checks if check.measure} == set(ids)
+
+    def oracle(keys: Any, views: Any, data: Any, workers: Any) -> Any:
+        return data[workers, 0], jax.tree.map(lambda leaf: leaf - data[workers, :3], views)
+
+    def step(number: Any, carry: Any, t: Any) -> Any:
+        (state, x, *so_far), key = carry, base.step_key(KEYS[3], t)
+        new_state, info = jax.lax.switch(
+            number, [no_bug, *bugs], state, *algorithm.step(key, state, DATA, oracle=oracle)
+        )
+        new_x = algorithm.global_params(new_state)
+        seen = rounding.measure_step(metrics.Moment(t, x, new_x, info, state, new_state, DATA, key), *so_far)
+        return (new_state, new_x, seen.largest_grad, seen.drift), [check.measure(seen)[:2] for check in checks]
+
+    @jit_fast_compile
+    def compare(number: Any) -> Any:
+        start = algorithm.init(KEYS[3], params), params, np.float32(0), np.float32(0)
+        return jax.lax.scan(partial(step, number), start, np.arange(24, dtype=np.int32))[1]
+
+    runs = (zip(checks, jax.device_get(compare(number)), strict=True) for number in range(1 + len(bugs)))
+    return [{check.id for check, (ratios, counts) in each if not np.all(ratios[counts] <= 1)} for each in runs]
+
+
+VECTOR = np.float32([1, -2, 0.5])
+OF_SOME_VARIANTS = {
+    "top k with memories": "EC:I7 EC:P7",
+    "top k": "EC:P6",
+    "stages of a pipeline": "PL:I1",
+    "gradient tables": "FS:I1",
+    "local steps and a buffer": "EC:I2",
+    "shared memory": "EC:I9 EC:P7",
+    "anchored": "EC:I11",
+    "estimates": "EC:P6",
+    "push-sum, late messages": "PS:I1",
+    "trackers": "CM:I1",
+    "drops with stand-ins": "EC:I3 EC:I11",
+    "permanent drops": "EC:I2 EC:P8",
+    "crashes": "EC:I4 EC:P8",
+    "workers that leave and return": "EC:I11",
+    "messages with memories and stand-ins": "EC:I8 EC:I11",
+    "barrier": "EC:I3",
+    "barrier over layers": "EC:I10",
+    "a deadline": "updates",
+    "duals": "AD:I1",
+}
+"""{setting: checks that the synchronous and the delayed setting do not have}."""
+
+
+@pytest.mark.parametrize("name", OF_SOME_VARIANTS)
+def test_a_check_alone_passes_a_correct_run_and_notices_its_bugs(name: str) -> None:
+    (algorithm, all_bugs), ids = SETTINGS[name], OF_SOME_VARIANTS[name].split()
+    bugs = {bug: id for bug, id in all_bugs.values() if id in ids}
+    has_layers = "leaf_order" in base.hyper_parameters(algorithm) or "PL:I1" in ids
+    correct, *wrong = violations(algorithm, ids, list(bugs), {"b": VECTOR, "w": -VECTOR} if has_layers else VECTOR)
+    assert not correct
+    assert {id in violated for id, violated in zip(bugs.values(), wrong, strict=True)} == {True}
+
+
+@pytest.mark.parametrize(
+    ("name", "given"),
+    [
+        ("federated_averaging_sgd", {"num_sampled": 2, "proximal": 0.5, "opt_states_at_joining": "reset"}),
+        ("local_sgd", {"num_sampled": 2, "opt_states_at_averaging": "reset"}),
+        (
+            "local_sgd",
+            {
+                "members": members.random(4, 2),
+                "min_members": 2,
+                "opt_states_at_return": "copied",
+                "opt_states_at_averaging": "averaged",
+            },
+        ),
+    ],
+)
+def test_the_states_of_optimisers_are_checked(name: str, given: dict[str, Any]) -> None:
+    algorithm = algorithms.variant(name).build(
+        ORACLE, num_workers=NUM_WORKERS, optimizer=optax.sgd(0.05, 0.9), period=2, **given
+    )
+    assert violations(algorithm, ["optimizers"], [scale_state("opt_states", 0.99)], VECTOR) == [set(), {"optimizers"}]
+
+
 @pytest.mark.slow
 def test_every_check_has_a_bug_that_violates_it() -> None:
-    """The test above plants these bugs. The test of the descent lemma has the one for EC:P1."""
+    """The tests above plant these bugs. The test of the descent lemma has the one for EC:P1."""
     made = {check.id for algorithm, _ in SETTINGS.values() for check in live.checks(algorithm, PARAMS) if check.measure}
     assert made <= {id for _, bugs in SETTINGS.values() for _, id in bugs.values()} | {"EC:P1"}
 

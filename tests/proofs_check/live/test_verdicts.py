@@ -11,7 +11,7 @@ from trajectories import QUADRATIC
 
 from elastic_jax import algorithms, base, compressors
 from proofs_check import live
-from proofs_check.live import carried, rounding, sums
+from proofs_check.live import carried, rounding, steps, sums
 from proofs_check.live.answer import Answer
 from proofs_check.live.variant import Variant
 from proofs_check.live.verdict import Verdict, verdict
@@ -80,6 +80,26 @@ def test_comparisons_allow_the_documented_rounding():
     assert rounding.worst(below, equal._replace(is_measured=False)).ratio == below.ratio
 
 
+@pytest.mark.parametrize(
+    ("given", "workers", "right", "wrong"),
+    [
+        ({}, (0, 1, -1, 3), (1, 1, 0, 1), [(1, 1, 1, 1), (1, 1.1, 0, 1), (1, -1, 0, 1)]),
+        ({"is_of_present": True}, (0, 1, -1, 3), (1, 2, 0, 1), [(1, 1, 0, 1)]),
+        ({}, (0, 3), (1, 3), [(1, 2), (2, 3)]),
+        ({"can_be_less": True}, (0, 3), (1, 2), [(2, 3)]),
+        ({"num_rows": 8}, (0, 3), (0.5, 0.5), [(1, 1)]),
+        ({"in_a_row": 2}, (0, 0, 3, -1), (2, 2, 2, 0), [(2, 1, 2, 0), (2, 0, 2, 0), (2, 2, 2, 2)]),
+    ],
+)
+def test_weights_in_quarters(given, workers, right, wrong):
+    @jax.jit
+    def ratio(weights):
+        step = SimpleNamespace(info=SimpleNamespace(workers=jnp.array(workers), weights=weights))
+        return steps.has_weights(step, **{"num_workers": 4, "num_rows": None} | given).ratio
+
+    assert [each for each in (right, *wrong) if ratio(np.array(each) / 4).item() <= 1] == [right]
+
+
 def answer(name="local", given=(), words=(), grads=(1, 1, 1), smoothness=None, **totals):
     """Return the answer about three steps, in each of which `sums` gains `totals`."""
     variant = Variant(algorithms.variant(f"{name}_sgd").build(QUADRATIC, num_workers=4, **dict(given)), np.zeros(3))
@@ -100,6 +120,7 @@ def answer(name="local", given=(), words=(), grads=(1, 1, 1), smoothness=None, *
         ({}, True, "B = 3; the variant declares 4.5."),
         ({"smoothness": 10}, True, "(EC:X8) applies"),
         ({"smoothness": 11}, True, "is above 1/L"),
+        ({"smoothness": 10, "given": {"step_size": lambda t: 0.11 - abs(t - 1) / 20}}, False, "is above 1/L"),
         ({"num_parallel": 0, "num_single": 1}, True, "(EC:X7) applies"),
         ({"num_parallel": (1, 0, 1)}, True, "No rate is concluded"),
         ({"words": {"route": "violated"}}, False, "No, from step 7 on."),
