@@ -9,7 +9,7 @@ import numpy as np
 import optax
 import pytest
 
-from elastic_jax import base, members, metrics, optimizers, oracles, run
+from elastic_jax import base, costs, dry_run, members, metrics, optimizers, oracles, run
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.run import _reference, _sweeps
 
@@ -129,3 +129,13 @@ def test_a_schedule_free_model_leaves_out_absent_workers():
     state = jax.jit(algorithm.init)(KEY, START)
     state = optax.tree.set(state, z=jnp.array([[2.0], [99.0], [6.0]]), is_present=np.array([True, False, True]))
     assert jax.jit(optimizers.evaluation_params)(jnp.array([7.0]), state) == pytest.approx(8)
+
+
+def test_a_dry_run_has_the_steps_of_the_run_and_its_cost_grows_with_the_seeds():
+    with dry_run.recording(costs.ACCELERATORS["h100"]) as programs:
+        for seeds in (None, 3):
+            result = run.run(build(), START, CENTERS, num_steps=11, seeds=seeds, seed_strategy="loop", **OPTIONS)
+    one, three = programs
+    assert result.history["loss"][0].tolist() == [0, 3, 6, 9, 10]
+    assert three.cost == pytest.approx(one.cost.times(3))
+    assert three.memory - one.memory == 2 * (4 + 2 * 8)  # a counter and two rows

@@ -13,6 +13,7 @@ from elastic_jax import algorithms, base, compressors
 from proofs_check import live
 from proofs_check.live import carried, rounding, steps, sums
 from proofs_check.live.answer import Answer
+from proofs_check.live.summary import of_run
 from proofs_check.live.variant import Variant
 from proofs_check.live.verdict import Verdict, verdict
 
@@ -148,3 +149,18 @@ def test_what_follows_from_a_run(run, is_consistent, said):
     text = " ".join(found.parts().values())
     assert said in text
     assert found.is_consistent == ("is elastically consistent" in text) == is_consistent
+
+
+@pytest.mark.parametrize(("name", "bound"), [("local", 4.5 * 3), ("adsaga", None)])
+def test_a_summary_has_the_worst_seed_and_no_bound_without_a_route(name, bound):
+    algorithm = algorithms.variant(f"{name}_sgd").build(QUADRATIC, num_workers=4)
+    values = {
+        "distances_sq": np.array([[[0.0, -1], [0.04, -1]], [[-1, -1], [0.01, 0.25]]]),
+        "largest_grad": np.array([[1.0, 9], [4, 4]]),
+        "sums": {name: np.ones((2, 2)) for name in sums.NAMES},
+    }
+    result = SimpleNamespace(history={live.NAME: (np.arange(2), values)}, divergence=None, num_steps=2)
+    found = of_run(algorithm, np.zeros(3), result, verdicts_of({"route": "skipped"}))
+    np.testing.assert_allclose(found.distances, [[0, np.nan], [0.2, 0.5]])
+    assert (found.constant, found.bound, found.distance_in_updates) == pytest.approx((5, bound, 1))
+    assert (found.bound_in_updates, found.is_consistent) == (None, False)
