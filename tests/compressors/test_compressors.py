@@ -380,3 +380,7 @@ def test_a_ring_adds_each_chunk_in_its_own_order(size):
     np.testing.assert_array_equal(jax.jit(casts._ring_sum)(rows), first + second + third)
     mean = jax.jit(lambda rows: casts._mean(rows, (), 0, dtype="float16")[0])(3 * rows.astype(np.float32))
     np.testing.assert_allclose(mean, first + second + third, atol=0.01)
+
+
+def test_a_selection_contracts_only_if_its_values_do():
+    assert compressors.top_k(0.5, values=compressors.qsgd(1)).contraction_factor(np.zeros(100)) is None

@@ -102,7 +102,7 @@ def test_the_law_covers_every_compressor():
     assert made <= used
 
 
-@pytest.mark.parametrize("name", slow_except(COMPRESSORS, "top_k of chunks"))
+@pytest.mark.parametrize("name", slow_except(COMPRESSORS, "top_k of chunks", "top_k, random values"))
 def test_a_mesh_gives_the_result_of_one_device_and_gathers_only_what_is_declared(name):
     compressor, rows = COMPRESSORS[name], messages(2, has_ties="top_k" in name)
     compress = partial(compressors.compress_rows, compressor, jax.random.split(jax.random.key(1), 2))

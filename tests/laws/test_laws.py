@@ -178,7 +178,6 @@ def test_the_oracles_strategy_does_not_change_results(case):
     laws.law_strategies(case)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("num_active", range(1, 6))
 def test_the_oracles_strategy_does_not_change_results_for_any_number_of_active_workers(num_active):
     """Results agree to 1e-12 in float64 and to 1e-6 in float32, also with more gradients than workers."""

@@ -313,7 +313,6 @@ def test_every_preset_is_trained_and_checked_step_by_step(name, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.usefixtures("as_users_run")
 def test_commands_take_usual_names_in_any_case(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -69,3 +69,10 @@ def test_a_missing_or_repeated_row_is_refused(num_copies, table):
     table.write_bytes(b"".join([heading, first * num_copies, *others]))
     with pytest.raises(ValueError, match="another program has changed it"):
         open_history(table).load(8, 11)
+
+
+def test_a_total_adds_up_sums_and_their_compensations():
+    history = measurements.History([("bits", metrics.total_bits(1))], {}, num_seeds=None, path=None)
+    for steps in ([0, 1], [2, 3]):
+        history.append("bits", steps, ([8, 16], [1, 2]))
+    assert history.read()["bits"][1].tolist() == [9, 27, 36, 54]

@@ -18,9 +18,6 @@ from elastic_jax._engine.jaxprs import equations
 from elastic_jax.algorithms import adasync_sgd, ia2_sgd, local_sgd, outer_optimizer_sgd, scaffnew_sgd, synchronous_sgd
 from elastic_jax.run import _launch, _loop, _program, _seeds
 
-pytestmark = pytest.mark.slow
-
-
 N = 4
 KEY = jax.random.key(3)
 PARAMS = jnp.array([1.0, -2.0, 0.5])
@@ -81,6 +78,7 @@ def conditions_in_a_batch(algorithm, keys, **sharing):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms.variants())
 def test_a_batch_keeps_every_condition_or_the_loss_is_noticed(name):
     algorithm = build(algorithms.variant(name))
@@ -92,6 +90,7 @@ def test_a_batch_keeps_every_condition_or_the_loss_is_noticed(name):
     assert batched == alone or strategy == "loop"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda step: step, jax.jit])
 def test_a_shared_schedule_keeps_the_conditions_that_depend_on_it(wrap):
     algorithm = build(scaffnew_sgd)
@@ -100,11 +99,13 @@ def test_a_shared_schedule_keeps_the_conditions_that_depend_on_it(wrap):
     assert batched == alone > 0
 
 
+@pytest.mark.slow
 def test_seeds_compress_only_when_it_is_due(conditions):
     diloco = build(outer_optimizer_sgd, period=5, compressor=compressors.top_k(0.5), error_feedback=True)
     assert conditions(start, diloco, seeds=4, seed_strategy="vmap") == conditions(start, diloco) > 0
 
 
+@pytest.mark.slow
 def test_counters_of_optimisers_and_conditions_of_metrics_stay_unbatched(conditions):
     def update(grads, count, _=None):
         return lax.cond(is_odd(count), jnp.negative, jnp.zeros_like, grads), count + 1
@@ -124,6 +125,7 @@ def is_odd(step):
     return step % 2 == 1
 
 
+@pytest.mark.slow
 def test_the_points_of_a_sweep_with_one_seed_share_its_coins(conditions):
     given = {"over": {"step_size": [0.1, 0.2]}, "num_steps": 9, "key": KEY, "progress": False}
     sweep = partial(run.sweep, partial(build, scaffnew_sgd), PARAMS, CENTERS, **given)
@@ -161,6 +163,7 @@ def test_equal_leaves_are_found_by_what_they_depend_on():
     assert Own(*shared.state) == Own(params=False, ticks=True, threshold=True, drawn=False, late=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sharing", [{}, {"seeds": 2}, {"seeds": 2, "share_schedule": True}])
 def test_points_that_differ_in_a_condition_equal_separate_runs(sharing):
     given = {"over": {"threshold": [1.5, 4.5]}, "num_steps": 9, "key": KEY, "progress": False, **sharing}
@@ -169,6 +172,7 @@ def test_points_that_differ_in_a_condition_equal_separate_runs(sharing):
     assert not np.allclose(*batched.params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [scaffnew_sgd, ia2_sgd])
 def test_seeds_with_one_schedule_equal_separate_runs(module):
     given = {"seeds": 3, "share_schedule": True, "num_steps": 30, "metrics": {"loss": metrics.loss(3)}}
@@ -177,6 +181,7 @@ def test_seeds_with_one_schedule_equal_separate_runs(module):
     assert not np.allclose(*batched.params[:2])
 
 
+@pytest.mark.slow
 def test_a_stored_run_whose_counters_differ_keeps_them(tmp_path):
     """The user has changed `init` since the run began."""
 
@@ -210,6 +215,7 @@ FLOWS = {  # functions of an equal and a different number
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FLOWS)
 def test_what_differs_is_what_jax_batches(name):
     def is_batched(place):
@@ -241,18 +247,21 @@ def test_conditions_that_depend_on_the_seed_are_looped_if_they_guard_much(module
     assert strategy(module, 20, seeds=4) == strategy(local_sgd, 10**8, seeds=4) == "vmap"
 
 
+@pytest.mark.slow
 def test_a_small_state_is_looped_if_its_condition_reads_many_data():
     oracle = oracles.from_loss(lambda params, rows: jnp.mean((rows @ params) ** 2))
     algorithm = adasync_sgd.build(oracle, num_workers=N)
     assert start(algorithm, data=jnp.ones((N, 5000, 3)), seeds=4).seed_strategy == "loop"
 
 
+@pytest.mark.slow
 def test_chunks_of_many_looped_seeds_grow_although_the_first_is_mostly_overhead():
     loop = _loop.Loop(None, [None] * 200, None, None, num_steps=1000, done=1, chunk=None)
     loop.last_length, loop.seconds_per_step = 1, 0.2
     assert loop._next_length() >= 8
 
 
+@pytest.mark.slow
 def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
     monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(2**30, "this test"))
     monkeypatch.setattr(_launch, "_begin", pytest.fail)
@@ -260,6 +269,7 @@ def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
         start(build(local_sgd), seeds=10_000, seed_strategy="loop", metrics={"loss": metrics.loss(1)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "begun"), [(10_000, "vmap"), (3, "loop")])
 def test_a_stored_run_keeps_its_strategy(tmp_path, size, begun):
     algorithm, params = build(local_sgd), jnp.ones(size)

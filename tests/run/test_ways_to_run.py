@@ -1,6 +1,7 @@
 """Each way to run gives the numbers of a loop in NumPy: in its result, in its folder, and when it is resumed."""
 
 import functools
+import time
 from types import SimpleNamespace
 
 import jax
@@ -11,7 +12,7 @@ import pytest
 
 from elastic_jax import base, costs, dry_run, members, metrics, optimizers, oracles, run
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.run import _reference, _sweeps
+from elastic_jax.run import _reference, _seeds, _sweeps
 
 KEY = jax.random.key(3)
 CENTERS = np.array([[1.0], [4.0]])
@@ -61,8 +62,9 @@ def test_a_run(way, tmp_path):
     expected = [by_hand(jax.random.fold_in(samples, seed)) for seed in range(2)] if "seeds" in way else [by_hand(KEY)]
     start = functools.partial(run.run, build(), START, CENTERS, run_dir=tmp_path, **OPTIONS, **way)
     start(num_steps=6)
-    watched = []
+    watched, begin = [], time.perf_counter()
     result = start(num_steps=11, watch=lambda num_steps, _: watched.append(num_steps))
+    assert 0 < result.seconds < result.seconds + result.compile_seconds < time.perf_counter() - begin
     assert 6 <= min(watched) <= max(watched) == result.num_steps == 11
     np.testing.assert_allclose(result.params.ravel(), [x for x, _ in expected])
     assert_measured(result, expected)
@@ -138,4 +140,12 @@ def test_a_dry_run_has_the_steps_of_the_run_and_its_cost_grows_with_the_seeds():
     one, three = programs
     assert result.history["loss"][0].tolist() == [0, 3, 6, 9, 10]
     assert three.cost == pytest.approx(one.cost.times(3))
-    assert three.memory - one.memory == 2 * (4 + 2 * 8)  # a counter and two rows
+    state_bytes, others = 4 + 2 * 8, CENTERS.nbytes + one.cost.memory  # a counter and two rows
+    assert (one.memory, three.memory) == (state_bytes + others, 3 * state_bytes + others)
+
+
+def test_a_stored_leaf_is_only_shared_if_all_seeds_agree():
+    shared = SimpleNamespace(state=(True, True, False))
+    same, different = jnp.array([3, 3]), jnp.array([3, 4])
+    assert _seeds.holds(shared, (same, same, different))
+    assert not _seeds.holds(shared, (same, different, same))

@@ -275,7 +275,7 @@ def test_ia2_sgd(run):
         yield xs[-1], {"staleness": t - s, "weights": has_all / N}
 
 
-@compare({}, REAL | {"batch_size": 7})
+@compare({}, REAL | {"batch_size": 6})
 def test_malenia_sgd(run, batch_size=N):
     x, batches = START, [[] for _ in ALL]
     run.begin(ALL)

@@ -9,7 +9,7 @@ from elastic_jax import algorithms, base, mixings, topologies
 from elastic_jax._core import by_name
 from in_numpy.tiny import oracle
 
-ALPHA, M, SIGMA, L = 0.01, 3.0, 0.2, 2.0
+ALPHA, M, SIGMA, L = 0.01, 3.0, 0.2, 2.3
 EYE, RING = np.eye(4), topologies.ring(4).mixing_matrix
 LAZY = (EYE + RING) / 2
 MEMORY = "compressor=top_k(0.84) error_feedback=True"
@@ -88,6 +88,7 @@ IN_UNITS_OF_M = {
     "elastic_averaging": summed(mixings.elastic(4).constant_matrix, 4),
     f"elastic_averaging {FIRST} combine_first=True": summed(mixings.elastic(4).constant_matrix, 5, is_late=True),
     f"federated_averaging {FIRST} num_sampled=3 worker_weights=(1,2,3,4)": 2 * (1 - 1 / 8) * 4,
+    "federated_averaging proximal=200.0": APART * 3,
     "federated_averaging proximal=201.0": None,
     "hierarchical merge=0.2": (16 / 0.8 - 4) + APART * 3,
     "hierarchical group_optimizer=sgd(2.0)": None,
@@ -152,6 +153,17 @@ def test_b_for_workers_with_the_same_data(setting, expected):
     known = {"grad_variance": SIGMA**2, "smoothness": L}
     assert constant(setting, **known, heterogeneity=0.0) == pytest.approx(expected)
     assert constant(setting, **known, heterogeneity=0.1) == constant(setting)
+
+
+@pytest.mark.parametrize(
+    ("setting", "missing"), [("crash", 1 / 4), ("lossy max_missing=5", 5 / 4), ("asynchronous", 3)]
+)
+def test_the_bound_for_the_same_data_needs_a_small_step_size(setting, missing):
+    """6 α L K/n <= 1."""
+    setting, largest = f"{setting} substitute=True", 1 / (6 * ALPHA * missing)
+    known = {"grad_variance": SIGMA**2, "heterogeneity": 0.0}
+    below, above = (constant(setting, smoothness=factor * largest, **known) for factor in (0.99, 1.01))
+    assert below < above == constant(setting)
 
 
 def test_every_variant_has_a_value():

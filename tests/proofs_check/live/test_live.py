@@ -99,10 +99,10 @@ def scale_info(field: str, factor: float) -> Any:
 
 
 def add_staleness(extra: int) -> Any:
-    """Plant a bug that reports a wrong staleness."""
+    """Plant a bug that reports a wrong staleness, in the first slot alone."""
 
     def spoil(_: Any, new: Any, info: base.Info) -> Any:
-        return new, info._replace(staleness=info.staleness + extra)
+        return new, info._replace(staleness=info.staleness.at[0].add(extra))
 
     return spoil
 
@@ -237,6 +237,7 @@ SETTINGS: dict[str, tuple[base.Algorithm, dict[str, tuple[Any, str]]]] = {
             "all workers read in every step": (all_workers_read, "EC:I2"),
             "weights too large": (scale_info("weights", 3.0), "weights"),
             "wrong seconds": (scale_info("elapsed", 1.01), "EC:I2"),
+            "wrong staleness": (add_staleness(1), "EC:I2"),
         },
     ),
     "smaller steps for late gradients": (
@@ -349,7 +350,10 @@ SETTINGS: dict[str, tuple[base.Algorithm, dict[str, tuple[Any, str]]]] = {
     ),
     "auxiliary rows": (
         build("cooperative_sgd", num_auxiliary=2, period=2),
-        {"auxiliary rows shrink": (scale_state("auxiliary_params", 0.999), "EC:I1")},
+        {
+            "auxiliary rows shrink": (scale_state("auxiliary_params", 0.999), "EC:I1"),
+            "wrong views": (scale_info("views", 1.01), "EC:I11"),
+        },
     ),
     "overlap": (
         build("overlap_local_sgd", period=2, anchor_decay=0.5),
@@ -654,8 +658,10 @@ OF_SOME_VARIANTS = {
     "top k with memories": "EC:I7 EC:P7",
     "top k": "EC:P6",
     "stages of a pipeline": "PL:I1",
-    "gradient tables": "FS:I1",
-    "local steps and a buffer": "EC:I2",
+    "gradient tables": "FS:I1 EC:I2",
+    "the first K gradients": "EC:I2",
+    "different numbers of local steps": "EC:I2",
+    "auxiliary rows": "EC:I11",
     "shared memory": "EC:I9 EC:P7",
     "anchored": "EC:I11",
     "estimates": "EC:P6",

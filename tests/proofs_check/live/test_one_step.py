@@ -103,3 +103,14 @@ def test_a_run_without_a_route_is_checked_and_distances_restart_after_a_measurem
     after = evaluate(lambda: carried.update(before, moment(t), measures=measures, every=3))
     assert after["moves"] == (0, t, -1, 1)
     assert after[carried.DISTANCES].tolist() == farthest
+
+
+def test_each_row_that_is_read_from_a_large_table_must_be_right():
+    plan, state = ledger.Plan(None, None, frozenset({"snapshots"}), 2), {"snapshots": GRADS}
+
+    @jax.jit
+    def ratio(indices):
+        audit = ledger.Audit(plan, tables.ledger_of(plan, SimpleNamespace(**state)), False, False)
+        return tables.were_read(step(state=state)._replace(audit=audit), "snapshots", indices, GRADS).ratio
+
+    assert [ratio(np.int32(each)).item() for each in ((0, 1), (0, 0), (0, -1), (0, 2))] == [0, np.inf, np.inf, np.inf]
