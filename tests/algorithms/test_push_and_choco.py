@@ -8,6 +8,7 @@ import networkx
 import numpy as np
 import optax
 import pytest
+from marks import slow_except
 from trajectories import QUADRATIC, states
 
 from elastic_jax import base, compressors, mixings, oracles, shares, topologies
@@ -181,7 +182,7 @@ def response(matrix, delay, num_steps):
     return worst
 
 
-@pytest.mark.parametrize("delay", [0, 1, 2])
+@pytest.mark.parametrize("delay", slow_except([0, 1, 2], 2))
 @pytest.mark.parametrize("name", ["directed ring", "uneven", "a matrix", "everybody"])
 def test_the_spread_is_the_worst_case_of_accumulated_steps(name, delay):
     """It agrees with a simulation of every message, including the time before the weights converge."""

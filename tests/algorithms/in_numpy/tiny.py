@@ -254,6 +254,7 @@ def _check_route(pairs, bounds, distances):
 def _usual_info(run, x):
     workers, views, grads, losses = map(np.array, zip(*run.slots, strict=True))
     info = {"workers": workers, "views": np.where(workers[:, None] < 0, x, views), "grads": grads, "losses": losses}
+    info["num_steps"] = run.t + 1
     if isinstance(run.optimizer.rule, float):
         info["updates"] = -run.optimizer.rule * grads
     return info | {"weights": 1 / len(workers), "bits_sent": BITS, "staleness": 0, "num_failures": 0}
@@ -271,7 +272,7 @@ def _run_library(algorithm, route):
         if route:
             moment = metrics.Moment(t, x, new_x, info, state, new_state, data, key)
             accounts, of_route = _follow_route(route, algorithm, moment, accounts)
-        return (new_state, new_x, accounts), (new_x, info._asdict(), of_route)
+        return (new_state, new_x, accounts), (new_x, info._asdict() | {"num_steps": new_state.num_steps}, of_route)
 
     def all_steps(x):
         start = algorithm.init(KEY, x), x, route and _route.open_accounts(route, algorithm, x)
