@@ -48,15 +48,13 @@ def as_users_run():
 
 
 @pytest.fixture(scope="module", autouse=True)
-def nothing_of_other_files(request, tmp_path_factory):
+def nothing_of_other_files(tmp_path_factory):
     """After each test file, forget its compiled programs and the modules that it has written.
 
-    Otherwise a process grows to several gigabytes, and the next file cannot write a module of the same name. The
-    programs of the quick tests alone are few, and shared by many files.
+    Otherwise a process grows to several gigabytes, and the next file cannot write a module of the same name.
     """
     yield
-    if any(item.get_closest_marker("slow") for item in request.session.items):
-        jax.clear_caches()
+    jax.clear_caches()
     temporary = str(tmp_path_factory.getbasetemp())
     sys.path[:] = [folder for folder in sys.path if not str(folder).startswith(temporary)]
     for name, module in list(sys.modules.items()):
