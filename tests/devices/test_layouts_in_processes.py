@@ -19,6 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from archives import AS_DATA
 from test_runs_in_processes import ends, launch
 from trees import assert_close
 
@@ -159,7 +160,7 @@ def damage(folder):
 
 def unpack(folder):
     with tarfile.open(Path(__file__).parents[1] / "stored" / "format_3.tar.xz") as archive:
-        archive.extractall(folder.parent, filter="data")
+        archive.extractall(folder.parent, **AS_DATA)
     return (folder.parent / STORED).rename(folder)
 
 

@@ -13,6 +13,7 @@ from unittest import mock
 import offered
 import pytest
 import stored_commands
+from archives import AS_DATA
 from commands import exit_status
 from stored_commands import COMMANDS
 from trees import assert_close
@@ -104,7 +105,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     expected, restored, restore = uninterrupted(name, *old_rule), set(), Checkpoints.restore
     monkeypatch.chdir(tmp_path)
     with tarfile.open(archive) as packed:
-        packed.extractall(members=[each for each in packed if each.name.split("/")[0] == name], filter="data")
+        packed.extractall(members=[each for each in packed if each.name.split("/")[0] == name], **AS_DATA)
     checkpoints = {path.resolve() for path in Path(name).rglob("checkpoints")}
     pieces = {path: path.read_bytes() for path in Path(name).glob("pieces/*.npz")}
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import offered
 import pytest
+from archives import AS_DATA
 from commands import exit_status
 
 import experiments
@@ -50,7 +51,7 @@ def test_every_size_of_a_released_version_is_continued_or_shown(commit, tmp_path
 def folder(request, tmp_path):
     """Return a folder that efac0cb wrote with --smoke, without its figure."""
     with tarfile.open(STORED / "experiments_efac0cb.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+        archive.extractall(tmp_path, **AS_DATA)
     return tmp_path / request.param
 
 

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 import stored_runs
+from archives import AS_DATA
 from stored_runs import HALF
 from trees import assert_close
 
@@ -49,7 +50,7 @@ def unpacked(tmp_path_factory):
     folders = {kind: tmp_path_factory.mktemp(kind) for kind in ARCHIVES}
     for kind, folder in folders.items():
         with tarfile.open(STORED / f"{kind}.tar.xz") as archive:
-            archive.extractall(folder, filter="data")
+            archive.extractall(folder, **AS_DATA)
     return {"format_1": STORED / "format_1", **folders}
 
 
