@@ -1,7 +1,6 @@
 """Folders that the commands of released versions wrote are resumed, with the result of an uninterrupted command."""
 
 import contextlib
-import dataclasses
 import functools
 import json
 import sys
@@ -19,15 +18,12 @@ from stored_commands import COMMANDS
 from trees import assert_close
 
 from elastic_jax.run._storage.checkpointing import Checkpoints
-from experiments import swarm_spread
 
 END = 60
 WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engine", "details"}
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
-OLD_SET_UP = dataclasses.replace(swarm_spread.SIZES["smoke"], is_halved=False)
-"""That of the experiment in all archives."""
 NEWER_CHECKS = {"route", "optimizers", "EC:P11"}
 """Checks that no stored run was begun with."""
 IN_CI = ("prove", "seeds", "devices", "own problem", "demo", "preset with a server", "sweep", "many workers of swarm")
@@ -86,11 +82,11 @@ def results(name, *flags):
 
 @functools.cache
 def uninterrupted(name, *flags):
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        contextlib.chdir(folder),
-        mock.patch.dict(swarm_spread.SIZES, smoke=OLD_SET_UP),
-    ):
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        if COMMANDS[name].startswith("reproduce"):  # the stored set-up, without any of its results
+            with tarfile.open(next(path for path, stored in FOLDERS if stored == name)) as archive:
+                archive.extract(f"{name}/config.json", **AS_DATA)
+            Path(name, "pieces").mkdir()
         return results(name, *flags)
 
 
