@@ -67,6 +67,7 @@ from jax import Array
 
 from elastic_jax import _engine, clocks, links, optimizers, stacked
 from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._core.tracing import anew
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
 from elastic_jax._metrics import curvature as curvatures
@@ -142,7 +143,9 @@ class _OfModel(partial[PyTree]):
 @descriptions.part(name="metrics.metric")
 def metric(measure: Measure | Total | Running, every: int) -> Metric:
     """Make a metric from your own measure: `metrics.metric(lambda moment: ..., 10)`."""
-    return Metric(check_measure("measure", measure), arguments.integer("every", every, low=1, high=2**31 - 1))
+    checked: Any = check_measure("measure", measure)
+    own = type(checked)(*map(anew, checked)) if isinstance(checked, Total | Running) else anew(checked)
+    return Metric(own, arguments.integer("every", every, low=1, high=2**31 - 1))
 
 
 def check_measure(name: str, measure: Any) -> Measure | Total | Running:
@@ -413,7 +416,7 @@ def total_gradients(every: int) -> Metric:
 
 @descriptions.part(name="metrics.objective")
 def objective(problem: Problem, every: int) -> Metric:
-    """float[]: f(x_t), exact, on all training data. As in the next two, x_t is `optimizers.evaluation_params`."""
+    """float[]: f(x_t), exact, on all training data. As in the next three, x_t is `optimizers.evaluation_params`."""
     return metric(_OfModel(_objective, problem=_check_problem(problem)), every)
 
 
@@ -439,6 +442,12 @@ def curvature(problem: Problem, every: int, *, num_iterations: int = 30) -> Metr
     """
     number = arguments.integer("num_iterations", num_iterations, low=1, high=limits.MOST_IN_STEP)
     return metric(_OfModel(_curvature, problem=_check_problem(problem), num_iterations=number), every)
+
+
+@descriptions.part(name="metrics.test_accuracy")
+def test_accuracy(problem: Problem, every: int) -> Metric:
+    """float[]: the value of this name in `problem.evaluate(x_t)`."""
+    return metric(_OfModel(_test_accuracy, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.evaluate")
@@ -659,6 +668,13 @@ def _grad_norm_sq(moment: Moment, *, problem: Problem) -> Array:
 def _curvature(moment: Moment, *, problem: Problem, num_iterations: int) -> Array:
     data = _training_data(moment, problem)
     return curvatures.largest(problem.objective, _evaluated(moment), data, num_iterations=num_iterations)
+
+
+def _test_accuracy(moment: Moment, *, problem: Problem) -> Array:
+    scores = _evaluate(moment, problem=problem)
+    if "test_accuracy" not in scores:
+        raise ValueError("the problem has no test_accuracy; it needs test examples, and a measure with 'accuracy'")
+    return scores["test_accuracy"]
 
 
 def _evaluate(moment: Moment, *, problem: Problem) -> dict[str, Array]:

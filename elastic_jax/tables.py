@@ -21,7 +21,7 @@ from rich.text import Text
 from elastic_jax import bands
 from elastic_jax._core import arguments
 from elastic_jax._io import files, texts
-from elastic_jax._reports import latex
+from elastic_jax._reports import abridged, latex
 from elastic_jax.bands import Band
 
 Cell: TypeAlias = str | float | Band | None
@@ -46,9 +46,23 @@ class Column(NamedTuple):
     a column of these marks."""
 
 
+class _Added(Column):
+    """A column that CSV files have last, so that those of earlier versions keep their places."""
+
+
+class _Note(_Added):
+    """A column that is shown as a line below the table if all its cells are equal."""
+
+
+def _with_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
+    notes = {c.heading: c.cells[0] for c in columns if isinstance(c, _Note) and len(set(c.cells)) == 1}
+    return [c for c in columns if c.heading not in notes], [f"{heading} {text}" for heading, text in notes.items()]
+
+
 def as_rich(columns: Sequence[Column]) -> Table:
     """Return the table for the terminal."""
-    table = Table()
+    columns, notes = _with_notes(columns)
+    table = Table(caption="; ".join(notes) or None)
     for column in columns:
         table.add_column(
             Text(texts.visible(column.heading)), justify="right" if _has_numbers(column) else "left", overflow="fold"
@@ -60,10 +74,11 @@ def as_rich(columns: Sequence[Column]) -> Table:
 
 def as_markdown(columns: Sequence[Column]) -> str:
     """Return the table in Markdown."""
+    columns, notes = _with_notes(columns)
     rules = ["---:" if _has_numbers(column) else "---" for column in columns]
     lines = zip(*(_shown(column, _plain, _in_markdown) for column in columns), strict=True)
     rows = [[_in_markdown(column.heading) for column in columns], rules, *lines]
-    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows) + "".join(f"\n{note}\n" for note in notes)
 
 
 def as_latex(columns: Sequence[Column]) -> str:
@@ -71,6 +86,8 @@ def as_latex(columns: Sequence[Column]) -> str:
 
     Text is shown as it is. A character missing from the document's fonts is shown by its number, with a warning.
     """
+    columns, notes = _with_notes(columns)
+    below = "".join(f"\\multicolumn{{{len(columns)}}}{{@{{}}l}}{{{note}}} \\\\\n" for note in notes)
     kinds = "".join("r" if _has_numbers(column) else "l" for column in columns)
     exponents = list(map(_common_exponent, columns))
     scaled = [column._replace(unit=column.unit * 10.0**e) for column, e in zip(columns, exponents, strict=True)]
@@ -78,7 +95,7 @@ def as_latex(columns: Sequence[Column]) -> str:
     rows = [f"{' & '.join(row)} \\\\\n" for row in (map(_stacked, columns, exponents), *lines)]
     return latex.with_definitions(
         "% \\usepackage{booktabs}; 95 % intervals of the mean over seeds\n"
-        f"\\begin{{tabular}}{{@{{}}{kinds}@{{}}}}\n\\toprule\n{rows[0]}\\midrule\n{''.join(rows[1:])}\\bottomrule\n\\end{{tabular}}\n"
+        f"\\begin{{tabular}}{{@{{}}{kinds}@{{}}}}\n\\toprule\n{rows[0]}\\midrule\n{''.join(rows[1:])}\\bottomrule\n{below}\\end{{tabular}}\n"
     )
 
 
@@ -88,21 +105,23 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
     None and NaN are empty cells. Text that a spreadsheet would run as a formula gets an apostrophe.
     """
     flat: list[list[object]] = []
+    added: list[list[object]] = []
     for column in columns:
+        place = added if isinstance(column, _Added) else flat
         heading = texts.for_spreadsheet(column.plain_heading or column.heading)
         if any(isinstance(cell, Band) for cell in column.cells):
             estimates = [map(float, cell) if isinstance(cell, Band) else (cell, None, None) for cell in column.cells]
             for name, ends in zip(("", " low", " high"), zip(*estimates, strict=True), strict=True):
-                flat.append([heading + name, *ends])
+                place.append([heading + name, *ends])
         else:
-            flat.append([heading, *column.cells])
+            place.append([heading, *column.cells])
     flat += [
         [texts.for_spreadsheet(f"{c.plain_heading or c.heading} is rough"), *c.is_rough]
         for c in columns
         if any(c.is_rough)
     ]
     with files.expanded(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
-        csv.writer(file).writerows([_in_csv(cell) for cell in line] for line in zip(*flat, strict=True))
+        csv.writer(file).writerows([_in_csv(cell) for cell in line] for line in zip(*flat, *added, strict=True))
 
 
 FORMS: dict[str, Callable[[Sequence[Column]], str]] = {".tex": as_latex, ".md": as_markdown}
@@ -139,7 +158,7 @@ def _shown(column: Column, number: Callable[[Band], str], text: Callable[[str], 
     shown = []
     for cell in column.cells:
         if cell is None or isinstance(cell, str):
-            shown.append(text(cell or "–"))
+            shown.append(text(abridged.short(cell or "–")))
             continue
         band = cell if isinstance(cell, Band) else Band(*map(np.asarray, (cell, np.nan, np.nan)))
         if not np.isfinite(band.middle):

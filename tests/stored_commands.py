@@ -1,7 +1,7 @@
 """Commands whose folders every later version must resume; as a script, this file stores those of one version.
 
     git worktree add ../released COMMIT
-    PYTHONPATH=../released python tests/stored_commands.py tests/stored/commands_COMMIT.tar.xz
+    PYTHONPATH=../released python tests/stored_commands.py tests/stored/commands_COMMIT.tar.xz [NAME ...]
 
 Commands that the version does not have are left out. Add new commands, but do not change those that are stored.
 """
@@ -23,6 +23,10 @@ from stored_runs import archive
 STORED_STEPS = 40
 SMALL = "--problem quadratic --problem-set dim=3 --num-workers 4"
 SHARED = "--num-devices 2 --devices-per-worker 2"
+TABLE = (
+    "--problem logistic --problem-set init_scale=1 --data own.csv --target kind "
+    "--num-workers 2 --num-seeds 2 --own-starts"
+)
 NEWEST = ("demo", "hierarchical", "ia2", "malenia", "pipeline", "ringleader", "sparta")
 DIAGNOSTICS = (
     "grad_variance heterogeneity critical_batch_size consistency_constant consensus_distance_sq grad_second_moment "
@@ -73,6 +77,11 @@ COMMANDS = {
     "sweep of presets": f"sweep --algorithm ddp,fedavg {SMALL} --over step_size=0.01,0.1",
     "preset on two axes": f"train --algorithm diloco {SMALL.replace('dim=3', 'dim=4096')} --set period=4 {SHARED}",
     "own problem": "train --algorithm local_sgd --problem ./own_line.py --problem-set ridge=0.1 --num-workers 2",
+    "table": f"train --algorithm ddp {TABLE} --measure test_accuracy",
+    "sweep of a table": (
+        f"sweep --algorithm ddp,topk=ddp {TABLE} --set topk.compressor=top_k(0.5) --over topk.step_size=0.1 "
+        "--metric validation_accuracy --final-seeds 2 --measure distance_in_updates"
+    ),
     **{
         f"many workers of {name}": f"train --algorithm {name}_sgd {SMALL.replace('workers 4', 'workers 32')} --prove"
         for name in ("parameter_server", "swarm")
@@ -104,10 +113,12 @@ def words(name, num_steps, run_dir=None):
 
 
 def write_own_files():
-    """Write own_line.py and own.npz, whose targets are whole numbers, into the current folder."""
+    """Write own_line.py, and own.npz and own.csv, whose targets are whole numbers, into the current folder."""
     Path("own_line.py").write_text(OWN_PROBLEM, encoding="utf-8")
     inputs = np.arange(120, dtype=np.float32).reshape(40, 3) % 7 / 4
     targets = np.arange(40) % 5
+    rows = np.column_stack([inputs, targets, np.arange(40) % 2])
+    np.savetxt("own.csv", rows, "%g", ",", header="a,b,c,kind,worker", comments="")
     np.savez("own.npz", x_train=inputs[:32], y_train=targets[:32], x_test=inputs[32:], y_test=targets[32:])
 
 
@@ -138,7 +149,7 @@ if __name__ == "__main__":
     path = Path(sys.argv[1]).resolve()
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         write_own_files()
-        stored = [name for name in COMMANDS if store(name)]
+        stored = [name for name in sys.argv[2:] or COMMANDS if store(name)]
         for figure in [*Path().rglob("*.png"), *Path().rglob("*.pdf")]:  # they are drawn again
             figure.unlink()
         archive(path, map(Path, stored))

@@ -2,7 +2,7 @@
 
 The name of the argument determines the module of the part. The value is a Python literal, or a call of a constructor in
 that module whose arguments are literals or such calls. The module's name may stand before the constructor, as in
-'compressors.top_k(1/64)'. Nothing else is evaluated, except quotients of numbers.
+'compressors.top_k(1/64)'. Nothing else is evaluated, except arithmetic on numbers.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ import contextlib
 import copy
 import importlib
 import inspect
+import operator
 import re
 import typing
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -72,6 +73,27 @@ _EXAMPLE = "trace('times.csv')"
 """An example of a part with a string argument."""
 
 
+_NUM_UPDATES = re.compile(r"\bnum_updates\b")
+_QUOTIENTS: dict[type, Any] = {ast.Div: operator.truediv}
+_ARITHMETIC = {
+    **_QUOTIENTS,
+    ast.FloorDiv: operator.floordiv,
+    ast.Mult: operator.mul,
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+}
+
+
+class OfUpdates(NamedTuple):
+    """An optimiser or a schedule whose text has `num_updates`, which only the method can tell."""
+
+    text: str
+
+    def at(self, num_updates: int = 10**9) -> Any:
+        """Return its value; by default, one for checks."""
+        return _value("optimizer", _NUM_UPDATES.sub(str(num_updates), self.text))
+
+
 def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., Any]] = ()) -> dict[str, Any]:
     """Parse texts like "period=8" and "delays=uniform(4)" into keyword arguments.
 
@@ -125,6 +147,7 @@ def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, *
     for name in fixed:
         if name not in accepted and not takes_any:
             raise TypeError(f"`build` of {what} has no argument {name!r}; it must have one")
+    bound = {name: value.at() if isinstance(value, OfUpdates) else value for name, value in bound.items()}
     made = function(**{**fixed, **bound})
     if made is None:
         raise TypeError(f"`build` of {what} returns None; it must return what it makes")
@@ -144,6 +167,10 @@ def _value(name: str, text: str) -> Any:
         return text
     except (RecursionError, MemoryError):
         raise ValueError(f"{name} is nested too deeply to be read: {text[:40]!r}...") from None
+    if isinstance(node, ast.Call) and (PARTS.get(name) == "optax" or name == "step_size"):
+        return (
+            OfUpdates(text) if _NUM_UPDATES.search(text) else _part(name if name in PARTS else "optimizer", node, text)
+        )
     if name in PARTS and (isinstance(node, ast.Call) or _constructor_in(PARTS[name], node)):
         return _part(name, node, text)
     try:
@@ -152,20 +179,18 @@ def _value(name: str, text: str) -> Any:
         return text
 
 
-class _Quotients(ast.NodeTransformer):
-    """Replaces quotients of numbers by their values."""
+def _literal(node: ast.expr, operators: Mapping[Any, Any] = _QUOTIENTS) -> Any:
+    """Return the value of a Python literal, in which these operators may join numbers, as in 1/64."""
 
-    def visit_BinOp(self, node: ast.BinOp) -> ast.expr:
-        self.generic_visit(node)
-        if isinstance(node.op, ast.Div):
-            with contextlib.suppress(ValueError, TypeError, ArithmeticError):
-                return ast.Constant(ast.literal_eval(node.left) / ast.literal_eval(node.right))
-        return node
+    class Computed(ast.NodeTransformer):
+        def visit_BinOp(self, node: ast.BinOp) -> ast.expr:
+            self.generic_visit(node)
+            with contextlib.suppress(KeyError, ValueError, TypeError, ArithmeticError):
+                left, right = (+ast.literal_eval(side) for side in (node.left, node.right))  # only numbers have a sign
+                return ast.Constant(operators[type(node.op)](left, right))
+            return node
 
-
-def _literal(node: ast.expr) -> Any:
-    """Return the value of a Python literal, in which numbers may be quotients, such as 1/64."""
-    return ast.literal_eval(_Quotients().visit(copy.deepcopy(node)))
+    return ast.literal_eval(Computed().visit(copy.deepcopy(node)))
 
 
 def _constructor_in(module: str, node: ast.expr) -> str | None:
@@ -227,7 +252,7 @@ def _argument(name: str, node: ast.expr, text: str) -> Any:
     if isinstance(node, ast.Call):
         return _part(MADE_OF.get(name, name), node, text)
     try:
-        return _literal(node)
+        return _literal(node, _ARITHMETIC)
     except ValueError as error:
         given = ast.get_source_segment(text, node) or ast.unparse(node)
         raise ValueError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import FunctionType
 from typing import Any
 
@@ -19,33 +19,47 @@ def transforms(optimizer: Any) -> list[dict[str, Any]]:
     """
     parts: list[dict[str, Any]] = []
     for function in (optimizer.update, optimizer.init):  # most settings are in both
-        for part in _parts(function, set()):
+        for part in _parts(function):
             if not any(part.items() <= other.items() for other in parts):
                 parts = [other for other in parts if not other.items() <= part.items()] + [part]
     return parts
 
 
-def _parts(value: Any, seen: set[Any]) -> Iterator[dict[str, Any]]:
-    if isinstance(value, Mapping):
-        value = tuple(value.values())
-    if isinstance(value, (tuple, list)):
-        for item in value:
-            yield from _parts(item, seen)
-    elif hasattr(value, "func") and hasattr(value, "keywords"):
-        yield from _parts((value.func, *value.args, *value.keywords.values()), seen)
-    elif inspect.ismethod(value) and id(value.__self__) not in seen:  # such as those of optax.MultiSteps
-        seen.add(id(value.__self__))
-        yield from _parts(getattr(value.__self__, "__dict__", {}), seen)
-    elif inspect.isfunction(value) and value not in seen:
-        seen.add(value)
-        captured = dict(_closure(value))
-        constructor = value.__globals__.get(value.__qualname__.partition(".")[0])
+def schedules(optimizer: Any) -> Iterator[Callable[..., Any]]:
+    """Yield the schedules of an optimiser's step size, also that of `optax.inject_hyperparams`."""
+    for _, captured in _functions(optimizer.update, set()):
+        injected = getattr(captured.get("sched_hps", {}).get("learning_rate"), "schedule_fn", None)
+        if callable(schedule := captured.get("step_size_fn", injected)):
+            yield schedule
+
+
+def _parts(value: Any) -> Iterator[dict[str, Any]]:
+    for function, captured in _functions(value, set()):
+        constructor = function.__globals__.get(function.__qualname__.partition(".")[0])
         if (given := _numbers(captured)) and inspect.isfunction(constructor):
             defaults = {name: argument.default for name, argument in inspect.signature(constructor).parameters.items()}
             plain = _numbers(defaults)
             own = {name: item for name, item in given.items() if name not in plain or plain[name] != item}
             yield {"part": constructor.__name__, **own}
-        yield from _parts(captured, seen)
+
+
+def _functions(value: Any, seen: set[Any]) -> Iterator[tuple[FunctionType, dict[str, Any]]]:
+    """Yield all functions inside a value, each with the variables that it has captured."""
+    if isinstance(value, Mapping):
+        value = tuple(value.values())
+    if isinstance(value, (tuple, list)):
+        for item in value:
+            yield from _functions(item, seen)
+    elif hasattr(value, "func") and hasattr(value, "keywords"):
+        yield from _functions((value.func, *value.args, *value.keywords.values()), seen)
+    elif inspect.ismethod(value) and id(value.__self__) not in seen:  # such as those of optax.MultiSteps
+        seen.add(id(value.__self__))
+        yield from _functions(getattr(value.__self__, "__dict__", {}), seen)
+    elif inspect.isfunction(value) and value not in seen:
+        seen.add(value)
+        captured = dict(_closure(value))
+        yield value, captured
+        yield from _functions(captured, seen)
 
 
 def _closure(function: FunctionType) -> Iterator[tuple[str, Any]]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 import jax
+
+from elastic_jax._core import descriptions
 
 Given = ParamSpec("Given")
 Found = TypeVar("Found")
@@ -31,6 +34,25 @@ def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
             return function(*args, **keywords)
 
     return call
+
+
+def anew(function: Any) -> Any:
+    """Return a user's function as a new object with the same record; None and the library's own stay as they are.
+
+    JAX keeps traces by the identity of a function, but what that reads from outside may have changed since.
+    """
+    if function is None or descriptions.is_ours(function):
+        return function
+    return copy.copy(function) if isinstance(function, partial | tuple) else _Anew(function)
+
+
+class _Anew:
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__wrapped__, self.__module__ = function, getattr(function, "__module__", "")
+        self.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
+
+    def __call__(self, *args: Any, **keywords: Any) -> Any:
+        return self.__wrapped__(*args, **keywords)
 
 
 class HasStep(Protocol):

@@ -22,15 +22,15 @@ from elastic_jax.base import Params, PyTree
 
 DROPOUT = (
     "Pass takes_key=True and use the key of loss(params, batch, key): rngs={'dropout': key} in flax linen, "
-    "nnx.reseed(model, default=key, dropout=key) in nnx. "
+    "nnx.reseed(model, default=key, dropout=key) in nnx, key=key in Equinox. "
     "See 'Dropout and batch normalisation' in docs/notebooks/models.md"
 )
 STATISTICS = (
     "Keep batch_stats (nnx.BatchStat) out of the parameters, and compute them for evaluation with prepare= of "
     "supervised.build. See 'Dropout and batch normalisation' in docs/notebooks/models.md"
 )
-_RUNNING = re.compile(r"\bbatch_stats\b|\b(running|moving)_(mean|var|variance)\b")
-"""Names of running statistics in flax linen, PyTorch and Keras."""
+_RUNNING = re.compile(r"\bbatch_stats\b|\b(running|moving)_(mean|var|variance)\b|state_index\.init\b")
+"""Names of running statistics in flax linen, PyTorch, Keras and Equinox."""
 RECIPES = {
     "InvalidRngError": DROPOUT,
     "ModifyScopeVariableError": STATISTICS,
@@ -74,7 +74,7 @@ def trace(
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (params, batch, *key))
     try:
         with jax.disable_jit(False):
-            whole, result = jax.make_jaxpr(loss, return_shape=True)(*shapes)
+            whole, result = jax.make_jaxpr(functools.partial(loss), return_shape=True)(*shapes)  # not an old trace
     except Exception:
         return None
     program = jaxprs.without_dead_code(whole).jaxpr
@@ -130,9 +130,10 @@ def resolution(traced: Pass) -> float:
 
 
 def normalises_by_batch(traced: Pass) -> bool:
-    """Return whether a flax `BatchNorm` uses the statistics of the batch."""
+    """Return whether a `BatchNorm` of flax or Equinox uses the statistics of the batch."""
     return any(
         {"BatchNorm.__call__", "_compute_stats"} <= jaxprs.callers(equation, "flax")
+        or "BatchNorm.__call__" in jaxprs.callers(equation, "equinox")
         for equation in jaxprs.equations(traced.program)
         if equation.primitive.name == "reduce_sum"
     )
@@ -142,9 +143,12 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
     """Check that the loss does not rely on a state which changes from call to call: it is a pure function.
 
     Raises:
-        ValueError: flax's dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
+        ValueError: dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
     """
-    operations, statistics = traced.operations(), _statistics(params)
+    operations, variables = traced.operations(), _variables(params)
+    statistics = {
+        leaf: path for leaf, (path, kinds) in enumerate(variables) if "BatchStat" in kinds or _RUNNING.search(path)
+    }
     read = {leaf for leaf in statistics if any(each.sources >> leaf & 1 for each in operations if not each.is_call)}
     if unread := [path for leaf, path in statistics.items() if leaf not in read]:
         raise ValueError(
@@ -157,6 +161,12 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
             "from the data, and gradients and weight decay change it. For fixed statistics, let the loss read them "
             f"from outside. {STATISTICS}",
             UserWarning,
+            stacklevel=stacklevel + 1,
+        )
+    if constants := [path for path, kinds in variables if kinds and not kinds & {"Param", "BatchStat"}]:
+        warnings.warn(
+            f"{constants[0]} is not an nnx.Param, but is trained like one. To keep it fixed, use graph, params, rest = "
+            "nnx.split(model, nnx.Param, ...), and nnx.merge(graph, params, rest) in the loss",
             stacklevel=stacklevel + 1,
         )
     sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)} - {(), (1,)}
@@ -172,6 +182,13 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
         )
 
 
+def training_layer(traced: Pass) -> str | None:
+    """Return the kind of a layer that is in training mode; None if there is none."""
+    if any(map(_is_dropout, jaxprs.equations(traced.program))):
+        return "dropout"
+    return "batch normalisation" if normalises_by_batch(traced) else None
+
+
 def _shape(equation: Any) -> tuple[int, ...]:
     return tuple(equation.outvars[0].aval.shape)
 
@@ -181,18 +198,18 @@ def _draws(equation: JaxprEqn) -> bool:
 
 
 def _is_dropout(equation: JaxprEqn) -> bool:
-    return jaxprs.random_function(equation) == "_bernoulli" and bool(jaxprs.callers(equation, "flax"))
+    return jaxprs.random_function(equation) == "_bernoulli" and bool(jaxprs.callers(equation, "(flax|equinox)"))
 
 
-def _statistics(params: Params) -> dict[int, str]:
-    """Return {number of a leaf: its path} for running statistics."""
+def _variables(params: Params) -> list[tuple[str, set[str]]]:
+    """Return for each leaf its path, and the classes of the `nnx.Variable` that holds it, if any."""
 
-    def is_of_nnx(node: Any) -> bool:  # by name, because importing nnx takes long
-        return any(kind.__name__ == "BatchStat" for kind in type(node).__mro__)
+    def kinds(node: Any) -> set[str]:  # by name, because importing nnx takes long
+        names = {kind.__name__ for kind in type(node).__mro__ if kind.__module__.startswith("flax.")}
+        return names if "Variable" in names else set()
 
-    marked = [
-        (f"params{jax.tree_util.keystr(path)}", is_of_nnx(node))
-        for path, node in jax.tree_util.tree_leaves_with_path(params, is_leaf=is_of_nnx)
+    return [
+        (f"params{jax.tree_util.keystr(path)}", kinds(node))
+        for path, node in jax.tree_util.tree_leaves_with_path(params, is_leaf=lambda node: bool(kinds(node)))
         for _ in jax.tree.leaves(node)
     ]
-    return {leaf: path for leaf, (path, is_marked) in enumerate(marked) if is_marked or _RUNNING.search(path)}

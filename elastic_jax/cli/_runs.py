@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,7 +34,7 @@ from elastic_jax import (
     run,
     stacked,
 )
-from elastic_jax._core import arguments, by_name, descriptions, layouts, limits, registry
+from elastic_jax._core import arguments, by_name, descriptions, layouts, limits, opt_states, registry
 from elastic_jax._engine import packing
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import assignments, files, units
@@ -45,9 +46,11 @@ from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
-from elastic_jax.run._doubts import DISTANCE_BETWEEN
+from elastic_jax.run._doubts import DISTANCE_BETWEEN, shared_by_seeds
 from elastic_jax.run._footprint import share
+from elastic_jax.run._results import add_final
 from elastic_jax.run._storage import run_folder
+from elastic_jax.run._sweeps import Build
 
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
@@ -82,23 +85,21 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
             problem = problem_of(flags, num_workers, mesh, [flags.algorithm])
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
     bound |= sizes_as_weights(flags, problem, run_dir, *[tuned_in / "0"] if tuned_in else [])
-    algorithm = by_name.call(
-        partial(build, problem.oracle),
-        bound,
-        what=flags.algorithm,
-        num_workers=num_workers,
-        **({} if flags.step_size is None else {"step_size": flags.step_size}),
-    )
+    fixed = {"num_workers": num_workers} | ({} if flags.step_size is None else {"step_size": flags.step_size})
+    build = partial(build_variant, flags.algorithm, fixed, problem.oracle)
+    algorithm = build(**bound)
     every = arguments.integer("--measure-every", flags.measure_every, low=1)
     if not flags.dry_run:
         _launch.check_state(algorithm, problem.init, mesh)
     params, key = begin(flags, problem)
+    if not flags.dry_run and any(isinstance(value, by_name.OfUpdates) for value in bound.values()):
+        algorithm = with_num_updates(build, params, problem, num_steps)(**bound)
     measured = measures(problem, every, times) | further_measures(flags.measure, problem, every)
     measured |= distance_between(algorithm, params, every)
     start = partial(
         run.run,
         algorithm,
-        params,
+        problem.init if flags.own_starts else params,
         problem.data,
         num_steps=num_steps,
         key=key,
@@ -111,6 +112,30 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         config_defaults=flags.defaults(),
     )
     return Prepared(problem, algorithm, params, run_dir, start)
+
+
+def build_variant(variant: str, fixed: Mapping[str, Any], oracle: Any, /, **given: Any) -> Algorithm:
+    """Call the `build` of a variant with arguments from flags; `num_updates` is as good as infinite."""
+    return by_name.call(partial(algorithms.variant(variant).build, oracle), given, what=variant, **fixed)
+
+
+def with_num_updates(build: Build, params: Params, problem: Problem, num_steps: int) -> Build:
+    """Return a `build` that gives `num_updates` its value in each argument."""
+    known: dict[str, int] = {}  # a sweep builds again while it is traced, when nothing can be counted
+
+    def fit(name: str, given: Mapping[str, Any]) -> Any:
+        others = {other: given[other] for other in sorted(given) if other != name}
+        if (key := repr((name, others))) not in known:
+            counted = "optimizer" if name == "step_size" else name
+            known[key] = run.num_updates(
+                partial(build, **others), params, problem.data, num_steps=num_steps, name=counted
+            )
+        accumulated = 1 if name == "step_size" else opt_states.num_accumulated(given[name].at(), params)
+        return given[name].at(max(1, known[key] // accumulated))
+
+    return lambda **given: build(
+        **given | {name: fit(name, given) for name in given if isinstance(given[name], by_name.OfUpdates)}
+    )
 
 
 def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> dict[str, Any]:
@@ -141,7 +166,7 @@ def begin(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
     seed = arguments.integer("--seed", flags.seed, low=-(2**63), high=2**63 - 1)
     key_params, key_run = jit_fast_compile(_split)(jax.random.key(seed))
     if flags.dry_run:
-        return dry_run.ones(jax.eval_shape(problem.init, key_params)), key_run
+        return dry_run.ones(jax.eval_shape(partial(problem.init), key_params)), key_run
     with counting_seconds("compiling the initial parameters"):
         return jax.block_until_ready(problem.init(key_params)), key_run
 
@@ -169,7 +194,7 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
         if mesh is None:  # while the run compiles, which mostly takes one core
             thread.submit(supervised.compile_evaluation, problem, params)
         result = train_now()
-    record = _record(flags, problem, result, run_dir, remarks) | {"layout": layout_of(mesh)}
+    record = _record(flags, problem, result, run_dir, remarks, mesh) | {"layout": layout_of(mesh)}
     status = 0
     if proofs is not None:
         record["proofs"], status = proofs.tell(result)
@@ -283,11 +308,11 @@ def _coprime_interval(every: int) -> int:
     return min(interval, limits.LARGEST)
 
 
-def without_newer_metrics(measured: Mapping[str, Metric], run_dir: Path) -> dict[str, Metric]:
+def without_newer_metrics(measured: Mapping[str, Metric], run_dir: Path, *more: str) -> dict[str, Metric]:
     """Leave out the default metrics that a stored run was begun without, since a resumed run keeps its metrics."""
     earlier = run_folder.read_config(run_dir / run_folder.CONFIG)
     stored = measured if earlier is None else earlier["run"].get("metrics", {})
-    newer = {"total_gradients", DISTANCE_BETWEEN}.difference(stored)
+    newer = {"total_gradients", DISTANCE_BETWEEN, *more}.difference(stored)
     return {name: metric for name, metric in measured.items() if name not in newer}
 
 
@@ -307,10 +332,20 @@ OF_GRADIENTS = (
     "update_rank",
     "matrix_rank",
     "momentum_alignment",
+    "distance_in_updates",
 )
-OF_OBJECTIVE = ("grad_norm_sq", "curvature")
-"""Names for `--measure`; those of the objective need all training data, and are measured as often as it is."""
+OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
+"""Names for `--measure`; those of the objective need a pass over the data, and are measured as often as it is."""
 _OF_ONE_STEP = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
+_IN_WORDS = {
+    "loss": "loss of the workers' batches",
+    "consistency_distance_sq": "squared distance ‖x − v‖²",
+    "consensus_distance_sq": "squared distance between views",
+    "total_gradients": "gradients computed",
+    "total_bits": "bits sent",
+    "total_seconds": "simulated seconds",
+    "grad_norm_sq": "squared gradient norm",
+}
 WITH_BANDS = ("grad_variance", "heterogeneity")
 """Metrics whose three entries are an estimate and the ends of its band, rather than the values of workers."""
 
@@ -328,10 +363,13 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
     }
 
 
-def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = ()) -> base.Problem:
+def problem_of(
+    flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = (), *, is_tuning: bool = False
+) -> base.Problem:
     """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`.
 
     Unequal shards are stored without padding if the problem and the `variants` that read it are the library's.
+    If it `is_tuning`, its test examples are a validation split.
     """
     module = problems.problem(flags.problem)
     takes = inspect.signature(module.build).parameters
@@ -344,6 +382,8 @@ def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, varian
         flags.problem_set, flag="--problem-set", of=[module.build, *([module.load] if settable else [])]
     )
     of_data = {name: bound.pop(name) for name in settable if name in bound}
+    if flags.target is not None and (own or flags.data is None):
+        raise ValueError(f"--target {flags.target!r} does not apply: the problem does not read a table from --data")
     if flags.data is not None or of_data:
         if "dataset" not in takes and not takes_any:
             hint = "; its `build` would need an argument `dataset`" * (flags.problem not in problems.names())
@@ -354,8 +394,12 @@ def problem_of(flags: Train | Sweep, num_workers: int, mesh: Mesh | None, varian
 
         if own and flags.regression:
             raise ValueError(f"--regression does not apply: the data of the problem {flags.problem!r} have no labels")
-        load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None)
+        load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None, target=flags.target)
         fixed["dataset"] = load(flags.data, flags.root, **of_data)
+        if is_tuning:
+            fixed["dataset"] = data.for_validation(fixed["dataset"])
+        if not own and fixed["dataset"].workers is not None and (takes_any or "split" in takes):
+            bound.setdefault("split", "by_worker")
     if flags.problem in problems.names():
         with packing.requested({descriptions.is_ours(algorithms.variant(name).build) for name in variants} == {True}):
             return by_name.call(module.build, bound, what=flags.problem, **fixed)
@@ -419,38 +463,55 @@ def _users_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixe
     return problem._replace(oracle=descriptions.remember(oracle, name, recorded | {"oracle": problem.oracle}))
 
 
+def evaluate(problem: Problem, result: run.Result, run_dir: Path | None) -> dict[str, np.ndarray]:
+    """Return the trained model's values on held-out examples, {name: [S]}, and store them in `run_dir`."""
+    params = [rows := result.model_params]
+    if result.seed_strategy is not None:
+        params = [jax.tree.map(itemgetter(seed), rows) for seed in range(len(jax.tree.leaves(rows)[0]))]
+    with counting_seconds("evaluating the result"):
+        scores = [problem.evaluate(seed_params) for seed_params in params]
+    values = {name: np.asarray([score[name] for score in scores]) for name in scores[0]}
+    if run_dir is not None:
+        add_final(run_dir, values)
+    return values
+
+
+def describe_seeds(flags: Train | Sweep, num_seeds: int) -> str:
+    """Return the caption of a table with intervals."""
+    return f"{num_seeds} seeds share {shared_by_seeds({'own_starts': flags.own_starts})}" if num_seeds > 1 else ""
+
+
 def _record(
-    flags: Train, problem: base.Problem, result: run.Result, run_dir: Path, remarks: Sequence[str]
+    flags: Train, problem: base.Problem, result: run.Result, run_dir: Path, remarks: Sequence[str], mesh: Mesh | None
 ) -> dict[str, Any]:
     """Print the last values; return the machine-readable result."""
     final = {name: plain(values) for name, values in _last_values(flags, result).items()}
-    params = [rows := result.model_params]
-    if flags.num_seeds > 1:
-        params = [jax.tree.map(lambda leaf, s=seed: leaf[s], rows) for seed in range(flags.num_seeds)]
-    with counting_seconds("evaluating the result"):
-        scores = [problem.evaluate(seed_params) for seed_params in params]
-    console = Console(soft_wrap=True)
-    if flags.data is not None and not scores[0]:
+    scores = evaluate(problem, result, run_dir if processes.writes(mesh) else None)
+    console, num_seeds = Console(soft_wrap=True), flags.num_seeds
+    if flags.data is not None and not scores:
         console.print(f"{flags.data} has no held-out examples to evaluate the result on")
-    final |= {name: plain(np.asarray([score[name] for score in scores])) for name in scores[0]}
-    table = Table(
-        "after the last step", f"mean over {len(scores)} seeds [95 % interval]" if len(scores) > 1 else "value"
-    )
+    final |= {name: plain(values) for name, values in scores.items()}
+    heading = f"mean over {num_seeds} seeds [95 % interval]" if num_seeds > 1 else "value"
+    table = Table("after the last step", heading, caption=describe_seeds(flags, num_seeds))
     table.add_row("steps", str(result.num_steps))
     for name, value in final.items():
         band = bands.of_metric(name, np.atleast_1d(np.asarray(value, float)))
-        if name in WITH_BANDS and len(scores) == 1:
+        if name in WITH_BANDS and num_seeds == 1:
             band = bands.Band(*result.history[name][1][-1])
         is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock
         is_exact = name not in WITH_BANDS and np.ptp(np.asarray(value, float)) == 0
-        label = f"{name} in that step" if name in _OF_ONE_STEP else name
-        table.add_row(label, "–" if is_missing else f"{band.middle:.6g}" if is_exact else bands.as_text(band))
+        label = _IN_WORDS.get(name, name.replace("_", " ")) + " in that step" * (name in _OF_ONE_STEP)
+        if not is_missing:
+            table.add_row(label, f"{band.middle:.6g}" if is_exact else bands.as_text(band))
+        elif name in (*flags.measure, *scores, "objective"):
+            remarks = [*remarks, f"{name} has no finite value in this run"]
     console.print(table)
     for remark in filter(None, remarks):
         console.print(remark, highlight=False)
+    device = f"{1 if mesh is None else mesh.size} x {jax.local_devices()[0].device_kind}"
     console.print(
-        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation; the results are in "
-        f"{run_dir}"
+        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation on {device}; the "
+        f"results are in {run_dir}"
     )
     with counting_seconds("collecting measurements"):
         measured = {

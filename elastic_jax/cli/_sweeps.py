@@ -18,9 +18,10 @@ import numpy as np
 from rich.table import Table
 from rich.text import Text
 
-from elastic_jax import _engine, algorithms, bands, base, dry_run, run
+from elastic_jax import _engine, algorithms, bands, base, dry_run, metrics, run
 from elastic_jax._core import arguments, by_name, descriptions, limits, registry
 from elastic_jax._io import assignments, texts
+from elastic_jax._reports import abridged
 from elastic_jax._reports.console import counting_seconds, page
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
@@ -49,10 +50,18 @@ SAME_GRADIENTS = 0.99
 """Fraction of another variant's gradients below which a comparison warns that it is unequal."""
 
 
+ACCURACIES = {
+    "validation_accuracy": "accuracy on a validation split",
+    "test_accuracy": "accuracy on the test set, which flatters it",
+}
+_RATE = re.compile(r"^(optimizer=\w+\((\w+_schedule\((0\.?0?,)?)?)[\d.e-]+")
+
+
 def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     """Tune each variant, and compare several; return the record, and status 1 if one of them always diverges."""
     variants = _variants(flags)
-    arguments.one_of("--metric", flags.metric, ("objective", "loss", *_distances.LABELS))
+    arguments.one_of("--metric", flags.metric, ("objective", "loss", *ACCURACIES, *_distances.LABELS))
+    _check_comparison(flags, len(variants))
     is_distance = flags.metric in _distances.LABELS
     if is_distance and (flags.widen or len(variants) > 1):
         raise ValueError(f"--metric {flags.metric} is not tuned; it takes a single variant, and no --widen")
@@ -66,9 +75,12 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
     mesh = flags.mesh(num_workers)
     with counting_seconds("preparing the problem"):
-        problem = _runs.problem_of(flags, num_workers, mesh, [own.algorithm for own in variants.values()])
+        build = partial(_runs.problem_of, flags, num_workers, mesh, [own.algorithm for own in variants.values()])
+        problem = build()
+        tuning = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
+    _runs.further_measures(flags.measure, problem, 1)  # refuses unknown names before the tuning
     name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
-    if is_distance:  # so that a sweep that tunes can have the same flags
+    if is_distance or flags.metric in ACCURACIES:  # so that a sweep by the objective can have the same flags
         name += f"-{flags.metric}"
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
     if flags.dry_run:
@@ -78,14 +90,27 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     try:
         if len(variants) == 1:
             (own,) = variants.values()
-            record = _tune(replace(own, run_dir=run_dir), plans[0], problem)
+            record = _tune(replace(own, run_dir=run_dir), plans[0], tuning)
             return record | layout, int(record["best"] is None)
-        record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem)
+        record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem, tuning)
         return record | layout, status
     except KeyboardInterrupt as interrupt:
         raise KeyboardInterrupt(
             f"interrupted; the runs so far are saved in {run_dir}, and the same command resumes them"
         ) from interrupt
+
+
+def _check_comparison(flags: Sweep, num_variants: int) -> None:
+    """Refuse flags now that would otherwise fail after the training."""
+    from elastic_jax import comparisons, figures  # Matplotlib is slow to import
+
+    if flags.metric == "validation_accuracy" and flags.data is None:
+        raise ValueError("--metric validation_accuracy needs --data, from which it holds examples out")
+    if num_variants == 1 and (flags.measure or flags.x or flags.log):
+        raise ValueError("--measure, --x and --log are for the comparison of several variants")
+    with figures.paper(flags.style, font=flags.font):
+        arguments.one_of("--x", flags.x or "steps", comparisons.COSTS)
+        arguments.one_of("--log", flags.log or "none", comparisons.LOG)
 
 
 def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
@@ -104,10 +129,9 @@ def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
 
 def _variants(flags: Sweep) -> dict[str, Sweep]:
     """Return {name: the flags of a sweep of this variant alone}; a variant of the user has the name of its module."""
-    given = [text.strip() for text in flags.algorithm.split(",")]
-    names = list(map(registry.short_name, given))
+    names, given = zip(*(_labelled(text.strip()) for text in flags.algorithm.split(",")), strict=True)
     if twice := [name for name in names if names.count(name) > 1]:
-        raise ValueError(f"--algorithm {flags.algorithm!r} has {twice[0]!r} twice; each name can be given once")
+        raise ValueError(f"--algorithm {flags.algorithm!r} has {twice[0]!r} twice; label one, as in other={twice[0]}")
     takes = {
         name: inspect.signature(algorithms.variant(text).build).parameters
         for name, text in zip(names, given, strict=True)
@@ -127,6 +151,16 @@ def _variants(flags: Sweep) -> dict[str, Sweep]:
     return variants
 
 
+def _labelled(text: str) -> tuple[str, str]:
+    """Split "topk=DDP" into a name and a variant; the label is optional."""
+    found = re.fullmatch(r"([\w -]+)=(.+)", text)
+    if found is None or Path(text).is_file():
+        return registry.short_name(text), text
+    if (label := found[1].strip()).lower() in ("", "best", "earlier"):
+        raise ValueError(f"--algorithm {text!r} needs another label; the sweep has a folder of that name")
+    return label, found[2].strip()
+
+
 def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     """Split "local_sgd.period=8" into ("local_sgd", "period", "period=8"); "" means all variants."""
     left, equals, value = text.partition("=")
@@ -135,7 +169,7 @@ def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     if not (dot and equals):
         return "", argument, text
     return (
-        arguments.one_of(f"variant of --{flag} {left}", algorithms.spelled(owner), names),
+        arguments.one_of(f"variant of --{flag} {left}", owner if owner in names else algorithms.spelled(owner), names),
         argument,
         f"{argument}={value}",
     )
@@ -161,8 +195,8 @@ class Plan(NamedTuple):
     over: dict[str, Any]
     """{name: values, or {label: value}}."""
     num_seeds: int
-    build: Callable[..., Algorithm]
-    """build(oracle, **point)."""
+    build: partial[Algorithm]
+    """build(oracle, **point), with the arguments of `--set` as its keywords."""
     times: dict[str, Any]
     """Arguments of the metric of simulated seconds."""
 
@@ -175,11 +209,7 @@ def _plan(flags: Sweep) -> Plan:
     for name in over:
         if name in bound or name in fixed:
             raise ValueError(f"--over {name}: another flag gives {name} a value, too; leave that one out")
-
-    def build(oracle: Any, **point: Any) -> Algorithm:
-        return by_name.call(partial(variant, oracle), bound | point, what=flags.algorithm, **fixed)
-
-    return Plan(over, num_seeds, build, times)
+    return Plan(over, num_seeds, partial(_runs.build_variant, flags.algorithm, fixed, **bound), times)
 
 
 def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
@@ -260,20 +290,26 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
     params, key = _runs.begin(flags, problem)
     first_run = Path(str(flags.run_dir)) / "0"
     weights = _runs.sizes_as_weights(flags, problem, first_run)
-    build = partial(plan.build, problem.oracle, **weights)
+    bare = partial(plan.build.func, *plan.build.args, problem.oracle, **weights)
+    fitted = bare if flags.dry_run else _runs.with_num_updates(bare, params, problem, flags.num_steps)
+    build = partial(fitted, **plan.build.keywords)
     (first,) = grid_points(build, {name: values[:1] for name, values in labelled_values(plan.over).items()})
     measured = _runs.measures(problem, flags.measure_every, plan.times)
     measured |= _runs.distance_between(first.algorithm, params, flags.measure_every)
     measured |= _distances.measures(flags.metric, flags.measure_every)
+    if flags.metric in ACCURACIES:
+        measured[flags.metric] = metrics.test_accuracy(problem, measured["objective"].every)
+    elif _has_accuracy(problem, params):
+        measured["test_accuracy"] = metrics.test_accuracy(problem, limits.LARGEST)
     return run.sweep(
         build,
-        params,
+        problem.init if flags.own_starts else params,
         problem.data,
         over=plan.over,
         num_steps=flags.num_steps,
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
-        metrics=_runs.without_newer_metrics(measured, first_run),
+        metrics=_runs.without_newer_metrics(measured, first_run, "test_accuracy"),
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
         checkpoint_every=None if run_dir is None else flags.checkpoint_every,
@@ -282,6 +318,18 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
         widen=flags.metric if flags.widen and not flags.dry_run else None,
         announce=_print_line,
     )
+
+
+def _has_accuracy(problem: Problem, params: Params) -> bool:
+    try:
+        return "test_accuracy" in jax.eval_shape(partial(problem.evaluate), params)
+    except Exception:  # a user's may compute with NumPy
+        return False
+
+
+def _bands(result: run.Sweep, metric: str) -> list[Band]:
+    lost = Band(*(np.array(np.inf),) * 3)
+    return [bands.of_metric(metric, row) if np.isfinite(row).all() else lost for row in result.last(metric)]
 
 
 def _record(
@@ -298,41 +346,49 @@ def _record(
     names = list(result.points[0])
     labels = [result.texts(place) for place in range(len(result.points))]
     last = result.last(metric)
-    values = [
-        bands.of_metric(metric, row) if np.isfinite(row).all() else Band(*(np.array(np.inf),) * 3) for row in last
-    ]
-    order = np.argsort([float(value.middle) for value in values], kind="stable")
+    values = _bands(result, metric)
+    accuracies = _bands(result, "test_accuracy") if "test_accuracy" in result.final.keys() - {metric} else []
+    order = np.argsort(result._costs(metric).mean(axis=1), kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 
     num_seeds, num_lost = last.shape[1], np.isinf(last).sum(axis=1)
     shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
-    table = Table(*names, caption="; ".join([*shown_points, f"{num_seeds} seeds" if num_seeds > 1 else "one seed"]))
+    tuned_by = [f"tuned by {ACCURACIES[metric]}"] if metric in ACCURACIES else []
+    seeds = _runs.describe_seeds(flags, num_seeds) or "one seed"
+    table = Table(*names, caption="; ".join([*shown_points, seeds, *tuned_by]))
+    short = [abridged.schedules([point[name] for point in labels]) for name in names]
     table.add_column(f"{metric} over {result.num_steps} steps" if bounds else result._label(metric), justify="right")
     if lowest is not None:
         table.add_column("f − f*", justify="right")
     for name in bounds:
         table.add_column(_distances.BOUNDS[name][0], justify="right")
+    if accuracies:
+        table.add_column("test_accuracy", justify="right")
     allowed = [{name: plain(column[place]) for name, column in bounds.items()} for place in range(len(labels))]
     for place in sorted(order[:MAX_ROWS]):
-        shown = [Text(texts.visible(labels[place][name])) for name in names]
+        shown = [Text(texts.visible(column[place])) for column in short]
         is_best = has_best and not bounds and place == order[0]
         lost = "diverged" if num_lost[place] == num_seeds else f"{num_lost[place]} of {num_seeds} seeds diverged"
         value = lost if num_lost[place] else bands.as_text(values[place])
         gap = [] if lowest is None or num_lost[place] else [bands.of_metric(GAP, gaps(last[place], lowest))]
         bound_cells = ["–" if bound is None else f"{bound:.3g}" for bound in allowed[place].values()]
-        table.add_row(*shown, value, *map(bands.as_text, gap), *bound_cells, style="bold green" if is_best else None)
+        accuracy = [bands.as_text(accuracies[place])] if accuracies and not num_lost[place] else []
+        style = "bold green" if is_best else None
+        table.add_row(*shown, value, *map(bands.as_text, gap), *bound_cells, *accuracy, style=style)
+    for further, band in zip(allowed, accuracies, strict=False):
+        further["test_accuracy"] = plain(band.middle)
     page().print(table)
     if bounds:
         page().print(_distances.CAVEAT)
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
-        writer.writerow([*names, metric, "low", "high", *bounds])
+        writer.writerow([*names, metric, "low", "high", *allowed[0]])
         cells = [map(texts.for_spreadsheet, point.values()) for point in labels]
         writer.writerows(
             [*point, *map(float, value), *bound.values()]
             for point, value, bound in zip(cells, values, allowed, strict=True)
         )
-    with figures.paper():
+    with figures.paper(flags.style, font=flags.font):
         figure = (
             _distances.draw(result, metric, bounds)
             if bounds
@@ -391,7 +447,9 @@ def _print_line(text: str) -> None:
 # Comparing several variants.
 
 
-def _tune_and_compare(flags: Sweep, variants: Mapping[str, Sweep], problem: Problem) -> tuple[dict[str, Any], int]:
+def _tune_and_compare(
+    flags: Sweep, variants: Mapping[str, Sweep], problem: Problem, tuning: Problem
+) -> tuple[dict[str, Any], int]:
     """Tune all variants with equal numbers of gradients, then train each at its best point with other seeds."""
     run_dir = Path(str(flags.run_dir))
     params, _ = _runs.begin(flags, problem)
@@ -401,21 +459,25 @@ def _tune_and_compare(flags: Sweep, variants: Mapping[str, Sweep], problem: Prob
             for name, own in variants.items()
         }
     records, tuned = [], []
+    choose = max if flags.metric in ACCURACIES else min
+    run_dir.mkdir(parents=True, exist_ok=True)
     for name, of_variant in parts.items():
         results = []
         for part, num_gradients in of_variant:
             _print_line(f"\n{name}: {part.num_steps} steps of {num_gradients} gradient{'s' * (num_gradients > 1)}")
             plan = _plan(part)
             if plan.over:
-                records.append(_tune(part, plan, problem))
+                records.append(_tune(part, plan, tuning))
                 best = records[-1]["best"]
+                for point in filter(None, [best, *records[-1]["points"]]):
+                    point["algorithm"] = name
             else:
                 _print_line("nothing to tune")
                 best = {"algorithm": name, "point": {}, "value": None, "low": None, "high": None}
                 best |= {"num_seeds": 0, "num_diverged": 0, "edges": [], "ties": []}
             results += [] if best is None else [(part, best)]
         if results:
-            tuned.append(min(results, key=lambda result: result[1]["value"]))
+            tuned.append(choose(results, key=lambda result: result[1]["value"]))
     _save_points(run_dir / "sweep.csv", records)
 
     comparison = _compare_at_best(tuned, run_dir, problem) if tuned else None
@@ -424,7 +486,7 @@ def _tune_and_compare(flags: Sweep, variants: Mapping[str, Sweep], problem: Prob
         "config": flags.config() | {"num_steps": flags.num_steps},
         "metric": flags.metric,
         "points": [point for record in records for point in record["points"]],
-        "best": min((best for best in bests if best["point"]), key=lambda best: best["value"], default=None),
+        "best": choose((best for best in bests if best["point"]), key=lambda best: best["value"], default=None),
         "tuned": bests,
         "comparison": comparison,
         "run_dir": str(run_dir),
@@ -437,24 +499,28 @@ def _compare_at_best(
     tuned: Sequence[tuple[Sweep, Mapping[str, Any]]], run_dir: Path, problem: Problem
 ) -> dict[str, Any] | None:
     """Train each variant at its best point; return what `elastic-jax compare` records, or None if all diverge."""
-    _print_line("\nEach variant at its best point, with seeds that were not used for tuning:")
+    is_tuned = any(best["point"] for _, best in tuned)
+    _print_line("\nEach variant at its best point, with seeds that were not used for tuning:" if is_tuned else "")
     folders: list[Path] = []
     labels: dict[str, str] = {}
     shared = set.intersection(*({*flags.set} for flags, _ in tuned))
-    for number, (flags, best) in enumerate(tuned, 1):
+    for number, ((flags, best), legend) in enumerate(zip(tuned, _legend(tuned), strict=True), 1):
         folder = run_dir / "best" / best["algorithm"]
         _print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
         if _finishes(_with_grad_norm(_at_best(flags, best["point"], folder), problem), problem, flags.run_dir):
             folders.append(folder)
             chosen = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
             name = " ".join([best["algorithm"], *chosen])  # the table has a column for step sizes
-            labels[" ".join([name, *(text for text in flags.set if text not in shared)])] = name
+            whole = " ".join([name, *(text for text in flags.set if text not in shared)])
+            labels[abridged.text(whole, legend)] = name
     if not folders:
         return None
     place = run_dir / "comparison"
     files = tuple(place.with_suffix(suffix) for suffix in (".tex", ".md", ".csv"))
-    metric = None if tuned[0][0].metric == "objective" else tuned[0][0].metric
-    record = Compare(tuple(folders), metric=metric, figure=place, table=files, label=tuple(labels)).execute()[0]
+    metric = ",".join(flags.measure) or ("loss" if flags.metric == "loss" else None)
+    look = {name: getattr(flags, name) for name in ("x", "log", "style", "font")}
+    compare = Compare(tuple(folders), metric=metric, figure=place, table=files, label=tuple(labels), **look)
+    record = compare.execute(ACCURACIES.get(flags.metric, "") if is_tuned else "")[0]
     record["runs"] = [each | {"name": labels[each["name"]]} for each in record["runs"]]
     counted = {each["name"]: each["totals"]["total_gradients"] for each in record["runs"]}
     most = max(filter(None, counted.values()), default=0)
@@ -466,6 +532,18 @@ def _compare_at_best(
                 f"{run_dir / 'best'} --after gradients={int(num_gradients)}"
             )
     return record
+
+
+def _legend(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:
+    """Return the names of the variants with the arguments that differ, but for step sizes; a label replaces `--set`."""
+    given = [[*(f"{name}={text}" for name, text in best["point"].items()), *flags.set] for flags, best in tuned]
+    shared = set.intersection(*({_RATE.sub(r"\1", text) for text in own} for own in given))
+    entries = []
+    for (flags, best), own in zip(tuned, given, strict=True):
+        hidden = () if best["algorithm"] == registry.short_name(flags.algorithm) else flags.set
+        shown = [text for text in own if _RATE.sub(r"\1", text) not in shared and text not in hidden]
+        entries.append(" ".join([best["algorithm"], *(text for text in shown if not text.startswith("step_size="))]))
+    return abridged.schedules(entries)
 
 
 def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Iterator[tuple[Sweep, int]]:
@@ -519,6 +597,8 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
         with (Path(record["run_dir"]) / file.name).open(newline="", encoding="utf-8") as table:
             rows += [{"algorithm": record["points"][0]["algorithm"], **row} for row in csv.DictReader(table)]
     ends = [records[0]["metric"], "low", "high"] if records else []
+    if "test_accuracy" not in ends and any("test_accuracy" in row for row in rows):
+        ends.append("test_accuracy")
     names = dict.fromkeys(name for row in rows for name in row if name not in ends)
     with file.open("w", newline="", encoding="utf-8") as table:
         writer = csv.DictWriter(table, [*names, *ends], restval="")
@@ -538,6 +618,7 @@ def _at_best(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
             "num_seeds": num_seeds,
             "run_dir": run_dir,
             "regression": flags.regression,
+            "measure": flags.measure,
             "measure_every": _measure_every(flags, run_dir),
         }
     )
@@ -547,7 +628,7 @@ def _with_grad_norm(flags: Train, problem: Problem) -> Train:
     """Also measure ‖∇f‖² of an analytic problem, unless the run has begun without it."""
     stored = run_folder.read_config(Path(str(flags.run_dir)) / run_folder.CONFIG)
     is_measured = problem.constants.smoothness if stored is None else "grad_norm_sq" in stored["run"]["metrics"]
-    return replace(flags, measure=("grad_norm_sq",)) if is_measured else flags
+    return replace(flags, measure=tuple(dict.fromkeys([*flags.measure, "grad_norm_sq"]))) if is_measured else flags
 
 
 def _measure_every(flags: Sweep, run_dir: Path) -> int:
@@ -566,16 +647,20 @@ def _finishes(flags: Train, problem: Problem, tuned_in: Path | None = None) -> b
     run_dir = Path(str(flags.run_dir))
     try:
         try:
-            _runs.prepare(flags, problem, tuned_in).start()
+            result = _runs.prepare(flags, problem, tuned_in).start()
         except run.ConfigMismatch:  # the sweep has grown since, and has another best point
             earlier = run_dir.parents[1] / "earlier"
             earlier.mkdir(exist_ok=True)
             run_dir.rename(
                 next(place for n in itertools.count(1) if not (place := earlier / f"{run_dir.name}-{n}").exists())
             )
-            _runs.prepare(flags, problem, tuned_in).start()
+            result = _runs.prepare(flags, problem, tuned_in).start()
     except run.Diverged as diverged:
         step = diverged.divergence.step
         _print_line(f"{run_dir.name} is left out of the comparison, since a run has diverged at step {step}")
         return False
+    try:
+        _runs.evaluate(problem, result, run_dir)
+    except Exception as error:  # the comparison does not depend on the user's `evaluate`
+        _print_line(f"warning: {run_dir.name} has no test values: {error}")
     return True

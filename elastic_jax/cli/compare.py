@@ -48,12 +48,12 @@ class Compare(Look):
     """Run folders of `train`, or of run.run; or a folder of such folders, for all runs in it."""
     metric: str | None = None
     """Metrics to compare, e.g. loss or loss,consistency_distance_sq; default: the objective, or else the loss.
-    By default, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too, where they are known."""
+    By default, test_accuracy, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too, where they are known."""
     figure: Path = Path("comparison")
     """Path of the curves: FIGURE.png and FIGURE.pdf; missing folders are created."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {metric, runs: [{name, settings, step_size, num_steps, totals, value, low, high, values, after, reach,
-    num_seeds, remarks}], figures, tables} to this file."""
+    num_seeds, remarks, test_accuracy, seeds_share}], figures, tables} to this file."""
     x: str | None = field(default=None, kw_only=True)
     """Compare by steps, gradients, bits or seconds; default: by all that were measured."""
     label: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = field(default=(), kw_only=True)
@@ -75,7 +75,7 @@ class Compare(Look):
     columns: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = field(default=(), kw_only=True)
     """Only these columns in the files of --table, by their headings in the CSV file, e.g. name total_bits objective."""
 
-    def execute(self) -> tuple[dict[str, Any], int]:
+    def execute(self, tuned_by: str = "") -> tuple[dict[str, Any], int]:
         """Print and write the table, and draw the curves; return the record and status 0."""
         from elastic_jax import comparisons, figures, tables
         from elastic_jax._reports.console import counting_seconds, page
@@ -97,6 +97,8 @@ class Compare(Look):
         added = [
             tables.Column(name, [_runs.last(run, name) for run in runs.values()], undefined="diverged") for name in more
         ]
+        if tuned_by:
+            added.append(tables._Note("tuned by", [tuned_by] * len(rows)))
         page().print(tables.as_rich(comparisons.table(rows, x=self.x) + added))
         columns = comparisons.table(rows, x=self.x, has_settings=not self.label, only=self.columns)
         columns += [] if self.columns else added
@@ -161,6 +163,7 @@ def _record(row: Row) -> dict[str, Any]:
     """Return a row for JSON."""
     from elastic_jax.cli.flags import of_band
 
+    accuracy = row.values.get("test_accuracy", getattr(row, "test_accuracy", None))
     return {
         "name": row.name,
         "settings": row.settings,
@@ -181,6 +184,8 @@ def _record(row: Row) -> dict[str, Any]:
         ],
         "num_seeds": row.num_seeds,
         "remarks": list(row.remarks),
+        "test_accuracy": accuracy and of_band(accuracy),
+        "seeds_share": getattr(row, "seeds_share", ""),
     }
 
 

@@ -257,7 +257,7 @@ PROOFS = "proofs"
 """Name of the metric that --prove adds."""
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
-    *("no_engine", "details"),
+    *("no_engine", "details", "log", "style", "font", "x"),
     *NAMES,
 )
 
@@ -292,7 +292,9 @@ class Flags:
     problem: Annotated[str, tyro.conf.arg(help=_PROBLEM)]
     data: str | None = None
     """The data set, for problems that take one; `elastic-jax data list` shows them.
-    Or a file of your own: numpy.savez with the arrays x_train, y_train, x_test and y_test, or LIBSVM text."""
+    Or a file of your own: a CSV table, numpy.savez with x_train, y_train, x_test and y_test, or LIBSVM text."""
+    target: str | None = field(default=None, kw_only=True)
+    """The column of a CSV table to predict; default: target, label, class or y."""
     root: Path | None = None
     """Folder of the data sets; default $ELASTIC_JAX_DATA, or ~/.cache/elastic_jax."""
     num_workers: int = 8
@@ -303,7 +305,8 @@ class Flags:
     """Step size α > 0; default 0.1, or that of a method with a usual name."""
     set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
     """Further arguments of the variant.
-    Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)' error_feedback=True 'optimizer=adam(0.001)'."""
+    Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)' error_feedback=True 'optimizer=adam(0.001)'.
+    In a schedule, num_updates is the length of the run: 'optimizer=adam(linear_schedule(0.01,0,num_updates))'."""
     clock: str | None = field(default=None, kw_only=True)
     """Seconds that a worker needs for a gradient: a CSV file with the columns worker and seconds, or a clock.
     Example: --clock steps.csv, --clock 'exponential(0.1)'. The result then has simulated seconds."""
@@ -314,9 +317,11 @@ class Flags:
     """Further arguments of the problem, e.g. --problem-set batch_size=16 split=dirichlet alpha=0.1.
     For full gradients on consecutive parts of the file: batch_size=None split=in_order."""
     seed: int = 0
-    """Seed of everything random: initial parameters, schedule, samples."""
+    """Seed of the initial parameters, the schedule and the samples. That of the split is --problem-set seed=..."""
     num_seeds: int = 1
-    """Independent runs from the same initial parameters."""
+    """Number of runs, each with its own batches and schedule. They share the split, and by default the start."""
+    own_starts: bool = field(default=False, kw_only=True)
+    """Give each of these runs its own initial parameters."""
     measure_every: int = 10
     """Steps between two measurements. The objective needs all training data, so it is part of every tenth."""
     checkpoint_every: int | None = None

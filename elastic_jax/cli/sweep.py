@@ -32,11 +32,12 @@ from typing import Annotated, Any
 
 import tyro
 
+from elastic_jax.cli.compare import Look
 from elastic_jax.cli.flags import Devices, DryRun, Engine, Flags
 
 
 @dataclass(frozen=True)
-class Sweep(Engine, DryRun, Devices, Flags):
+class Sweep(Look, Engine, DryRun, Devices, Flags):
     """Train at every combination of values, and find the best; the same command resumes an interrupted sweep.
 
     Example: elastic-jax sweep --algorithm local_sgd --problem logistic --data digits --over step_size=0.01,0.03,0.1
@@ -53,12 +54,12 @@ class Sweep(Engine, DryRun, Devices, Flags):
 
     algorithm: str
     """The variant, or several, separated by commas; `elastic-jax list` shows them.
-    Or one of your own: ./my_sgd.py or my_package.my_sgd."""
+    Or one of your own: ./my_sgd.py or my_package.my_sgd. Labels allow the same one twice: DDP,topk=DDP."""
     over: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="NAME=VALUE,VALUE,...")] = field(
-        kw_only=True
+        default=(), kw_only=True
     )
     """An argument of the variant and its values; give the flag once for each argument. 1:5 means 1,2,3,4.
-    seed=0:5 makes 5 runs at each point, like --num-seeds 5."""
+    seed=0:5 makes 5 runs at each point, like --num-seeds 5. Several variants can be compared without it."""
     widen: bool = field(default=False, kw_only=True)
     """While the best value of a real-valued argument is the smallest or largest one, also try the next one beyond it,
     spaced like the others, at most 8 times."""
@@ -66,16 +67,25 @@ class Sweep(Engine, DryRun, Devices, Flags):
     """Number of runs of each variant in the comparison of several;
     default: as many as at each point, but at least 5."""
     metric: str = "objective"
-    """Metric by which points are compared: objective, after the last step; or loss, in it.
+    """Metric by which points are compared: objective, after the last step; loss, in it; validation_accuracy, on a fifth
+    of the training examples, which is held out while tuning; or test_accuracy, which flatters the result.
     consistency_constant (B) and distance_in_updates are drawn with their bounds, over the first argument of --over."""
+    measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)
+    """Columns and curves in the comparison of several variants, as in `train`: test_accuracy distance_in_updates."""
+    x: str | None = field(default=None, kw_only=True)
+    """Compare them by steps, gradients, bits or seconds; default: by all."""
     run_dir: Path | None = None
     """Folder for the runs, sweep.csv and the figures; default runs/sweep-ALGORITHM-PROBLEM-DATA-SEED,
-    without ALGORITHM for several variants, and with -METRIC at the end for a distance."""
+    without ALGORITHM for several variants, and with -METRIC at the end for a distance or an accuracy."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {config, metric, points: [{algorithm, point, value, low, high}], best, tuned, comparison, run_dir, figures}
     to this file; with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""
     regression: bool = False
     """Treat whole-number targets in your own file as quantities, not as classes."""
+
+    def config(self) -> dict[str, Any]:
+        """Return the flags that define the runs of the grid."""
+        return {name: value for name, value in super().config().items() if name != "measure"}
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Train; return the value at each point, the best point, and the comparison of several variants."""

@@ -36,7 +36,8 @@ class Train(Engine, DryRun, Distributed, Flags):
     measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)
     """Measure more: grad_variance and heterogeneity, which are σ² and ζ² of the run's gradients, critical_batch_size,
     consistency_constant, consensus_distance_sq, grad_second_moment; of the workers' updates, update_cosine,
-    noise_cosine, update_rank, matrix_rank and momentum_alignment; on all training data, grad_norm_sq and curvature."""
+    noise_cosine, update_rank, matrix_rank and momentum_alignment; on all training data, grad_norm_sq and curvature;
+    distance_in_updates; and the curve of test_accuracy, whose final value is always stored."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {config, metrics, final, run_dir, layout, proofs} to this file;
     with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""

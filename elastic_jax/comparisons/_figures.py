@@ -11,6 +11,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures
 from elastic_jax._core import arguments
+from elastic_jax._reports import abridged
 from elastic_jax.comparisons import _runs
 from elastic_jax.comparisons._runs import COSTS, GAP
 from elastic_jax.run import Sweep, _doubts
@@ -24,7 +25,12 @@ LOG = ("none", "x", "y", "xy")
 """Choices for the logarithmic axes."""
 _VANISHING = {GAP: "f − f*", "grad_norm_sq": "‖∇f‖²"}
 """Labels of the metrics whose axes are logarithmic by default."""
-_LABELS = _VANISHING | {"staleness": "staleness (steps)", "consistency_distance_sq": "‖x − v‖²"}
+_LABELS = _VANISHING | {
+    "staleness": "staleness (steps)",
+    "consistency_distance_sq": "‖x − v‖²",
+    "test_accuracy": "test accuracy",
+    "distance_in_updates": "‖x − v‖ in updates",
+}
 
 
 def draw(
@@ -72,7 +78,9 @@ def draw(
         for style, (label, (_, values)) in zip(itertools.cycle(figures.CURVES), curves.items(), strict=False):
             if label in places:
                 positions = _visible(axis, places[label])
-                figures.draw(axis, positions, bands.of_metric(name, values), label=figures.plain_text(label), **style)
+                look = {**style, "marker": "o"} if len(positions) == 1 else style
+                shown = figures.plain_text(abridged.short(label))
+                figures.draw(axis, positions, bands.of_metric(name, values), label=shown, **look)
         axis.set(xlabel=title)
         place = axis.get_subplotspec()
         if first.setdefault(name, axis) is axis or place is None or place.is_first_col():
@@ -94,7 +102,7 @@ def _costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
     chosen = COSTS if x is None else (arguments.one_of("x", x, COSTS),)
     costs = [cost for cost in chosen if any(_runs.spent(run, cost, np.array([0])) is not None for run in runs.values())]
     if not costs:
-        raise ValueError(f"x = {x!r}: {x} were not measured in {', '.join(runs)}")
+        raise ValueError(f"x = {x!r}: {x} were not measured in {', '.join(runs)}; they need metrics.total_{x}")
     return costs
 
 
@@ -148,7 +156,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
     """
     steps, curves = sweep.curves(metric)
     last, texts = sweep.last(metric), [sweep.texts(place) for place in range(len(sweep.points))]
-    heading = sweep._label(metric)
+    heading, costs = sweep._label(metric), sweep._costs(metric).mean(axis=1)
     if optimal_value is not None:
         curves, last = _runs.gaps(curves, optimal_value), _runs.gaps(last, optimal_value)
         heading, metric = heading.replace(metric, _LABELS[GAP]), GAP
@@ -156,10 +164,11 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
     is_gap = metric == GAP and bool(np.any(np.isfinite(means) & (means > 0)))
     across = next((name for name, value in sweep.points[0].items() if isinstance(value, (int, float))), None)
     lines: dict[str, list[int]] = {}
-    for place, point in enumerate(texts):
-        label = " ".join(f"{name}={text}" for name, text in point.items() if name != across)
+    varied = [name for name in texts[0] if name != across and len({point[name] for point in texts}) > 1]
+    labels = abridged.schedules([" ".join(f"{name}={point[name]}" for name in varied) for point in texts])
+    for place, label in enumerate(labels):
         lines.setdefault(label, []).append(place)
-    best = {label: places[int(np.argmin(means[places]))] for label, places in lines.items()}
+    best = {label: places[int(np.argmin(costs[places]))] for label, places in lines.items()}
     figure, axes = figures.flat_panels(2, height=2.5)
     ends, courses = axes
     if is_gap or _is_log_useful(means[places] for places in lines.values()):

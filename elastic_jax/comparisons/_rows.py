@@ -10,12 +10,13 @@ import numpy as np
 
 from elastic_jax._core import arguments
 from elastic_jax._metrics import crossings
+from elastic_jax._reports import abridged
 from elastic_jax.bands import Band
 from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import COSTS, TOTALS
 from elastic_jax.run import _doubts
 from elastic_jax.run._results import StoredRun
-from elastic_jax.tables import Column
+from elastic_jax.tables import Column, _Added, _Note
 
 
 class Row(NamedTuple):
@@ -54,6 +55,11 @@ class Row(NamedTuple):
     """Warnings, each to follow the run's name, e.g. "diverged at step 12"."""
 
 
+class _Row(Row):
+    seeds_share: str
+    test_accuracy: Band | None
+
+
 def compare(
     runs: Mapping[str, StoredRun],
     metric: str | Sequence[str] | None = None,
@@ -82,7 +88,7 @@ def compare(
     settings = {name: _settings.settings(run.config) for name, run in runs.items()}
     names = list(dict.fromkeys(key for run_settings in settings.values() for key in run_settings))
     differ = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
-    rows = []
+    rows: list[Row] = []
     for (name, run), other_problem in zip(runs.items(), _doubts.other_problems(list(runs.values())), strict=True):
         num_steps = _doubts.num_steps(run)
         totals = {total: run.along(total, np.array([num_steps])) for total in TOTALS}
@@ -111,7 +117,11 @@ def compare(
             {key: between for key in amounts if (between := _runs.rough_value(run, *key))},
             _unfinished(run, metrics),
         )
-        rows.append(row._replace(remarks=tuple(filter(None, [other_problem, *_remarks(row, run)]))))
+        row = _Row(*row._replace(remarks=tuple(filter(None, [other_problem, *_remarks(row, run)]))))
+        row.seeds_share = _doubts.shared_by_seeds(run.config) if row.num_seeds > 1 and "data" in run.config else ""
+        has_accuracy = run.name_of("test_accuracy") not in (None, *map(run.name_of, metrics))
+        row.test_accuracy = _runs.last(run, "test_accuracy") if has_accuracy else None
+        rows.append(row)
     return rows
 
 
@@ -126,6 +136,10 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
     yield f"{end}; the table has its {row.unfinished}" if row.unfinished else end
     if early := [name for name in row.values if _doubts.lacks_final(run, name)]:
         yield f"has its {', '.join(early)} from before the last step; start the same run again to add the final values"
+    for name in dict.fromkeys(key[0] for key in (*row.values.items(), *row.reach) if not _runs.has_curve(run, key[0])):
+        yield f"has its {name} only after the last step" + f"; --measure {name} gives a curve" * (
+            name == "test_accuracy"
+        )
     for (name, goal), between in row.rough.items():
         yield crossings.rough_text(f"reached {name} {goal:g}", between, _doubts.remedy(run))
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}
@@ -150,7 +164,8 @@ def table(
     columns = [Column("run", [row.name for row in rows], plain_heading="name")]
     if has_settings:
         started = [{name: text for name, text in row.settings.items() if text and name != "step_size"} for row in rows]
-        columns.append(Column("started with", [" ".join(f"{n}={text}" for n, text in own.items()) for own in started]))
+        texts = [" ".join(f"{n}={text}" for n, text in own.items()) for own in started]
+        columns.append(Column("started with", list(map(abridged.text, texts, abridged.schedules(texts)))))
     columns.append(Column("step size", [row.step_size for row in rows], plain_heading="step_size"))
     for cost in costs.values():
         totals = [row.num_steps if cost.total is None else row.totals[cost.total] for row in rows]
@@ -175,6 +190,8 @@ def table(
     if len({row.num_seeds for row in rows}) > 1:
         columns.append(Column("seeds", [row.num_seeds for row in rows]))
     columns.append(Column("unfinished", [row.unfinished or "" for row in rows]))
+    columns.append(_Added("test_accuracy", [getattr(row, "test_accuracy", None) for row in rows], undefined="diverged"))
+    columns.append(_Note("seeds share", [getattr(row, "seeds_share", "") for row in rows]))
     filled = [column for column in columns if any(cell not in (None, "") for cell in column.cells)]
     named = {column.plain_heading or column.heading: column for column in filled}
     return [named[arguments.one_of("column", name, named)] for name in only] or filled
@@ -187,6 +204,7 @@ def without_equal(columns: Sequence[Column]) -> list[Column]:
         for column in columns
         if len(column.cells) < 2
         or column.heading == "unfinished"
+        or isinstance(column, _Note)
         or any(isinstance(cell, Band) for cell in column.cells)
         or any(cell != column.cells[0] for cell in column.cells)
     ]

@@ -73,7 +73,12 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
         length = 1
         while any(other != path and other.parts[-length:] == path.parts[-length:] for other in paths):
             length += 1
-        runs[str(Path(*path.parts[-length:]))] = with_gap(run)
+        only_final = {
+            name: (np.empty(0, int), last[:, None][:, :0])
+            for name, last in run.final.items()
+            if name not in run.history
+        }
+        runs[str(Path(*path.parts[-length:]))] = with_gap(run._replace(history=run.history | only_final))
     return runs
 
 
@@ -144,6 +149,11 @@ def measured(run: StoredRun, metric: str, most: int | None = None) -> tuple[np.n
     return steps, values.mean(axis=2)
 
 
+def has_curve(run: StoredRun, metric: str) -> bool:
+    """Return whether a run has more of a metric than its value after the last step."""
+    return len(run.history[run.name_of(metric) or metric][0]) > 0
+
+
 def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
     """Pick at most `most` measurements, including the last one: [m], [S, m, ...] -> [k], [S, k, ...].
 
@@ -192,7 +202,7 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
     end = _doubts.num_steps(run) if _doubts.early_end(run) is None else steps[-1]
     places, ends = spent(run, cost, steps), spent(run, cost, np.array([end]))
-    if places is None or ends is None:
+    if places is None or ends is None or not has_curve(run, metric):
         return None
     if amount > ends.mean():
         return Band(*(np.asarray(np.nan if _doubts.diverged_at(run) is None else np.inf),) * 3)
@@ -234,7 +244,7 @@ def until(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = 
     """
     steps, values = measured(run, metric)
     places = spent(run, cost, steps)
-    if places is None:
+    if places is None or not has_curve(run, metric):
         return None
     pairs = np.stack([np.broadcast_to(places, values.shape), values], axis=1)
     return bands.of_time(lambda means: crossings.first(goal, means[0], means[1], rises=rises), pairs)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from elastic_jax._core import by_name, closures
+from elastic_jax._reports import abridged
 
 
 def settings(config: Mapping[str, Any]) -> dict[str, str]:
@@ -36,7 +37,18 @@ def step_size(config: Mapping[str, Any]) -> str:
     if parts is None and texts:  # an earlier version has recorded only the flag
         with contextlib.suppress(ValueError, TypeError):  # today's optax may not have this optimiser
             parts = closures.transforms(by_name.assignments(texts, flag="--set")["optimizer"])
-    return ", ".join(dict.fromkeys(_rates(parts or [])))
+    whole = ", ".join(dict.fromkeys(_rates(parts or [])))
+    schedules = [part for part in parts or [] if part["part"].endswith("schedule") and "init_value" in part]
+    if not schedules:
+        return whole
+    largest = max(part.get(name, 0) for part in schedules for name in ("init_value", "end_value"))
+    return abridged.text(whole, ", ".join([f"{largest:g}", *dict.fromkeys(map(_kind, schedules))]))
+
+
+def _kind(schedule: Mapping[str, Any]) -> str:
+    if schedule.get("end_value", 0) > schedule["init_value"]:
+        return "warm-up"
+    return "linear" if schedule.get("power") == 1 else str(schedule["part"]).partition("_")[0]
 
 
 def _is_rate(part: Mapping[str, Any]) -> bool:

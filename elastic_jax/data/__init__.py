@@ -9,6 +9,7 @@ step. `grain_batches` does the same for data that do not fit into memory, and `t
 from elastic_jax.data import libsvm
 from elastic_jax.data.dataset import Dataset as Dataset
 from elastic_jax.data.dataset import check as check
+from elastic_jax.data.dataset import for_validation as for_validation
 from elastic_jax.data.feeding import batches as batches
 from elastic_jax.data.feeding import grain_batches as grain_batches
 from elastic_jax.data.feeding import torch_batches as torch_batches

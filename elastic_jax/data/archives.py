@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 import zipfile
 import zlib
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from elastic_jax._io import files
-from elastic_jax.data.dataset import Dataset, from_parts, tell_classes
+from elastic_jax.data.dataset import Dataset, as_float32, from_parts, tell_classes
 
 KINDS = {
     "x": ("x", "inputs", "images", "features", "data"),
@@ -33,7 +34,7 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
         path: a file with the arrays `x_train`, `y_train`, `x_test` and `y_test`, or `x` and `y`. In the latter case,
             the last of every five examples of each label is used for testing. Names may contain inputs, images,
             features or data instead of x, and targets or labels instead of y, in any order and case, such as
-            `train_images`. Other arrays are ignored.
+            `train_images`. Other arrays are left out, with a warning.
         regression: as in `libsvm.load_path`.
         test_every: as in `libsvm.load_path`.
 
@@ -52,10 +53,13 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
             arrays = {name: _numbers(path, name, stored) for name in names.values()}
     except (OSError, EOFError, MemoryError, NotImplementedError, zipfile.BadZipFile, zlib.error) as error:
         raise ValueError(f"{path} is damaged, or does not fit in memory ({error})") from error
+    if unused := [name for name in stored.files if name not in arrays]:
+        held = "" if ("test", "x") in names or not test_every else f", and one in {test_every} examples is held out"
+        warnings.warn(f"{path}: {', '.join(unused)} left out{held}; it should have {EXPECTED}", stacklevel=2)
     inputs, targets = [], []
     for part in dict.fromkeys(part for part, _ in names):
         x, y = names[part, "x"], names[part, "y"]
-        inputs.append(_channels_last(arrays[x]))
+        inputs.append(_channels_last(f"{path}: {x}", arrays[x]))
         targets.append(_one_each(arrays[y]))
         if not arrays[x].ndim or targets[-1].shape != arrays[x].shape[:1]:
             raise ValueError(
@@ -67,8 +71,8 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     if not len(targets[0]):
         raise ValueError(f"{path} has no training examples")
     dataset = from_parts(path.name, inputs, targets, test_every=test_every, regression=regression)
-    if regression is None and not np.issubdtype(targets[0].dtype, np.integer):
-        tell_classes(path, dataset)
+    if regression is None:
+        tell_classes(path, dataset, is_integer=np.issubdtype(targets[0].dtype, np.integer))
     return dataset
 
 
@@ -103,10 +107,10 @@ def _numbers(path: Path, name: str, stored: Any) -> np.ndarray:
     return array.astype(np.int8) if array.dtype == bool else array
 
 
-def _channels_last(inputs: np.ndarray) -> np.ndarray:
+def _channels_last(what: str, inputs: np.ndarray) -> np.ndarray:
     """Convert inputs to uint8 or float32, and images to [m, height, width, channels]."""
     if inputs.dtype != np.uint8:
-        inputs = inputs.astype(np.float32)
+        inputs = as_float32(what, np.atleast_1d(inputs))
     if inputs.ndim == 3:
         return inputs[..., None]
     channels = (1, 3, 4)

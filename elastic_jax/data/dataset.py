@@ -43,6 +43,39 @@ class Dataset(NamedTuple):
     classes: np.ndarray | None = None
     """[num_classes], ascending: the original labels in the file for 0, 1, ...; None if they are the same."""
 
+    @property
+    def workers(self) -> np.ndarray | None:
+        """int[m]: who owns each training example, if the file says so; `_replace` drops them."""
+        return getattr(self, "_workers", None)
+
+
+class _Owned(Dataset):
+    _workers: np.ndarray
+
+
+def with_workers(dataset: Dataset, workers: np.ndarray | None, rows: Any = slice(None)) -> Dataset:
+    """Return the data set with `workers[rows]` as its `workers`."""
+    if workers is not None:
+        dataset = _Owned(*dataset)
+        dataset._workers = workers[rows]
+    return dataset
+
+
+def for_validation(dataset: Dataset, num_validation: int | None = None) -> Dataset:
+    """Return a data set for tuning, whose test part is held out from the training examples, always the same ones.
+
+    Args:
+        dataset: its test part is not used.
+        num_validation: >= 0, examples to hold out; by default, and at most, a fifth. 0 returns `dataset`.
+    """
+    inputs, targets = check(dataset).train_inputs, dataset.train_targets
+    number = len(inputs) if num_validation is None else arguments.integer("num_validation", num_validation, low=0)
+    if not number:
+        return dataset
+    held, rest = np.split(np.random.default_rng(0).permutation(len(inputs)), [min(number, len(inputs) // 5)])
+    split = Dataset(dataset.name, inputs[rest], targets[rest], inputs[held], targets[held], *dataset[5:])
+    return with_workers(split, dataset.workers, rest)
+
 
 def check(dataset: Any) -> Dataset:
     """Return `dataset`; raise an error unless its parts are arrays of numbers with one target per input.
@@ -168,6 +201,7 @@ def from_parts(
     *,
     test_every: int | None = 5,
     regression: bool | None = None,
+    workers: np.ndarray | None = None,
 ) -> Dataset:
     """Build a data set from training examples and, if given, test examples.
 
@@ -179,6 +213,7 @@ def from_parts(
             or for regression the last of every `test_every` examples. None: no test examples.
         regression: True if targets are quantities, False if they are classes, None: classes if they have at most 1,000
             different integer values.
+        workers: int[m], the owners of the first part's examples.
 
     Returns:
         The data set. Labels are numbered 0, 1, ... in ascending order, and `classes` contains the original ones. For
@@ -194,20 +229,38 @@ def from_parts(
             is_test = stratified_test(everything if has_classes and are_few else np.zeros(len(everything)), every=every)
         inputs = [inputs[0][~is_test], inputs[0][is_test]]
         targets = [targets[0][~is_test], targets[0][is_test]]
+        workers = None if workers is None else workers[~is_test]
     if not has_classes:
-        train_numbers, test_numbers = (values.astype(np.float32) for values in targets)
-        return Dataset(name, inputs[0], train_numbers, inputs[1], test_numbers, 0)
+        train_numbers, test_numbers = (as_float32(f"{name}: the target", values) for values in targets)
+        return with_workers(Dataset(name, inputs[0], train_numbers, inputs[1], test_numbers, 0), workers)
     labels = np.unique(everything)
     train_labels, test_labels = (np.searchsorted(labels, values).astype(np.int32) for values in targets)
-    return Dataset(name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels)
+    return with_workers(Dataset(name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels), workers)
 
 
-def tell_classes(path: Path, dataset: Dataset) -> None:
-    """Warn if integers that may be quantities were treated as classes."""
-    if dataset.num_classes > 2:
+def as_float32(what: str, values: np.ndarray) -> np.ndarray:
+    """Convert values [m, ...]; refuse those that overflow, and warn if rounding hides how a feature varies."""
+    if len(values) and not np.can_cast(values.dtype, np.float32):
+        _check_range(what, values.min(axis=0).astype(float), values.max(axis=0).astype(float))
+    return values.astype(np.float32)
+
+
+def _check_range(what: str, low: np.ndarray, high: np.ndarray) -> None:
+    size, single = np.maximum(-low, high), np.finfo(np.float32)
+    if np.any(size > single.max):
+        raise ValueError(f"{what} has numbers of size {size.max():.3g}, which are not finite in float32; rescale them")
+    if np.any((low < high) & (high - low < 100 * single.eps * size)):
+        warnings.warn(f"{what} varies too little for its size, so float32 blurs it; subtract its mean", stacklevel=2)
+
+
+def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> None:
+    """Warn of how whole targets were read, unless they are two, or are integers that count from 0 without a gap."""
+    number, targets = dataset.num_classes, dataset.train_targets
+    are_numbered = is_integer and np.array_equal(np.asarray(dataset.classes), np.arange(number))
+    if (number > 2 and not are_numbered) or (not number and np.all(targets == np.round(targets))):
         warnings.warn(
-            f"{path}: its integer targets are used as {dataset.num_classes} classes; if they are quantities, pass "
-            "regression=True, and if they are classes, regression=False",
+            f"{path}: its integer targets are used as {f'{number} classes' if number else 'quantities'}; if they are "
+            "quantities, pass regression=True, and if they are classes, regression=False",
             UserWarning,
             stacklevel=3,
         )

@@ -19,7 +19,7 @@ import numpy as np
 from elastic_jax._core import arguments
 from elastic_jax.base import PyTree
 from elastic_jax.data.dataset import Dataset
-from elastic_jax.data.splits import count, partition
+from elastic_jax.data.splits import count, labels_of, partition
 
 
 def batches(
@@ -62,7 +62,7 @@ def batches(
         (4, 8, 8, 8, 1) (4, 8)
     """
     if isinstance(examples, Dataset):
-        labels = examples.train_targets if labels is None and split != "iid" else labels
+        labels = labels_of(examples, split) if labels is None else labels
         examples = (examples.train_inputs, examples.train_targets)
     batch_size = arguments.integer("batch_size", batch_size, low=1)
     start = arguments.integer("start", start, low=0, high=math.inf)
@@ -139,7 +139,7 @@ def grain_batches(
 def torch_batches(loader: Any, *, num_workers: int) -> Iterator[PyTree]:
     """Return an endless iterator over the batches of a PyTorch `DataLoader`, with a row for each worker.
 
-    Each epoch iterates the loader again, after `loader.sampler.set_epoch` if there is one. Batches that are smaller
+    Each epoch iterates the loader again, after `set_epoch` of its samplers and data set. Batches that are smaller
     than the first, as at the end of an epoch, are left out. Any other iterable of batches works, too.
 
     Args:
@@ -186,9 +186,8 @@ def _epochs(name: str, loader: Any) -> Iterator[PyTree]:
     """Yield all full batches of a loader as NumPy arrays, epoch by epoch; errors call it `name`."""
     size = 0
     for epoch in itertools.count():
-        set_epoch = getattr(getattr(loader, "sampler", None), "set_epoch", None)
-        if set_epoch is not None:
-            set_epoch(epoch)
+        for part in {id(part): part for part in _parts(loader) if hasattr(part, "set_epoch")}.values():
+            part.set_epoch(epoch)
         is_empty = True
         for batch in loader:
             arrays = jax.tree.map(np.asarray, dict(batch) if isinstance(batch, Mapping) else batch)
@@ -199,6 +198,14 @@ def _epochs(name: str, loader: Any) -> Iterator[PyTree]:
                 yield arrays
         if is_empty:
             raise ValueError(f"{name} ended without a full batch in epoch {epoch}; it must have at least one")
+
+
+def _parts(loader: Any, depth: int = 4) -> Iterator[Any]:
+    """Yield a loader, and the samplers and data sets inside it."""
+    yield loader
+    for name in ("sampler", "batch_sampler", "dataset"):
+        if depth and hasattr(loader, name):
+            yield from _parts(getattr(loader, name), depth - 1)
 
 
 def _deal(batch: PyTree, *, num_workers: int) -> PyTree:

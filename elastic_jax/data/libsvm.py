@@ -18,7 +18,7 @@ import numpy as np
 from elastic_jax._core import arguments
 from elastic_jax._io import files, texts
 from elastic_jax.data import checksums
-from elastic_jax.data.dataset import Dataset, fetch_hint, from_parts, tell_classes
+from elastic_jax.data.dataset import Dataset, _check_range, fetch_hint, from_parts, tell_classes
 
 MAX_DENSE_BYTES = 8 << 30
 PACKED = (".bz2", ".gz", ".xz")
@@ -179,4 +179,6 @@ def _dense(matrix: Any, path: Path, how: str) -> np.ndarray:
             f"{path}: {matrix.shape[0]} x {matrix.shape[1]} dense float32 are {size / 2**30:.1f} GiB, must "
             f"be at most {MAX_DENSE_BYTES >> 30}; if its largest index is wrong, {how}"
         )
+    if matrix.nnz:
+        _check_range(f"{path}: a feature", matrix.min(axis=0).toarray(), matrix.max(axis=0).toarray())
     return matrix.astype(np.float32).toarray()

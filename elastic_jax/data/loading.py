@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from elastic_jax._core import arguments
 from elastic_jax._io import files
-from elastic_jax.data import archives, checksums, cifar, digits, idx, libsvm, stand_ins, text, translation
+from elastic_jax.data import _table, archives, checksums, cifar, digits, idx, libsvm, stand_ins, text, translation
 from elastic_jax.data.dataset import Dataset, default_root
 
 
@@ -23,18 +25,21 @@ def load(
     *,
     regression: bool | None = None,
     with_test: bool = True,
+    target: str | None = None,
 ) -> Dataset:
     """Load a data set from files in its published format.
 
     Args:
         name: one of `names()`, or the path of your own file, absolute, relative, or relative to the root: a
-            `numpy.savez` file with the arrays x_train, y_train, x_test and y_test, or LIBSVM text.
+            `numpy.savez` file with the arrays x_train, y_train, x_test and y_test, a CSV table, or LIBSVM text.
         root: the folder with all data sets, or with the files of this one; default $ELASTIC_JAX_DATA, or
             ~/.cache/elastic_jax. "digits" does not need one.
         regression: for your own file, whether integer targets are quantities instead of classes, see
             `libsvm.load_path`.
         with_test: False gives a data set without test examples. Your own files and the sets of LIBSVM then keep all
             training examples, in the order of the file; otherwise one in five is held out if there is no test part.
+        target: the heading of a table's column to predict; default "target", "label", "class" or "y". A column
+            "worker" or "client" becomes `Dataset.workers`, and the other columns of numbers are the features.
 
     "help_en_de" contains sentences as rows of tokens, for `problems.transformer`; `load_translation` also returns the
     texts and the vocabulary. "gcide" contains windows of a dictionary, for `problems.language_model`; to read your own
@@ -53,26 +58,33 @@ def load(
     """
     if not isinstance(name, (str, os.PathLike)):
         raise arguments.wrong_type("name", name, f"one of {', '.join(names())}, or a path")
-    dataset = _load(name, default_root(root), regression, arguments.flag("with_test", with_test))
-    if with_test:
+    if target is not None:
+        arguments.instance("target", target, str, "the heading of a column")
+    dataset = _load(name, default_root(root), regression, arguments.flag("with_test", with_test), target)
+    if with_test or not len(dataset.test_inputs):
         return dataset
     return dataset._replace(test_inputs=dataset.test_inputs[:0], test_targets=dataset.test_targets[:0])
 
 
-def _load(name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool) -> Dataset:
+def _load(
+    name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool, target: str | None
+) -> Dataset:
     if name not in names():
         for path in (files.expanded(name, "name"), folder / name):
             if path.is_file():
-                load_path = archives.load_path if archives.is_archive(path) else libsvm.load_path
+                load_path: Any = archives.load_path if archives.is_archive(path) else libsvm.load_path
+                if target is not None or _table.is_table(path):
+                    load_path = partial(_table.load_path, target=target)
                 return load_path(files.as_input(path), regression=regression, test_every=5 if with_test else None)
         if os.sep in str(name):
             raise FileNotFoundError(
-                f"there is no file {name} here or in {folder}; pass a file of numpy.savez or in LIBSVM format, or one "
+                f"there is no file {name} here or in {folder}; pass a CSV, numpy.savez or LIBSVM file, or one "
                 f"of {', '.join(names())}"
             )
     name = arguments.one_of("name", name, names())
-    if regression is not None:
-        raise ValueError(f"regression = {regression} does not apply to {name!r}; it is for your own files")
+    for argument, value in {"regression": regression, "target": target}.items():
+        if value is not None:
+            raise ValueError(f"{argument} = {value!r} does not apply to {name!r}; it is for your own files")
     if name == "digits":
         return digits.load()
     if name == translation.HELP:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import warnings
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -13,8 +14,9 @@ from elastic_jax._core import arguments
 from elastic_jax._core.arrays import native
 from elastic_jax._engine import packing
 from elastic_jax.base import PyTree, Shards
+from elastic_jax.data.dataset import Dataset
 
-SPLITS = ("iid", "by_label", "dirichlet", "in_order")
+SPLITS = ("iid", "by_label", "dirichlet", "in_order", "by_worker")
 MOST_PADDING = 1 / 3
 """Padding, as a fraction of the examples, above which `without_padding` applies."""
 FEW_WORKERS = 16
@@ -127,7 +129,8 @@ def partition(
             labels. "dirichlet": worker i gets the fraction p_i of each label, with p ~ Dirichlet(alpha · 1_n), so both
             sizes and labels differ. "in_order": the examples are cut into n consecutive parts as they are given, e.g.
             in the order of their file; the first m mod n parts have one example more. It does not depend on the seed.
-        labels: int[m]; needed for "by_label" and "dirichlet", ignored by the other splits.
+            "by_worker": `labels` has n different ids, and worker i gets the examples with the i-th smallest.
+        labels: int[m]; ignored by "iid" and "in_order".
         alpha: concentration of the Dirichlet split, in [1e-3, 1e6]. With a small alpha, each label is on one worker;
             with a large alpha, the split is nearly i.i.d. None for the other splits.
         seed: >= 0. The partition depends only on the arguments.
@@ -148,23 +151,40 @@ def partition(
     min_size = arguments.integer("min_size", min_size, low=1, high=num_examples // num_workers)
     if split != "dirichlet" and alpha is not None:
         raise ValueError(f"alpha = {alpha!r} is given with split = {split!r}; it is only for split = 'dirichlet'")
-    order = np.arange(num_examples) if split == "in_order" else rng.permutation(num_examples)
+    order = np.arange(num_examples) if split in ("in_order", "by_worker") else rng.permutation(num_examples)
     if split in ("iid", "in_order"):
         return np.array_split(order, num_workers)
     label = _labels(labels, num_examples, split)
     order = order[np.argsort(label[order], kind="stable")]
     if split == "by_label":
         return np.array_split(order, num_workers)
+    groups = np.split(order, np.flatnonzero(np.diff(label[order])) + 1)
+    if split == "by_worker":
+        if len(groups) != num_workers:
+            raise ValueError(f"num_workers = {num_workers}; it must be {len(groups)}, as many as own the examples")
+        return groups
     if alpha is None:
         raise ValueError("alpha = None with split = 'dirichlet'; it must be a number in [1e-3, 1e6], e.g. 0.5")
     alpha = arguments.real("alpha", alpha, low=1e-3, high=1e6)
     pieces: list[list[np.ndarray]] = [[] for _ in range(num_workers)]
-    for group in np.split(order, np.flatnonzero(np.diff(label[order])) + 1):
+    for group in groups:
         shares = rng.dirichlet(np.full(num_workers, alpha))
         cuts = np.round(np.cumsum(shares)[:-1] * len(group)).astype(np.int64)
         for worker, piece in enumerate(np.split(group, cuts)):
             pieces[worker].append(piece)
     return _filled([rng.permutation(np.concatenate(piece)) for piece in pieces], min_size)
+
+
+def labels_of(dataset: Dataset, split: str) -> np.ndarray:
+    """Return the `labels` [m] by which `partition` splits the training examples of a data set."""
+    if dataset.workers is None:
+        if split == "by_worker":
+            raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}")
+    elif split == "by_worker":
+        return dataset.workers
+    else:
+        warnings.warn(f"split = {split!r} ignores the workers in {dataset.name}; 'by_worker' uses them", stacklevel=4)
+    return dataset.train_targets
 
 
 def count(examples: PyTree, name: str = "examples") -> int:

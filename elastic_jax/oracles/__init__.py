@@ -236,7 +236,7 @@ def _users_loss(oracle: Any, params: Params, data: PyTree) -> Any:
         return None
     key = [jax.eval_shape(jax.random.key, 0)] * oracle.keywords["takes_key"]
     try:
-        return jax.make_jaxpr(loss)(params, _batch(oracle, data), *key)
+        return jax.make_jaxpr(partial(loss))(params, _batch(oracle, data), *key)  # not an old trace
     except Exception:  # a wrapped step may give it other data
         return None
 

@@ -13,6 +13,7 @@ from jax import Array
 from elastic_jax import data, oracles, stacked
 from elastic_jax._core import arguments
 from elastic_jax.base import Oracle, Params, Shards
+from elastic_jax.data import splits
 from elastic_jax.problems.finite_sum import Loss
 
 _OF_SPLIT = "num_workers", "split", "alpha", "seed"
@@ -44,6 +45,8 @@ def shards_and_oracle(
         The shards, the oracle and the checked batch size.
     """
     size = check_batch_size(given["batch_size"], len(examples[0]), given["num_workers"])
+    if isinstance(given["dataset"], data.Dataset) and given["dataset"].workers is not None:
+        labels = splits.labels_of(given["dataset"], given["split"])
     shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _OF_SPLIT})
     return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _OF_ORACLE}), size
 

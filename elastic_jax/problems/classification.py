@@ -115,7 +115,7 @@ def from_module(
         num_calibration: >= 1, number of training examples for the batch statistics at evaluation, in batches of up to
             256 (a remainder is left out). `seed` determines the examples, which are the same in every evaluation.
             Without batch normalisation it has no effect.
-        split: "iid", "in_order", "by_label" or "dirichlet", see `data.shard`.
+        split: of the examples over the workers, see `data.partition`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split and of the choice of calibration examples.
         strategy: see `oracles.from_loss`.
@@ -138,6 +138,9 @@ def from_module(
     mean, std = channel_moments(inputs)
     bound: dict[str, Any] = {"module": module, "mean": mean, "std": std}
     one = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
+    if not descriptions.is_ours(type(module)):  # an equal module may have read other global variables
+        flax_modules._init.clear_cache()  # type: ignore[attr-defined]
+        normalization._trace_once.cache_clear()
     normalization.check(module, one)
     calibration: Any = ()
     if normalization.has_batch_statistics(module, one):
@@ -187,17 +190,12 @@ def check(dataset: data.Dataset | None) -> data.Dataset:
 def channel_moments(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the mean and standard deviation (1 instead of 0) over all axes but the last: float32[c] each."""
     axes = tuple(range(inputs.ndim - 1))
-    total = np.zeros(inputs.shape[-1])
-    total_of_squares = np.zeros(inputs.shape[-1])
-    # in blocks, because a float64 copy of all images would be large
-    for block in np.array_split(inputs, 1 + len(inputs) // 1000):
-        block = block.astype(np.float64)
-        total += block.sum(axes)
-        total_of_squares += (block**2).sum(axes)
     count = inputs.size / inputs.shape[-1]
-    mean = total / count
-    std = np.sqrt(np.maximum(total_of_squares / count - mean**2, 0.0))
-    return mean.astype(np.float32), np.where(std > 0, std, 1.0).astype(np.float32)
+    mean = inputs.mean(axes, dtype=np.float64)
+    blocks = np.array_split(inputs, 1 + len(inputs) // 1000)  # a float64 copy of all images would be large
+    std = np.sqrt(sum(((block - mean) ** 2).sum(axes) for block in blocks) / count)
+    varies = std > 1e-10 * np.abs(mean)  # by more than the rounding error of the mean
+    return mean.astype(np.float32), np.where(varies, std, 1.0).astype(np.float32)
 
 
 def _normalise(inputs: Array, mean: np.ndarray, std: np.ndarray, dtype: jnp.dtype) -> Array:

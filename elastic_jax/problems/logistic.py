@@ -60,7 +60,7 @@ def build(
         num_examples: >= n, number of synthetic examples.
         dim: >= 1, number of synthetic features.
         num_classes: >= 2, number of synthetic classes.
-        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet".
+        split: of the examples over the workers, see `data.partition`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -158,7 +158,9 @@ def _ridge(params: Array, reg: float, intercept: bool) -> Array:
 
 
 def measure(params: Params, batch: PyTree, *, loss: finite_sum.Loss) -> dict[str, Array]:
-    """Return the accuracy and loss on held-out examples."""
+    """Return the accuracy and the loss, without its penalty, on held-out examples."""
+    if isinstance(loss, partial) and "reg" in loss.keywords:
+        loss = partial(loss, reg=0.0)
     (features, labels), params = batch, products.wide(params)
     scores = products.matmul(features.astype(params.dtype), params)
     guesses = (scores > 0).astype(labels.dtype) if params.ndim == 1 else jnp.argmax(scores, axis=1).astype(labels.dtype)

@@ -56,7 +56,7 @@ def build(
         num_workers: n >= 1.
         dataset: of `data`, with integer targets; default the embedded digits.
         batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
-        split: "iid", "in_order", "by_label" or "dirichlet", see `data.shard`.
+        split: of the examples over the workers, see `data.partition`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

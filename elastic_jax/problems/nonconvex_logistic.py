@@ -56,7 +56,7 @@ def build(
             full gradients, on all examples of the worker, so σ² = 0.
         num_examples: >= n, number of synthetic examples.
         dim: >= 1, number of synthetic features.
-        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet".
+        split: of the examples over the workers, see `data.partition`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

@@ -82,7 +82,7 @@ def batch_statistics(module: nn.Module, params: Params, batches: Array) -> PyTre
 def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
     """Return the statistics of one batch, from layers that keep running averages with any momentum m < 1.
 
-    An update gives m s + (1 - m) s_B, which is solved for s_B from the updates of s = 0 and of s = 1.
+    An update gives m s + (1 - m) s_B, which is solved for s_B from the updates of s = 0 and of a large s.
 
     Args:
         update: `update(statistics) -> statistics`, one pass over the batch in training mode.
@@ -93,8 +93,9 @@ def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
         >>> print(of_batch(lambda mean: 0.75 * mean + 0.25 * 5.0, jnp.zeros(())))
         5.0
     """
-    of_zeros, of_ones = (update(jax.tree.map(fill, statistics)) for fill in (jnp.zeros_like, jnp.ones_like))
-    return jax.tree.map(lambda low, high: low / (1 - (high - low)), of_zeros, of_ones)
+    of_zeros = update(jax.tree.map(jnp.zeros_like, statistics))
+    large = jax.tree.map(lambda low: jnp.maximum(jnp.abs(low), 1), of_zeros)  # a smaller m s would round away
+    return jax.tree.map(lambda low, high, s: low / (1 - (high - low) / s), of_zeros, update(large), large)
 
 
 def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:

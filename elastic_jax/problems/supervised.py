@@ -27,12 +27,13 @@ from jax.sharding import AbstractMesh, Mesh
 
 from elastic_jax import _engine, base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
+from elastic_jax._core.tracing import anew
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
 from elastic_jax.oracles import Weighted, on_mesh
-from elastic_jax.problems import _means
+from elastic_jax.problems import _faults, _means
 
 BLOCK_SIZE = 256
 """Default number of examples that are measured at once."""
@@ -125,7 +126,7 @@ def build(
             examples, and whose training targets are the labels.
         examples: instead of `dataset`, any pytree of arrays [m, ...] with m examples along the first axis.
         test_examples: held-out examples of the same kind; without them, `evaluate` returns {}.
-        labels: int[m], the labels for the splits "by_label" and "dirichlet"; default the targets of `dataset`.
+        labels: int[m], classes or workers for the split, see `data.partition`; default those of `dataset`.
         takes_key: whether the loss draws random numbers (dropout, augmentation). `measure` is then required, because a
             random loss does not have an exact value.
         measure: values of each example, see `Measure`; the objective is the mean of its "loss". Default: the loss of
@@ -138,7 +139,7 @@ def build(
         batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None: steps
             receive batches [n, b, ...] from the host, such as those of `data.batches`, instead of `Problem.data`.
         block_size: >= 1, number of examples that `objective` and `evaluate` process at once, which bounds their memory.
-        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet".
+        split: of the examples over the workers, see `data.partition`.
         alpha: > 0, concentration of the Dirichlet split.
         seed: of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -151,12 +152,12 @@ def build(
             `jax.jit(init)` from its start.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; flax's dropout has a fixed key; or the
+        TypeError, ValueError: naming the argument, its value and its range; dropout has a fixed key; or the
             parameters hold running statistics that the loss ignores.
 
     Warns:
-        UserWarning: the objective would not be what the loss gives on all data. To find out, the loss is traced, and
-            computed on a few pairs of examples.
+        UserWarning: the objective would not be what the loss gives on all data, or a measure runs in training mode.
+            To find out, they are traced, and computed on a few pairs of examples.
 
     Example:
         A line through eight points, by two workers, in three lines:
@@ -197,7 +198,7 @@ def build(
         examples = (dataset.train_inputs, dataset.train_targets)
         if test_examples is None and len(dataset.test_inputs):
             test_examples = (dataset.test_inputs, dataset.test_targets)
-        labels = dataset.train_targets if labels is None else labels
+        labels = splits.labels_of(dataset, split) if labels is None else labels
     for name, function, hint in (
         ("measure", measure, "measure(params, batch) -> {name: float[b]}"),
         ("test_measure", test_measure, "measure(params, batch) -> {name: float[b]}"),
@@ -212,6 +213,7 @@ def build(
             "takes_key = True needs measure=, because a random loss does not have an exact value: pass "
             "measure(params, batch) -> {'loss': float[b]}"
         )
+    measure, test_measure, prepare = map(anew, (measure, test_measure, prepare))
     own_measure, measure = measure, measure or partial(_losses_alone, loss=loss)
     examples = on_host("examples", examples)
     if batch_size is not None:
@@ -245,7 +247,12 @@ def build(
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), rows)
     oracle.keywords["value_and_grad"].batch = batch
     if not descriptions.is_ours(loss):  # the library's own are plain means, and keep no state
-        _check(init, loss, batch, examples, takes_key=takes_key, measure=own_measure, is_prepared=prepare is not None)
+        prepared = None if prepare is None else lambda params: prepare(params, bound["calibration"])
+        measures = {"measure": own_measure, "test_measure": test_measure}
+        for fault in _faults.find(
+            init, loss, batch, examples, takes_key=takes_key, measures=measures, prepare=prepared
+        ):
+            warnings.warn(fault, UserWarning, stacklevel=3)
     return base.Problem(
         oracle=oracle,
         init=init if mesh is None or layouts.devices_per_worker(mesh) == 1 else _InitOnMesh.of(init, mesh),
@@ -286,57 +293,6 @@ class _InitOnMesh(partial[Params]):
             limits.check_memory(share, "a device's share of the parameters", sizes, limits.of_device)
             key = devices.replicate(key, self.mesh)
         return jax.jit(init, out_shardings=devices.shardings(shapes, self.mesh))(key)
-
-
-def _check(
-    init: Callable[[Array], Params],
-    loss: Callable[..., Any],
-    batch: PyTree,
-    examples: PyTree,
-    *,
-    takes_key: bool,
-    measure: Measure | None,
-    is_prepared: bool,
-) -> None:
-    """Check a user's loss for what would silently give wrong numbers; the first step reports one that fails."""
-    try:
-        shapes = jax.eval_shape(init, jax.eval_shape(jax.random.key, 0))
-    except Exception:  # it may draw with NumPy, or read a file
-        try:
-            shapes = jax.eval_shape(partial(jax.tree.map, jnp.asarray), init(jax.random.key(0)))
-        except Exception:
-            return
-    if not all(jnp.issubdtype(leaf.dtype, jnp.floating) for leaf in jax.tree.leaves(shapes)):
-        return  # the algorithm's `init` refuses them
-    traced = _engine.forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
-    if traced is None:
-        return
-    _engine.forward_pass.check_state(traced, shapes, batch, stacklevel=4)
-    measured = None if measure is None or is_prepared else _engine.forward_pass.trace(measure, shapes, batch)
-    size, fault = jax.tree.leaves(batch)[0].shape[0], None
-    is_unweighted = (
-        measured and isinstance(measured.result, Mapping) and not isinstance(measured.result.get("loss"), Weighted)
-    )
-    if (
-        measured
-        and _engine.forward_pass.normalises_by_batch(traced)
-        and not _engine.forward_pass.normalises_by_batch(measured)
-    ):
-        fault = f"measure uses running statistics that training never updates. {_engine.forward_pass.STATISTICS}"
-    elif is_unweighted and isinstance(traced.result, Weighted):
-        fault = "the loss gives its weight, but measure does not: return {'loss': Weighted(float[b], weights [b])}"
-    elif not takes_key and not is_prepared:
-        fault = _means.fault(loss, traced, shapes, examples, measure=measure, is_sum_meant=size == 1)
-    # the values of a random loss cannot be compared with those of `measure`, but their programs can
-    elif (
-        measured
-        and is_unweighted
-        and _engine.forward_pass.divides_by_data(traced, ())
-        and _engine.forward_pass.divides_by_data(measured, (size,))
-    ):
-        fault = f"the loss divides by a total of its batch, but measure by one of each example. {_means.WEIGHTS}"
-    if fault is not None:
-        warnings.warn(fault, UserWarning, stacklevel=4)
 
 
 def on_host(name: str, examples: PyTree) -> PyTree:

@@ -38,10 +38,12 @@ from elastic_jax.run._results import StoredRun as StoredRun
 from elastic_jax.run._results import Sweep as Sweep
 from elastic_jax.run._results import read as read
 from elastic_jax.run._side_by_side import side_by_side as side_by_side
+from elastic_jax.run._storage.model import load_params as load_params
 from elastic_jax.run._storage.run_folder import ConfigMismatch as ConfigMismatch
 from elastic_jax.run._storage.run_folder import InUse as InUse
 from elastic_jax.run._storage.run_folder import NewerFormat as NewerFormat
 from elastic_jax.run._sweeps import sweep as sweep
+from elastic_jax.run._updates import num_updates as num_updates
 
 __getattr__ = former_names(__name__)
 
@@ -75,15 +77,16 @@ def run(
     Args:
         algorithm: of a variant's `build`.
         params: [...], the starting point x_0; by default neither it nor `data` is donated. It may be on the host, on a
-            device, or split over the devices of the mesh.
+            device, or split over the devices of the mesh. Or a function `init(key)`, such as `problem.init`, which
+            gives each seed its own start.
         data: the data that every step gets, on the device; or an iterator of host batches (or an iterable, such as a
             loader), one for each step and all of the same shapes; the next batch is transferred while a step runs. When
             a run is resumed, iterators of `data.batches` and grain are set to the next batch. Other iterators must
             begin at batch 0 again: batches already used are skipped. With several processes, each provides the rows of
-            its own workers, see `devices.own_workers`.
+            its own workers, see `devices.own_workers`. A function `loader(seed)` gives each seed its own batches.
         num_steps: T, in [1, 2^31 - 2].
         key: one key; or two, key[2], the first for the schedule and the second for the samples.
-        seeds: S in [1, 2^31 - 1] independent runs; seed s has the key `seed_key(key, s, share_schedule)`. None:
+        seeds: S in [1, 2^31 - 1] runs; seed s has the key `seed_key(key, s, share_schedule)`. None:
             one run, with `key` itself and no seed axis.
         share_schedule: give all seeds the same schedule (which workers, when, how late), but their own samples.
         seed_strategy: "vmap" computes all seeds in one step; "loop" runs them separately with one program, and on the
@@ -125,7 +128,8 @@ def run(
 
     Warns:
         UserWarning: the last parameters are not finite, unless `on_divergence` is "continue"; or the run never does
-            what its method is for, for example because it is shorter than a period.
+            what its method is for, for example because it is shorter than a period; a schedule restarts, or ends
+            before the run; or seeds share a loader.
     """
     with _engine.switched(None if engine is None else arguments.flag("engine", engine)), platforms.of_mesh(mesh):
         return launch(

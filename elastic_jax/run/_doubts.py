@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -86,6 +86,17 @@ def _which_seeds(run: StoredRun) -> str:
     last = [curve(run, name)[1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
     is_lost = np.atleast_1d(~np.isfinite(last).all(axis=0))
     return f" in {is_lost.sum()} of {len(is_lost)} seeds" if len(is_lost) > 1 else ""
+
+
+def shared_by_seeds(config: Mapping[str, Any]) -> str:
+    """Return what the seeds of a run with this record have in common, and so their intervals leave out."""
+    is_shared = {
+        "the start": not config.get("own_starts"),
+        "the split": not config.get("own_loaders"),
+        "the batches": config.get("data") == "host-fed" and not config.get("own_loaders"),
+        "the schedule": config.get("share_schedule"),
+    }
+    return " and ".join(name for name in is_shared if is_shared[name]) or "only what their loaders share"
 
 
 def remedy(run: StoredRun) -> str:

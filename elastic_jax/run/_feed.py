@@ -21,20 +21,30 @@ from elastic_jax import devices, processes
 from elastic_jax._core import arguments, checksums, layouts
 from elastic_jax.base import PyTree
 from elastic_jax.data.feeding import Batches
+from elastic_jax.run._start import is_function
 
 
 class Feed:
     """Source of the data for the next step, which are in `data`."""
 
-    def __init__(self, data: Any, mesh: Mesh | None, *, is_saved: bool = False) -> None:
+    def __init__(self, data: Any, mesh: Mesh | None, *, is_saved: bool = False, num_seeds: int = 1) -> None:
         """Accept a tree of arrays, or an iterator or other iterable (such as a data loader) that yields such trees.
 
+        A function of the seed gives one loader for each of `num_seeds`.
         If the run `is_saved`, an iterator without a state is read again when it resumes, so its batches get a checksum.
 
         Raises:
             TypeError, ValueError: a leaf is not an array of numbers, or an iterator is empty.
         """
         self._mesh = mesh
+        self.is_by_seed = is_function(data) and not is_host_fed(data)
+        self.of_seeds: tuple[PyTree, ...] = ()
+        """The next batch of each seed, if `is_by_seed`."""
+        if self.is_by_seed:
+            loaders = [data(seed) for seed in range(num_seeds)]
+            if not all(map(is_host_fed, loaders)):
+                raise arguments.wrong_type("data(seed)", loaders[0], "an iterator of batches")
+            data = zip(*loaders, strict=False)
         self.is_host_fed = is_host_fed(data)
         self.batches: Iterator[PyTree] = iter(data) if self.is_host_fed else iter(())
         self._num_given = 0
@@ -87,6 +97,8 @@ class Feed:
             self.data = place(batch, self._mesh)
             if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
                 _check_shared_rows(name, self.data)
+        if self.is_by_seed:
+            self.of_seeds, self.data = self.data, self.data[0]
 
     def _add_to_sums(self, batch: PyTree) -> None:
         total = before = self._sums["all"]

@@ -26,7 +26,7 @@ from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_among_kinds
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
-from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds
+from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds, _updates
 from elastic_jax.run._execution import execute, resume
 from elastic_jax.run._feed import Feed
 from elastic_jax.run._first_lanes import shapes_of, start_lane
@@ -43,8 +43,8 @@ from elastic_jax.run._program import (
 from elastic_jax.run._results import Result, record_divergence, record_final
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 from elastic_jax.run._start import INIT as INIT
-from elastic_jax.run._start import init_key
-from elastic_jax.run._storage import changes, run_folder, run_records
+from elastic_jax.run._start import init_key, is_function
+from elastic_jax.run._storage import changes, model, run_folder, run_records
 from elastic_jax.run._storage.checkpointing import Checkpoints
 from elastic_jax.run._storage.measurements import History, stored_labels
 from elastic_jax.run._storage.run_records import Records
@@ -134,7 +134,8 @@ def launch(
     """
     options = _checked(Options(**keywords), described or algorithm)
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
-    params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
+    starts = starts_of(params, options.key, options.seeds, options.share_schedule)
+    params = starts[0]
     rules = old_rules.of_folder(options.run_dir, described or algorithm)
     ruled = algorithm if described else old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
     check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
@@ -149,8 +150,8 @@ def launch(
         sizes |= {"described": described, "point": points[0] if points else None}
         sizes["keeps_params"] = not options.donate_params
         return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
-    with _opened(layout, described or ruled, params, points, options, rules) as checkpoints:
-        loop = _begin(layout, params, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
+    with _opened(layout, described or ruled, starts, points, options, rules) as checkpoints:
+        loop = _begin(layout, starts, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
         if checkpoints is not None:
             resume(loop, checkpoints, progress=options.progress)
             if layout.shared is not None and loop.done and not _seeds.holds(layout.shared, loop.cores()[0].state):
@@ -162,15 +163,31 @@ def launch(
         every, progress = options.checkpoint_every, options.progress
         written = layout.folder if processes.writes(layout.program.mesh) else None
         record_divergence(written, None)  # that of an earlier start, which may have had more steps
+        if written is not None and loop.done < loop.num_steps:
+            (written / model.FILE).unlink(missing_ok=True)
         try:
             result = execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
         finally:
             record_divergence(written, loop.divergence)
         if written is not None and result.final:
             record_final(written, result, _optimal_value(keywords.get("metrics") or {}, data))
+        if layout.folder is not None and not points and result.divergence is None:
+            model.save(written, result.model_params)
     may_diverge = options.on_divergence == "continue"
-    _warn(_outcome.doubts(described or ruled, None if donated or is_short else params, result, may_diverge=may_diverge))
+    _warn(_outcome.doubts(described or ruled, [] if donated or is_short else starts, result, may_diverge=may_diverge))
+    _warn(_updates.misfits(described or ruled, result.state, result.num_steps))
     return result
+
+
+def starts_of(params: Params, key: Array, seeds: int | None = None, share_schedule: bool = False) -> list[Params]:
+    """Return the one starting point [...] of all seeds; or, of a function `init(key)`, that of each seed."""
+    starts = [params]
+    if is_function(params) and dry_run.recorder():
+        starts = [dry_run.ones(jax.eval_shape(partial(params), jax.random.key(0)))]
+    elif is_function(params):
+        own = [seed_key(key, seed, share_schedule) for seed in range(seeds or 0)] or [key]
+        starts = [params(base.step_key(init_key(each.ravel()[-1]), INIT)) for each in own]
+    return [arguments.float_params("params", dry_run.for_shapes(start), is_copied=False) for start in starts]
 
 
 def _warn(reasons: Iterable[str]) -> bool:
@@ -242,7 +259,15 @@ def _lay_out(
     elif mesh is None:
         data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
     # a dry run needs no copy on each device
-    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=folder is not None)
+    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=folder is not None, num_seeds=options.seeds or 1)
+    if feed.is_by_seed and options.seed_strategy == "vmap":
+        raise ValueError("seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop'")
+    if feed.is_host_fed and not feed.is_by_seed and (options.seeds or 1) > 1:
+        warnings.warn(
+            "all seeds get the same batches, so intervals over them are too narrow; pass a function that makes a "
+            "loader for each, such as lambda seed: data.batches(..., seed=seed)",
+            stacklevel=4,
+        )
     if check == "chunks" and feed.is_host_fed:
         raise ValueError(
             "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"
@@ -262,7 +287,8 @@ def _lay_out(
 
     strategy, shared = None if num_lanes is None else options.seed_strategy, None
     if strategy == "auto":  # checkpoints of the two strategies differ
-        strategy = "loop" if mesh is not None else _stored_strategy(folder) or ("loop" if is_plain else "auto")
+        is_looped = mesh is not None or feed.is_by_seed
+        strategy = "loop" if is_looped else _stored_strategy(folder) or ("loop" if is_plain else "auto")
     if strategy in ("auto", "vmap") and not is_plain:
         sizes: dict[str, Any] = {"seeds": options.seeds, "share_schedule": options.share_schedule}
         best, shared = _seeds.plan(algorithm, key, start, feed.data, num_points=len(points), **sizes)
@@ -300,7 +326,7 @@ def _first_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tu
 
 def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
     """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
-    params = jax.eval_shape(init, key := jax.random.key(0))
+    params = jax.eval_shape(partial(init), key := jax.random.key(0))
     if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
         need = share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
         _check_memory(algorithm, params, None, 0, need, "the parameters and the state")
@@ -341,7 +367,7 @@ def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
 def _opened(
     layout: Layout,
     described: Algorithm,
-    params: Params,
+    starts: Sequence[Params],
     points: Sequence[PyTree],
     options: Options,
     rules: Mapping[str, Any],
@@ -352,6 +378,7 @@ def _opened(
         with together(mesh, None):
             yield None
         return
+    params = starts[0]
     settings = {
         "params": run_folder.fingerprint(params),
         "data": "host-fed" if feed.is_host_fed else run_folder.fingerprint(feed.data),
@@ -365,6 +392,8 @@ def _opened(
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
+        **({"own_starts": True} if starts[1:] else {}),
+        **({"own_loaders": True} if feed.is_by_seed else {}),
         **({run_records.OLD_RULES: rules} if rules else {}),
     }
     sums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
@@ -390,7 +419,9 @@ def _opened(
         yield checkpoints
 
 
-def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Options, *, is_resumed: bool) -> Loop:
+def _begin(
+    layout: Layout, of_seeds: list[Params], points: Sequence[PyTree], options: Options, *, is_resumed: bool
+) -> Loop:
     """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
     single, key, feed, is_batched = layout.program, layout.key, layout.feed, layout.strategy == "vmap"
     is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
@@ -407,13 +438,16 @@ def _begin(layout: Layout, params: Params, points: Sequence[PyTree], options: Op
         init_keys = [init_key(lane_key) for lane_key in lane_keys]
         if is_batched:
             lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
-    starts = [each for each in [(point, params) for point in points] or [params] for _ in range(num_seeds)]
+    params, axis = of_seeds[0], 0 if of_seeds[1:] else None
+    of_seeds = of_seeds * (num_seeds // len(of_seeds))
+    starts = [(point, start) for point in points for start in of_seeds] or of_seeds
     if is_batched:
-        starts = [(_points_stacked(points, num_seeds), params)] if points else [params]
+        rows = params if axis is None else _points_stacked(of_seeds * (len(points) or 1), 1)
+        starts = [(_points_stacked(points, num_seeds), rows)] if points else [rows]
         lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
     held = stacked.num_bytes((layout.state, _carried(single.algorithm, options.metrics, params)))
     is_quick = held * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
-    start = partial(start_lane, axes=(0, None) if points else None, is_small=is_quick, is_resumed=is_resumed)
+    start = partial(start_lane, axes=(0, axis) if points else axis, is_small=is_quick, is_resumed=is_resumed)
     lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
     path, writes = layout.folder and layout.folder / run_folder.METRICS, processes.writes(program.mesh)
     history = History(program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes)

@@ -259,7 +259,11 @@ class Loop:
         """Take one step for each batch, and fetch the next batch while the step runs."""
         in_flight: deque[list[Array]] = deque()
         for step in range(self.done, end):
-            in_flight.append([self._advance(lane, step + 1) for lane in self.lanes])
+            in_flight.append([])
+            for seed, lane in enumerate(self.lanes):
+                if self.feed.is_by_seed:
+                    self.feed.data = self.feed.of_seeds[seed]
+                in_flight[-1].append(self._advance(lane, step + 1))
             if step + 1 < self.num_steps:
                 try:
                     self.feed.proceed()

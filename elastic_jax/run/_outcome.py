@@ -74,23 +74,25 @@ def _integer(given: Mapping[str, Any], name: str, choose: Any = min) -> int:
     return int(choose(values)) if {type(each) for each in values} == {int} else 0
 
 
-def doubts(algorithm: Algorithm, start: Params | None, result: Result, *, may_diverge: bool) -> Iterator[str]:
-    """Yield what is wrong with the last parameters; without `start`, only that they are not finite."""
+def doubts(algorithm: Algorithm, starts: Sequence[Params], result: Result, *, may_diverge: bool) -> Iterator[str]:
+    """Yield what is wrong with the last parameters; without `starts`, only that they are not finite."""
     if result.divergence is None and not may_diverge and not _is_finite(result):
         yield f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"
-    elif result.divergence is None and start is not None:
-        yield from _standstills(algorithm, start, result)
+    elif result.divergence is None and starts:
+        yield from _standstills(algorithm, starts, result)
 
 
-def _standstills(algorithm: Algorithm, start: Params, result: Result) -> Iterator[str]:
+def _standstills(algorithm: Algorithm, starts: Sequence[Params], result: Result) -> Iterator[str]:
     """Yield a warning if a server's model has not moved, or most of a model in half precision; frozen leaves aside."""
     model, optimizer = stored.model(result.state, result.params), base.hyper_parameters(algorithm).get("optimizer")
-    axis = int(result.seed_strategy is not None)
+    start, axis = starts[0], int(result.seed_strategy is not None)
     if jax.tree.map(lambda leaf: leaf.shape[axis:], model) != jax.tree.map(jnp.shape, start):
         return  # a user's `init` may take anything
     pairs = list(zip(jax.tree.leaves(start), jax.tree.leaves(model), strict=True))
     if any(getattr(old, "committed", False) and old.devices() != new.devices() for old, new in pairs):
         return  # one program cannot read both
+    if starts[1:]:
+        pairs = [(old, new[0]) for old, new in pairs]
     narrow = [place for place, (_, new) in enumerate(pairs) if new.dtype.itemsize < 4]
     if narrow and isinstance(optimizer, optax.GradientTransformation):
         are_frozen = opt_states.fixed(optimizer, start).updates

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -111,8 +112,25 @@ class Interrupted(KeyboardInterrupt):
 # Results of sweeps.
 
 
+def _find(metric: str, names: Collection[str]) -> str | None:
+    """Return a metric's name among these; "test_accuracy" and "test.test_accuracy" stand for each other."""
+    if metric in names:
+        return metric
+    short = str(metric).removeprefix("test.")
+    found = [name for name in names if short.startswith("test_") and name.rpartition(".")[2] == short]
+    return found[0] if len(found) == 1 else None
+
+
+def _leaves(trees: Mapping[str, PyTree]) -> dict[str, Any]:
+    """Return the values of metrics by their names, and the leaves of those that are dicts by their labels."""
+    leaves = {name: tree for name, tree in trees.items() if not isinstance(tree, Mapping)}
+    for name, tree in trees.items():
+        leaves.update(zip(measurements.labels(name, tree), jax.tree.leaves(tree), strict=True))
+    return leaves
+
+
 class Best(NamedTuple):
-    """The point with the lowest value."""
+    """The point with the best value."""
 
     point: dict[str, Any]
     value: float
@@ -156,9 +174,14 @@ class Sweep(NamedTuple):
         """Return the mean of a metric over workers: (steps int64[m], values float64[P, S, m]); S = 1 without seeds.
 
         Args:
-            metric: a name in `history`; each of its measurements must be one array of numbers.
+            metric: a name in `history`, or that of a value within a metric, such as "test_accuracy".
         """
-        steps, tree = self.history[arguments.one_of("metric", metric, self.history)]
+        curves = {
+            label: (steps, leaf)
+            for name, (steps, tree) in self.history.items()
+            for label, leaf in _leaves({name: tree}).items()
+        }
+        steps, tree = curves[arguments.one_of("metric", _find(metric, list(curves)) or metric, curves)]
         values = np.asarray(tree, np.float64)
         values = values[:, None] if self.num_seeds is None else values
         return steps, values.reshape(*values.shape[:3], -1).mean(axis=3)
@@ -170,30 +193,39 @@ class Sweep(NamedTuple):
             metric: as in `curves`.
         """
         values = self.curves(metric)[1][:, :, -1]
-        if metric in self.final:
-            values = np.asarray(self.final[metric], np.float64).reshape(*values.shape, -1).mean(axis=2)
+        if name := _find(metric, final := _leaves(self.final)):
+            values = np.asarray(final[name], np.float64).reshape(*values.shape, -1).mean(axis=2)
         leaves = [leaf.reshape(*values.shape, -1) for leaf in (values, *jax.tree.leaves(self.params))]
         return np.where(np.all([np.isfinite(leaf).all(axis=2) for leaf in leaves], axis=0), values, np.inf)
 
+    def _costs(self, metric: str, maximize: bool | None = None) -> np.ndarray:
+        """Return `last`, with the sign that makes lower values better."""
+        last = self.last(metric)
+        if maximize is None:  # not a user's "negative_accuracy"
+            is_accuracy = re.fullmatch(r"(.*\.)?((test|val|validation|train|top_?\d+)_)*accuracy", metric)
+            maximize = bool(is_accuracy and last.min() >= 0)
+        return np.where(np.isfinite(last), -last, last) if arguments.flag("maximize", maximize) else last
+
     def _label(self, metric: str) -> str:
         """Return the heading of what `last` returns."""
-        return f"{metric} {'after' if metric in self.final else 'in the last of'} {self.num_steps} steps"
+        return f"{metric} {'after' if _find(metric, _leaves(self.final)) else 'in the last of'} {self.num_steps} steps"
 
     def texts(self, place: int) -> dict[str, str]:
         """Return {name: value as text} of one point, for display."""
         values = self.points[place].items()
         return {name: value if isinstance(value, str) else descriptions.as_text(value) for name, value in values}
 
-    def best(self, metric: str = "objective") -> Best:
-        """Return the point with the lowest mean over seeds after the last step.
+    def best(self, metric: str = "objective", *, maximize: bool | None = None) -> Best:
+        """Return the point with the best mean over seeds after the last step.
 
         Args:
             metric: as in `curves`.
+            maximize: whether the highest is the best; by default only of an accuracy, such as "test_accuracy".
 
         Raises:
             ValueError: every run has diverged, or there is no such metric.
         """
-        last = self.last(metric)
+        last = self._costs(metric, maximize)
         means = last.mean(axis=1)
         place = int(np.argmin(means))
         if not np.isfinite(means[place]):
@@ -207,7 +239,7 @@ class Sweep(NamedTuple):
             has_range = kinds <= {int, float} and len(set(tried)) > (1 if float in kinds else 2)
             if has_range and value in (min(tried), max(tried)) and value not in self.limits.get(name, ()):
                 edges.append(name)
-        value, low, high = map(float, bands.of_metric(metric, last[place]))
+        value, low, high = map(float, bands.of_metric(metric, self.last(metric)[place]))
         others = [other for other in np.argsort(means, kind="stable") if other != place and np.isfinite(means[other])]
         excess = bands.of_mean((last[others] - last[place]).T)
         ties = [other for other, least in zip(others, np.fmin(excess.low, excess.middle), strict=True) if least <= 0]
@@ -268,8 +300,8 @@ class StoredRun(NamedTuple):
 
     def name_of(self, metric: str) -> str | None:
         """Return the name under which the run has measured a metric of `elastic_jax.metrics`; None if it has not."""
-        if metric in self.history:
-            return metric
+        if found := _find(metric, self.history):
+            return found
         for name, measure in self.config.get("measures", {}).items():
             if measure.get("part") == f"metrics.{metric}" and name in self.history:
                 return str(name)
@@ -313,6 +345,14 @@ def record_final(folder: Path, result: Result, optimal_value: float | None = Non
     curves = measurements.of_history(rows, has_seeds=result.seed_strategy is not None)
     values = {name: each[:, 0].astype(float).tolist() for name, (_, each) in curves.items()}
     record = {"num_steps": result.num_steps, "values": values, "optimal_value": optimal_value}
+    run_folder.write_atomically(folder / FINAL, texts.as_json(record))
+
+
+def add_final(folder: Path, values: Mapping[str, np.ndarray]) -> None:
+    """Add {name: [S, ...]} to the final values of a finished run."""
+    record = json.loads((folder / FINAL).read_bytes())
+    added = {name: each.reshape(len(each), -1).astype(float).tolist() for name, each in values.items()}
+    record["values"] |= {name: rows for name, rows in added.items() if name not in record["values"]}
     run_folder.write_atomically(folder / FINAL, texts.as_json(record))
 
 

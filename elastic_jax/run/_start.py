@@ -25,6 +25,11 @@ def init_key(key: Array) -> Array:
     return base.step_key(key[0] if key.ndim else key, INIT)
 
 
+def is_function(given: object) -> bool:
+    """Return whether something is a function, and not a tree that can be called, as a model of Equinox can."""
+    return callable(given) and jax.tree_util.all_leaves([given])
+
+
 def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Params) -> PyTree:
     """Return the state before step 0 of a run with this key[] or key[2]."""
     state = algorithm.init(key_of_init, params)

@@ -33,8 +33,9 @@ from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._feed import is_host_fed
 from elastic_jax.run._first_lanes import shapes_of
-from elastic_jax.run._launch import launch
+from elastic_jax.run._launch import launch, starts_of
 from elastic_jax.run._results import Result, Sweep
+from elastic_jax.run._start import is_function
 from elastic_jax.run._storage import run_folder
 
 Build = Callable[..., Algorithm]
@@ -80,7 +81,7 @@ def sweep(
     Args:
         build: `build(**point) -> Algorithm`, where a point has one value for each name in `over`; e.g.
             `partial(local_sgd.build, problem.oracle, num_workers=8)`.
-        params: [...], the starting point of all runs.
+        params: [...], the starting point of all runs; or `init(key)`, for one start for each seed.
         data: as in `run.run`, but not host-fed.
         over: {name: values}, e.g. {"step_size": [0.01, 0.03, 0.1], "period": [1, 8]}. Label values that are hard to
             read, {label: value}, e.g. {"optimizer": {"Adam": optax.adam(0.01), "SGD": optax.sgd(0.1)}}.
@@ -132,21 +133,24 @@ def sweep(
     arguments.function("build", build, "of one value for each name in `over`")
     if mesh is not None:
         devices.check_mesh("mesh", mesh)
-    if is_host_fed(data):
+    if is_host_fed(data) or is_function(data):
         raise TypeError("data is read batch by batch; a sweep needs all of it on the device, since all runs share it")
     grid = labelled_values(over)
     if widen is not None:
-        arguments.one_of("widen", widen, arguments.mapping("metrics", metrics, "{name: metric}"))
+        names = arguments.mapping("metrics", metrics, "{name: metric}")
+        if not str(widen).startswith(("test_", *(f"{name}." for name in names))):  # a value within a metric
+            arguments.one_of("widen", widen, names)
         if not can_widen(over):
             raise ValueError(f"widen = {widen!r} needs a name with two or more real numbers in over, e.g. [0.01, 0.1]")
     run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
     points = _points(build, grid)
+    arguments.keys("key", key)
+    init, (params,) = params, starts_of(params, key)
     first_folder = None if run_dir is None else run_dir / "0"
     if rules := old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
         old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
         build = partial(_by_old_rules, build, rules)
         points = _points(build, grid)
-    params = arguments.float_params("params", dry_run.for_shapes(params), is_copied=False)
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
     numbers = [name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1]
@@ -169,7 +173,7 @@ def sweep(
         with _engine.switched(engine), platforms.of_mesh(mesh):
             result = launch(
                 algorithm,
-                params,
+                init if is_function(init) else params,
                 data,
                 num_steps=num_steps,
                 key=key,
@@ -218,7 +222,7 @@ def sweep(
     start_all(points, "program", is_first=True)
     readers = _readers(over)
     for widening in range(1, 1 + (0 if widen is None else MAX_WIDENINGS)):
-        means = _merge_results(points, groups, results, seeds).last(str(widen)).mean(axis=1)
+        means = _merge_results(points, groups, results, seeds)._costs(str(widen)).mean(axis=1)
         best = points[int(np.argmin(means))]
         wider = _widened(build, grid, best, readers, has_diverged=bool(np.isinf(means).all()))
         if wider == grid:

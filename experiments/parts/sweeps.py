@@ -17,10 +17,9 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments
 from elastic_jax._methods import stored
 from elastic_jax.base import Algorithm, Constants, Info, Problem, PyTree, step_key
-from elastic_jax.data import Dataset
+from elastic_jax.data import for_validation as for_validation
 from experiments.parts import record
 
 Cost = Callable[[Array, Info], Array]
@@ -73,20 +72,6 @@ def tracer(
         return lax.scan(block, start, jnp.asarray(grid, jnp.int32))[1]
 
     return jax.jit(jax.vmap(follow, (None, 0, None)))
-
-
-def for_validation(dataset: Dataset, num_validation: int) -> Dataset:
-    """Hold out random training examples in place of the test set, which a search must not see; 0 changes nothing.
-
-    At most a fifth of them is held out, so that a smaller data set needs no other change.
-    """
-    inputs, targets = dataset.train_inputs, dataset.train_targets
-    if not arguments.integer("num_validation", num_validation, low=0):
-        return dataset
-    held, rest = np.split(np.random.default_rng(0).permutation(len(inputs)), [min(num_validation, len(inputs) // 5)])
-    return dataset._replace(
-        train_inputs=inputs[rest], train_targets=targets[rest], test_inputs=inputs[held], test_targets=targets[held]
-    )
 
 
 def search(cost: Callable[[float], float], start: float) -> dict[float, float]:

@@ -20,7 +20,19 @@ from trees import assert_close
 from elastic_jax.run._storage.checkpointing import Checkpoints
 
 END = 60
-WITHOUT_EFFECT = {"json", "root", "run-dir", "dry-run", "accelerator", "no-engine", "details"}
+WITHOUT_EFFECT = {
+    "json",
+    "root",
+    "run-dir",
+    "dry-run",
+    "accelerator",
+    "no-engine",
+    "details",
+    "log",
+    "style",
+    "font",
+    "x",
+}
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
@@ -61,7 +73,11 @@ def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
     names = {name for _, name in FOLDERS}
     assert flags_without_a_folder(names) == []
     assert names == COMMANDS.keys()
-    assert flags_without_a_folder(names - {"diagnostics"}) == ["train --measure"]
+    assert flags_without_a_folder(names - {"diagnostics", "table"}) == [
+        "train --target",
+        "train --own-starts",
+        "train --measure",
+    ]
 
 
 def results(name, *flags):

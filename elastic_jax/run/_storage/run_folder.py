@@ -197,7 +197,7 @@ def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Rec
             if "asked" in old
             else old_records.of_earlier_versions(old, new, number, records)
         )
-    old, new = (stripped(without(each, MAY_CHANGE), {"mesh"}) for each in (old, new))
+    old, new = (stripped(without(each, (*MAY_CHANGE, "backend")), {"mesh"}) for each in (old, new))
     if not list(differences(old, new)):
         return []
     return _first_of_each(differences(old, new, defaults=plain(records.defaults(number))))
@@ -311,6 +311,8 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
         first, second = (record["run"].get(name) or 1 for record in (old, new))
         if first != second:
             changed.append(f"{first} -> {second} {unit}")
+    if (backend := old["run"].get("backend")) not in (None, new["run"].get("backend")):
+        changed.append(f"{backend} -> {new['run'].get('backend')}")
     if changed:
         _warn(
             f"{folder} continues with other versions or devices than before, so that rounding may differ: "

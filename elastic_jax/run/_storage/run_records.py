@@ -40,7 +40,6 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-import jax
 import optax
 
 from elastic_jax import base
@@ -157,7 +156,6 @@ class Records(NamedTuple):
             # format 1 does not record these; it was always written with these values
             "matmul_precision": None,
             "threefry_partitionable": True,
-            "backend": jax.default_backend(),
         }
 
 

@@ -1,0 +1,30 @@
+"""Texts that are short in printed tables and legends, and whole in JSON and CSV files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+_SCHEDULE = re.compile(r"(\w+?)(?:_decay)?_schedule\((?:0\.?0?, ?)?([\d.e-]+),[^()]*\)")
+
+
+class _Abridged(str):
+    short: str
+
+
+def text(whole: str, short: str) -> str:
+    """Return `whole`, which remembers its short form."""
+    made = _Abridged(whole)
+    made.short = short
+    return made
+
+
+def short(whole: str) -> str:
+    """Return the short form of a text, or else the text."""
+    return getattr(whole, "short", whole)
+
+
+def schedules(texts: Sequence[str]) -> list[str]:
+    """Return the texts with schedules as "0.01, cosine", unless different ones would then look the same."""
+    shortened = [_SCHEDULE.sub(r"\2, \1", whole) for whole in texts]
+    return shortened if len(set(shortened)) == len(set(texts)) else list(texts)

@@ -1,0 +1,69 @@
+"""The trained model of a run folder, which any machine can read without the algorithm."""
+
+from __future__ import annotations
+
+import zipfile
+from functools import partial
+from pathlib import Path
+from urllib.parse import unquote
+
+import jax
+import numpy as np
+
+from elastic_jax import devices
+from elastic_jax._core import arguments
+from elastic_jax.base import Params
+from elastic_jax.run._start import is_function
+from elastic_jax.run._storage import run_folder
+from elastic_jax.run._storage.checkpointing import by_path
+
+FILE = "params.npz"
+
+
+def save(folder: Path | None, params: Params) -> None:
+    """Write the parameters, one leaf at a time; processes that do not write call this with None."""
+    leaves = ((name, np.asarray(devices.gather(leaf))) for name, leaf in by_path({"params": params}).items())
+    if folder is None:
+        for _ in leaves:
+            pass
+        return
+    with zipfile.ZipFile(draft := folder / f"{FILE}.tmp", "w") as archive:
+        for name, leaf in leaves:
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
+                np.save(file, leaf.astype(np.float32) if leaf.itemsize < 4 else leaf)  # NumPy has no bfloat16
+    draft.replace(folder / FILE)
+
+
+def load_params(folder: Path | str, like: Params = None, *, seed: int = 0) -> Params:
+    """Return `Result.model_params` of a finished run, as NumPy arrays [...], wherever it was trained.
+
+    Args:
+        folder: a run folder.
+        like: a tree of the same structure, shapes and dtypes, or `problem.init`. None: nested dicts, as in flax linen.
+        seed: in [0, S), of a run with S seeds.
+
+    Raises:
+        ValueError: the folder has no trained model, or `like` does not fit it.
+    """
+    place = arguments.folder("folder", folder)
+    record = run_folder.read_config(place / run_folder.CONFIG)
+    if record is None or not zipfile.is_zipfile(place / FILE):
+        raise ValueError(
+            f"{place} has no intact {FILE}; a run writes it at its end, or if it is started again after that"
+        )
+    num_seeds = record["run"].get("seeds")
+    seed = arguments.integer("seed", seed, low=0, high=(num_seeds or 1) - 1)
+    with np.load(place / FILE) as file:
+        leaves = {name: np.array(leaf[seed]) if num_seeds else leaf for name, leaf in file.items()}
+    if like is None:
+        from flax.traverse_util import unflatten_dict  # slow to import
+
+        return unflatten_dict({tuple(map(unquote, name.split("."))): leaf for name, leaf in leaves.items()})["params"]
+    like = jax.eval_shape(partial(like), jax.random.key(0)) if is_function(like) else like
+    wanted = by_path({"params": like})
+    for name in leaves | wanted:
+        found, needed = (np.shape(each[name]) if name in each else "missing" for each in (leaves, wanted))
+        if found != needed:
+            raise ValueError(f"like is another model: {name} is {needed} in it, and {found} in {place}")
+    cast = [leaves[name].astype(getattr(leaf, "dtype", leaves[name].dtype)) for name, leaf in wanted.items()]
+    return jax.tree.unflatten(jax.tree.structure(like), cast)

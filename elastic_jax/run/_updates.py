@@ -1,0 +1,105 @@
+"""How far a run takes the schedules of its optimisers."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array, lax
+
+from elastic_jax import base, devices
+from elastic_jax._core import arguments, closures
+from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import stored
+from elastic_jax.base import Algorithm, Params, PyTree
+
+NEGLIGIBLE = 5e-4
+"""Fraction of the largest step size below which a run stands still; three divisions by 10 stay above it."""
+RESTARTS = "{} resets its {}, so a schedule restarts again and again, instead of spanning the run"
+
+
+class _Counter(NamedTuple):
+    num_updates: Array
+
+
+def num_updates(
+    build: Callable[..., Algorithm], params: Params, data: PyTree = (), *, num_steps: int, name: str = "optimizer"
+) -> int:
+    """Return how many updates a method's optimiser is expected to count in a run: the length for its schedule.
+
+    That is T for most methods, the mean over workers if each counts its own steps, and the number of rounds for an
+    outer optimiser. One run is simulated; gradients are computed only if the count depends on them, as in AdaSync.
+
+    Args:
+        build: `build(optimizer=...)`, such as `partial(swarm_sgd.build, problem.oracle, num_workers=8)`.
+        params: [...], a starting point.
+        data: of one step.
+        num_steps: T >= 1.
+        name: the optimiser's argument in `build`, such as "outer_optimizer".
+
+    Warns:
+        UserWarning: the method restarts the schedule; the result is then the length between two restarts.
+    """
+    num_steps = arguments.integer("num_steps", num_steps, low=1, high=2**31 - 2)
+    counter = optax.GradientTransformation(
+        lambda _: _Counter(jnp.int32(0)), lambda updates, state, _: (updates, _Counter(state[0] + 1))
+    )
+    algorithm = arguments.function("build", build, f"of {name}")(**{name: optax.chain(optax.sgd(0.01), counter)})
+
+    def simulate(params: Params, data: PyTree) -> tuple[list[Array], Array]:
+        def step(state: PyTree, t: Array) -> tuple[PyTree, Array]:
+            state, _ = algorithm.step(jax.random.key(t), state, data)
+            return state, jnp.array([0, *map(jnp.max, _counts(state, "_Counter"))]).max()
+
+        state, largest = lax.scan(step, algorithm.init(jax.random.key(0), params), jnp.arange(num_steps))
+        return _counts(state, "_Counter"), largest
+
+    counts, largest = jax.device_get(jit_fast_compile(simulate)(params, data))
+    if counts and np.all(np.diff(largest) >= 0):
+        return max(1, _typical(counts, num_steps))
+    warnings.warn(RESTARTS.format(algorithm.name, name), stacklevel=2)
+    return int(np.max(largest if counts else base.hyper_parameters(algorithm).get("local_steps", 1)))
+
+
+def _counts(state: PyTree, *kinds: str) -> list[Array]:
+    """Return the counts in the optimiser states of these types."""
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node).__name__ in kinds)
+    return [node[0] for node in nodes if isinstance(node, tuple)]
+
+
+def _typical(counts: list[Any], num_steps: int) -> int:
+    """Return the mean count; T if one has reached it, since absent workers catch up when they return."""
+    numbers = np.concatenate([np.ravel(count) for count in counts])
+    return num_steps if numbers.max() == num_steps else round(numbers.mean())
+
+
+def misfits(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
+    """Yield a warning for each schedule that has restarted, or has ended before the run with this last state."""
+    given, state = base.hyper_parameters(algorithm), stored.of_variant(state)
+    names = [name for name, value in given.items() if isinstance(value, optax.GradientTransformation)]
+    fields = state._asdict() if hasattr(state, "_asdict") else {"": state}
+    # `outer_opt_state` belongs to `outer_optimizer`, and a field without such a prefix to `optimizer`
+    owners = {field: field.partition("_")[0] + "_optimizer" for field in fields}
+    for name in names:
+        own = [fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")]
+        counts = _counts(own, "ScaleByScheduleState", "WrappedScheduleState")
+        for schedule in closures.schedules(given[name]) if own else ():
+            length = _typical(devices.gather(counts), num_steps) if counts else num_steps
+            tried = np.unique(np.linspace(0, max(0, length - 1), 200).astype(np.int32))
+            with jax.numpy_dtype_promotion("standard"):
+                sizes = np.abs(jit_fast_compile(partial(lax.map, schedule))(tried))
+            has_ended = np.logical_and.accumulate(sizes[::-1] == sizes[-1])
+            if not counts and not has_ended.all():
+                yield RESTARTS.format(algorithm.name, name)
+            elif has_ended.sum() > 1 and sizes[-1].max() < NEGLIGIBLE * sizes.max():
+                yield (
+                    f"{algorithm.name} stood still in the last {has_ended.mean():.0%} of its {length} updates, since "
+                    f"the schedule of its {name} had ended. Give that the length num_updates in --set and --over, or "
+                    "run.num_updates(...) in Python"
+                )

@@ -1,0 +1,102 @@
+"""Examples in tables, and the section "Examples" of docs/input.md for each dtype."""
+
+import contextlib
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from elastic_jax import data, problems
+
+TABLE = "size,Label,is_new,client\n" + "".join(
+    f"{j}.5,{'dog' if j % 2 else 'cat'},{j < 3},{7 if j < 6 else 2}\n" for j in range(10)
+)
+
+
+@pytest.fixture
+def load(tmp_path):
+    def loaded(content, **options):
+        with (path := tmp_path / "own").open("wb") as file:
+            file.write(content.encode()) if isinstance(content, str) else np.savez(file, **content)
+        return data.load(path, **options)
+
+    return loaded
+
+
+@pytest.mark.parametrize(
+    "text", [TABLE, "\ufeffPets\r\n" + TABLE.replace(",", ";").replace(".", ","), TABLE.replace(",", "\t")]
+)
+def test_a_table_gives_features_classes_and_owners(load, text):
+    dataset = load(text)
+    assert dataset.train_inputs.tolist() == [[j + 0.5, j < 3] for j in range(8)]
+    assert dataset.classes[dataset.test_targets].tolist() == ["cat", "dog"]
+    assert dataset.workers.tolist() == [7] * 6 + [2] * 2
+    assert len(load(text, with_test=False).workers) == 10
+    tuning = data.for_validation(dataset)
+    assert np.array_equal(tuning.workers == 7, tuning.train_inputs[:, 0] < 6)
+
+
+@pytest.mark.parametrize("name", ["nonconvex_logistic", "mlp"])
+def test_workers_get_the_rows_that_they_own(load, name):
+    build, given = problems.problem(name).build, {"dataset": load(TABLE), "batch_size": 1}
+    shards = build(num_workers=2, split="by_worker", **given).data
+    assert (shards.sizes.tolist(), shards.examples[0][0, :2, 0].tolist()) == ([2, 6], [6.5, 7.5])
+    with pytest.raises(ValueError, match="num_workers = 3; it must be 2"):
+        build(num_workers=3, split="by_worker", **given)
+    with pytest.warns(UserWarning, match="ignores the workers"):
+        build(num_workers=2, **given)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (TABLE.replace("Label", "kind"), "no heading target or label.*--target"),
+        (TABLE.replace("3.5", ""), "line 5: size = ''; it must be a number"),
+        ("a,y\n1,0\n2,NA\n", "line 3: y = 'NA'"),
+        ("a,y\nb,0\n", "no column of numbers"),
+        ({"x": [[1e39]], "y": [0]}, "not finite in float32"),
+    ],
+)
+def test_errors_name_their_cause(load, content, message):
+    with pytest.raises(ValueError, match=message):
+        load(content)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (",name,a,y\n0,b,1,0\n", r"\['', 'name'\] are left out"),
+        ("time,y\n1700000000,0\n1700000060,1\n", "time varies too little"),
+        ("0 1:1700000000\n1 1:1700000060\n", "varies too little"),
+        ({"x": [[1700000000], [1700000060]], "y": [0, 1]}, "x varies too little"),
+        ({"x": [[1]], "y": [0], "x_test": [[1]], "y_test": [0]}, "x_test, y_test left out, and one in 5"),
+        ({"x": np.ones((1001, 1)), "y": np.arange(1001)}, "used as quantities"),
+    ],
+)
+def test_nothing_is_dropped_or_changed_in_silence(load, content, message):
+    with pytest.warns(UserWarning, match=message):
+        load(content)
+
+
+@pytest.mark.parametrize("dtype", ["i1", "u1", ">i2", "u4", "i8", "u8", "f2", "f4", ">f8"])
+@pytest.mark.parametrize("values", [[3, 9], [0, 1, 2], [20, 35, 70]])
+def test_every_dtype_follows_the_page(load, dtype, values):
+    is_plain = len(values) == 2 or (values[0] == 0 and "f" not in dtype)
+    with contextlib.nullcontext() if is_plain else pytest.warns(UserWarning, match="used as 3 classes"):
+        dataset = load({"x": np.array(values, dtype)[:, None], "y": np.array(values, dtype)})
+    assert dataset.train_inputs.dtype == ("u1" if dtype == "u1" else "f4")
+    assert dataset.train_inputs[:, 0].tolist() == dataset.classes[dataset.train_targets].tolist() == values
+
+
+def test_a_sampler_inside_a_batch_sampler_learns_each_epoch_once():
+    epochs = []
+
+    class Loader:
+        batch_sampler = dataset = SimpleNamespace(sampler=SimpleNamespace(set_epoch=epochs.append))
+
+        def __iter__(self):
+            yield np.arange(2)
+
+    batches = data.torch_batches(Loader(), num_workers=2)
+    next(batches), next(batches)
+    assert epochs == [0, 1]
