@@ -338,7 +338,7 @@ OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
 """Names for `--measure`; those of the objective need a pass over the data, and are measured as often as it is."""
 _OF_ONE_STEP = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
 _IN_WORDS = {
-    "loss": "loss of the workers' batches",
+    "loss": "loss of the batches",
     "consistency_distance_sq": "squared distance ‖x − v‖²",
     "consensus_distance_sq": "squared distance between views",
     "total_gradients": "gradients computed",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import unicodedata
 import warnings
 from pathlib import Path
 from typing import Any
@@ -54,6 +55,7 @@ def load_path(path: Path, *, target: str | None, regression: bool | None, test_e
     columns = [*named, *(Column((name,), valid="a number", places=[place]) for place, name in features.items())]
     values = table.read([one._replace(word=lambda cell: TRUTH.get(cell.lower(), math.nan)) for one in columns])
     words, ranks = np.unique(np.array(list(table.words), object), return_inverse=True)
+    _warn_of_misspellings(path, words)
     targets, *workers = (ranks[own] if one.kind is str else own for one, own in zip(named, values, strict=False))
     inputs = np.column_stack(
         [as_float32(f"{path}: {name}", own) for name, own in zip(features.values(), values[len(named) :], strict=True)]
@@ -68,6 +70,15 @@ def load_path(path: Path, *, target: str | None, regression: bool | None, test_e
         raise ValueError(f"regression = True, but the targets in {path} are names")
     dataset = from_parts(path.name, [inputs], [targets], regression=False, **options)
     return with_workers(dataset._replace(classes=words[dataset.classes]), dataset.workers)
+
+
+def _warn_of_misspellings(path: Path, words: np.ndarray) -> None:
+    firsts: dict[str, str] = {}
+    for word in words:
+        first = firsts.setdefault(unicodedata.normalize("NFKC", word).casefold().strip(".*\0"), word)
+        if first != word:
+            warnings.warn(f"{path}: {first!r} and {word!r} look alike, but count as different names", stacklevel=3)
+            return
 
 
 def _is_value(cell: str) -> bool:

@@ -213,7 +213,7 @@ def from_parts(
             or for regression the last of every `test_every` examples. None: no test examples.
         regression: True if targets are quantities, False if they are classes, None: classes if they have at most 1,000
             different integer values.
-        workers: int[m], the owners of the first part's examples.
+        workers: int[m], the owners of the first part's examples; each keeps its first one for training.
 
     Returns:
         The data set. Labels are numbered 0, 1, ... in ascending order, and `classes` contains the original ones. For
@@ -226,7 +226,12 @@ def from_parts(
         is_test = np.zeros(len(everything), bool)
         if test_every is not None:
             every = arguments.integer("test_every", test_every, low=2)
-            is_test = stratified_test(everything if has_classes and are_few else np.zeros(len(everything)), every=every)
+            groups = everything if has_classes and are_few else np.zeros(len(everything))
+            # worker by worker, or one of five that take turns would lose all its examples
+            order = slice(None) if workers is None else np.argsort(workers, kind="stable")
+            is_test[order] = stratified_test(groups[order], every=every)
+            if workers is not None:
+                is_test[np.unique(workers, return_index=True)[1]] = False
         inputs = [inputs[0][~is_test], inputs[0][is_test]]
         targets = [targets[0][~is_test], targets[0][is_test]]
         workers = None if workers is None else workers[~is_test]

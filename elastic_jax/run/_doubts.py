@@ -127,6 +127,7 @@ def _difference(run: StoredRun, other: StoredRun) -> str | None:
             return "other shapes of parameters" if name == "shapes" else f"{own[name]} instead of {others[name]}"
     starts = [values[0] for steps, values in (mean_curve(each, "objective") for each in (run, other)) if 0 in steps[:1]]
     has_same_start = "params" in run.config and run.config["params"] == other.config.get("params")
+    has_same_start &= not (run.config.get("own_starts") or other.config.get("own_starts"))
     is_comparable = has_same_start and len(starts) == 2 and np.isfinite(starts).all()
     if is_comparable and not math.isclose(starts[0], starts[1], rel_tol=SAME_START):
         return f"an objective of {starts[0]:.4g} instead of {starts[1]:.4g} at the same parameters"

@@ -118,7 +118,7 @@ def test_train_measures_what_is_named(tmp_path, capsys):
 
 @pytest.mark.slow
 def test_metrics_that_do_not_exist_for_a_method_have_a_dash(tmp_path, capsys):
-    """The table of the run, that of the comparison and its CSV file have "–", and JSON null."""
+    """The comparison and its CSV file have "–", JSON null, and the table of the run no row."""
     file, names = tmp_path / "record.json", ("critical_batch_size", "update_cosine", "matrix_rank")
     for name in ("synchronous_sgd", "gossip_sgd"):
         flags = ("--algorithm", name, "--problem", "quadratic", "--num-workers", "4", "--num-steps", "30")
@@ -128,7 +128,8 @@ def test_metrics_that_do_not_exist_for_a_method_have_a_dash(tmp_path, capsys):
         final = json.loads(file.read_text())["final"]
         assert [each for each in names if final[each] is None] == list(missing)
         shown = capsys.readouterr().out
-        assert all(re.search(rf"{each} +│ +(\S+)", shown)[1] == "–" for each in missing)
+        assert re.findall(r"(\w+) has no finite value", shown) == list(missing)
+        assert "–" not in shown
     table = tmp_path / "table"
     compare = ("compare", str(tmp_path / "runs"), "--metric", ",".join(names), "--figure", str(tmp_path / "figure"))
     assert exit_status(*compare, "--table", f"{table}.md", "--table", f"{table}.csv") == 0

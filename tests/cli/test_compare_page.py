@@ -17,7 +17,7 @@ from elastic_jax import base, data, run, stacked
 from elastic_jax.oracles import batches
 from elastic_jax.run._launch import starts_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.usefixtures("as_users_run")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 PAGE = (Path(__file__).parents[2] / "docs/compare.md").read_text(encoding="utf-8")
 DATA, MODEL, COMMAND, SCRIPT = re.findall(r"```\w+\n(.*?)```", PAGE, re.DOTALL)
 
@@ -60,6 +60,7 @@ def plain_loop(problem, key):
     return params
 
 
+@pytest.mark.ci
 def test_the_command_gives_the_table_and_its_first_row_is_a_plain_optax_loop():
     assert exit_status(*shlex.split(COMMAND.replace("\\\n", ""))[1:]) == 0
     rows = list(csv.DictReader(Path("runs/families/comparison.csv").read_text(encoding="utf-8").splitlines()))

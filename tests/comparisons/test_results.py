@@ -238,10 +238,10 @@ def test_seconds_are_not_shown_without_a_clock(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     flags = ["--problem", "log_cosh", "--num-steps", "20"]
     called("train", "--algorithm", "local_sgd", *flags, "--run-dir", "without", "--json", "t.json")
-    assert re.search(r"total_seconds +│ +– ", capsys.readouterr().out)
+    assert "simulated seconds" not in capsys.readouterr().out
     assert json.loads(Path("t.json").read_text())["final"]["total_seconds"] == 0
     called("train", "--algorithm", "k_sync_sgd", *flags, "--set", "clock=exponential(1.0)", "--run-dir", "with")
-    assert re.search(r"total_seconds +│ +\d", capsys.readouterr().out)
+    assert re.search(r"simulated seconds +│ +\d", capsys.readouterr().out)
     called("compare", "without", "with", "--json", "c.json")
     (row,) = (line for line in capsys.readouterr().out.splitlines() if "without" in line)
     assert row.count("–") == 1

@@ -172,7 +172,13 @@ FUNCTIONS = [
     ),
     *(
         (make, {"every": 1}, "problem", NOT_A_PART | st.none())
-        for make in (metrics.objective, metrics.grad_norm_sq, metrics.evaluate, metrics.curvature)
+        for make in (
+            metrics.objective,
+            metrics.grad_norm_sq,
+            metrics.evaluate,
+            metrics.test_accuracy,
+            metrics.curvature,
+        )
     ),
     (metrics.curvature, {"problem": QUADRATIC, "every": 1}, "num_iterations", NOT_A_COUNT | st.none()),
     (metrics.critical_batch_size, {"every": 1}, "batch_size", NOT_A_COUNT | st.none()),

@@ -37,7 +37,8 @@ def test_common_names_of_arrays_are_recognised(names, save, tmp_path):
     if names[0] == "test_y":
         by_word = dict(reversed(WHOLE.items()))
     arrays = dict(zip(names, by_word.values(), strict=True)) | {"val_images": np.zeros(2), "classes": np.array(["a"])}
-    loaded = saved(tmp_path / "own.npz", arrays, save)
+    with pytest.warns(UserWarning, match="val_images, classes left out;"):
+        loaded = saved(tmp_path / "own.npz", arrays, save)
     np.testing.assert_array_equal(loaded.train_inputs, IMAGES[:8, ..., None])
     np.testing.assert_array_equal(loaded.test_inputs, IMAGES[8:, ..., None])
     assert loaded.train_inputs.dtype == np.uint8
@@ -68,7 +69,8 @@ def test_targets_that_are_not_labels_stay_numbers(tmp_path):
     assert loaded.num_classes == 0
     assert loaded.train_inputs.dtype == loaded.train_targets.dtype == np.float32
     np.savez(tmp_path / "years.npz", x=features, y=np.arange(1990, 2000))
-    assert data.load(tmp_path / "years.npz").num_classes == 10
+    with pytest.warns(UserWarning, match="10 classes"):
+        assert data.load(tmp_path / "years.npz").num_classes == 10
     years = data.load(tmp_path / "years.npz", regression=True)
     assert years.num_classes == 0
     assert {*years.train_targets, *years.test_targets} == set(range(1990, 2000))

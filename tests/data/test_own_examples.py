@@ -9,7 +9,7 @@ import pytest
 from elastic_jax import data, problems
 
 TABLE = "size,Label,is_new,client\n" + "".join(
-    f"{j}.5,{'dog' if j % 2 else 'cat'},{j < 3},{7 if j < 6 else 2}\n" for j in range(10)
+    f"{j}.5,{'dog' if j % 2 else 'cat'},{j < 3},{2 if j < 6 else 7}\n" for j in range(10)
 )
 
 
@@ -30,17 +30,17 @@ def test_a_table_gives_features_classes_and_owners(load, text):
     dataset = load(text)
     assert dataset.train_inputs.tolist() == [[j + 0.5, j < 3] for j in range(8)]
     assert dataset.classes[dataset.test_targets].tolist() == ["cat", "dog"]
-    assert dataset.workers.tolist() == [7] * 6 + [2] * 2
+    assert dataset.workers.tolist() == [2] * 6 + [7] * 2
     assert len(load(text, with_test=False).workers) == 10
     tuning = data.for_validation(dataset)
-    assert np.array_equal(tuning.workers == 7, tuning.train_inputs[:, 0] < 6)
+    assert np.array_equal(tuning.workers == 2, tuning.train_inputs[:, 0] < 6)
 
 
 @pytest.mark.parametrize("name", ["nonconvex_logistic", "mlp"])
 def test_workers_get_the_rows_that_they_own(load, name):
     build, given = problems.problem(name).build, {"dataset": load(TABLE), "batch_size": 1}
     shards = build(num_workers=2, split="by_worker", **given).data
-    assert (shards.sizes.tolist(), shards.examples[0][0, :2, 0].tolist()) == ([2, 6], [6.5, 7.5])
+    assert (shards.sizes.tolist(), shards.examples[0][1, :2, 0].tolist()) == ([6, 2], [6.5, 7.5])
     with pytest.raises(ValueError, match="num_workers = 3; it must be 2"):
         build(num_workers=3, split="by_worker", **given)
     with pytest.warns(UserWarning, match="ignores the workers"):
@@ -66,6 +66,7 @@ def test_errors_name_their_cause(load, content, message):
     ("content", "message"),
     [
         (",name,a,y\n0,b,1,0\n", r"\['', 'name'\] are left out"),
+        ("a,y\n1,cat\n2,Cat\n", "look alike"),
         ("time,y\n1700000000,0\n1700000060,1\n", "time varies too little"),
         ("0 1:1700000000\n1 1:1700000060\n", "varies too little"),
         ({"x": [[1700000000], [1700000060]], "y": [0, 1]}, "x varies too little"),
@@ -100,3 +101,9 @@ def test_a_sampler_inside_a_batch_sampler_learns_each_epoch_once():
     batches = data.torch_batches(Loader(), num_workers=2)
     next(batches), next(batches)
     assert epochs == [0, 1]
+
+
+def test_no_worker_loses_all_its_examples_to_the_test_part(load):
+    owners = [j % 5 for j in range(24)] + [5]
+    dataset = load("a,price,worker\n" + "".join(f"1,0.5,{owner}\n" for owner in owners), target="Price")
+    assert np.bincount(dataset.workers).tolist() == [4, 4, 4, 4, 4, 1]
