@@ -65,8 +65,8 @@ class Softmax:
     seed: int = 0
 
     def problem(self, dataset: data.Dataset) -> Problem:
-        """Build the problem, with an intercept."""
-        return logistic.build(
+        """Build the problem, with an intercept; its test loss has the penalty, like its objective."""
+        problem = logistic.build(
             num_workers=self.num_workers,
             dataset=dataset,
             reg=self.reg,
@@ -75,6 +75,12 @@ class Softmax:
             intercept=True,
             init_scale=self.init_scale,
         )
+
+        def evaluate(params: Params) -> dict[str, Array]:
+            scores = problem.evaluate(params)
+            return scores | {"test_loss": scores["test_loss"] + self.reg / 2 * (params[:-1] ** 2).sum()}
+
+        return problem._replace(evaluate=evaluate)
 
     def server(self, variant: str, oracle: Oracle, *, seconds: float, **others: Any) -> Algorithm:
         """Build a variant whose workers need exponential times for a gradient, with this mean."""

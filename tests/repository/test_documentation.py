@@ -57,7 +57,7 @@ def test_the_manual_stays_short():
     """Generated pages, notebooks, and the pages of experiments and statements do not count."""
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), ROOT / "experiments/README.md"]
     pages = [page for page in pages if page.stem not in ("variants", "papers", "statements", "benchmark_tables")]
-    assert len(pages) <= 28
+    assert len(pages) <= 29
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import zipfile
 from functools import partial
 from pathlib import Path
@@ -29,8 +30,8 @@ def save(folder: Path | None, params: Params) -> None:
         return
     with zipfile.ZipFile(draft := folder / f"{FILE}.tmp", "w") as archive:
         for name, leaf in leaves:
-            with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
-                np.save(file, leaf.astype(np.float32) if leaf.itemsize < 4 else leaf)  # NumPy has no bfloat16
+            np.save(file := io.BytesIO(), leaf.astype(np.float32) if leaf.itemsize < 4 else leaf)  # no bfloat16 in .npy
+            archive.writestr(f"{name}.npy", file.getbuffer())
     draft.replace(folder / FILE)
 
 
