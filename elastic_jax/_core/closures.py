@@ -27,7 +27,9 @@ def transforms(optimizer: Any) -> list[dict[str, Any]]:
 
 def schedules(optimizer: Any) -> Iterator[Callable[..., Any]]:
     """Yield the schedules of an optimiser's step size, also that of `optax.inject_hyperparams`."""
-    for _, captured in _functions(optimizer.update, set()):
+    for function, captured in _functions(optimizer.update, set()):
+        if not str(function.__module__).startswith("optax."):  # a user's variables may mean anything
+            continue
         injected = getattr(captured.get("sched_hps", {}).get("learning_rate"), "schedule_fn", None)
         if callable(schedule := captured.get("step_size_fn", injected)):
             yield schedule
