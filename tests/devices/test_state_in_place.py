@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import jax
@@ -178,7 +179,7 @@ def test_a_run_is_refused_by_the_share_of_a_device(name, share, monkeypatch):
     """Shares are of the state and the gradients, in sets of parameters."""
     monkeypatch.setattr(limits, "ALWAYS_FITS", 0)
     monkeypatch.setattr(_outcome, "doubts", lambda *_, **__: ())
-    monkeypatch.setattr(_launch, "execute", lambda *_: None)
+    monkeypatch.setattr(_launch, "execute", lambda *_: SimpleNamespace(state=(), num_steps=0))
     size = stacked.num_bytes(PARAMS)
     monkeypatch.setattr(limits, "of_device", lambda: limits.Memory((share + 0.1) * size, "of this test"))
     train(mesh_of(name), num_steps=1)

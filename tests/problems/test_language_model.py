@@ -198,7 +198,7 @@ def test_a_users_text_can_be_given_on_the_command_line(text, tmp_path, capsys):
     """`--data` accepts any text file."""
     arguments = "--algorithm synchronous_sgd --problem language_model --num-steps 3 --num-workers 2"
     assert exit_status("train", *arguments.split(), "--data", text, "--run-dir", tmp_path / "run") == 0
-    assert "test_loss" in capsys.readouterr().out
+    assert "test loss" in capsys.readouterr().out
 
 
 def test_regression_is_refused_for_text(text, capsys):
