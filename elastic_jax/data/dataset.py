@@ -68,7 +68,8 @@ def for_validation(dataset: Dataset, num_validation: int | None = None) -> Datas
         dataset: its test part is not used.
         num_validation: >= 0, examples to hold out; by default, and at most, a fifth. 0 returns `dataset`.
     """
-    inputs, targets = check(dataset).train_inputs, dataset.train_targets
+    arguments.instance("dataset", dataset, Dataset, 'e.g. data.load("digits")')
+    inputs, targets = dataset.train_inputs, dataset.train_targets
     number = len(inputs) if num_validation is None else arguments.integer("num_validation", num_validation, low=0)
     if not number:
         return dataset

@@ -335,6 +335,7 @@ def check_run(algorithm, params=PARAMS, **options):
 @pytest.mark.parametrize(
     "setting", [FAMILIES[0], *(pytest.param(each, marks=pytest.mark.full) for each in FAMILIES[1:])]
 )
+@pytest.mark.filterwarnings("ignore:.*stood still")  # steps of size 0 are checked, too
 def test_no_false_alarm_in_100_000_steps(setting):
     algorithm = build(f"{setting} optimizer=adamw(cosine_decay_schedule(0.01,99000))")
     assert_passes({each.id: each for each in check_run(algorithm, num_steps=100_000, every=10_000).verdicts})
@@ -342,6 +343,7 @@ def test_no_false_alarm_in_100_000_steps(setting):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", FAMILIES)
+@pytest.mark.filterwarnings("ignore:.*stood still")
 def test_mixed_precision_is_undecided_and_not_violated(setting):
     summary = check_run(build(setting), PARAMS | {"w": jnp.bfloat16(PARAMS["w"])}, num_steps=NUM_STEPS)
     assert {each.verdict for each in summary.verdicts} == {"holds", "undecided", "skipped"}
