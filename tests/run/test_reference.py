@@ -31,7 +31,10 @@ DRAW = np.random.default_rng(0)
 LABELS = np.arange(M, dtype=np.int32) % 4
 EXAMPLES = DRAW.normal(size=(M, 4)), LABELS
 ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*(decoded wrongly|gathers|every device):")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:.*(decoded wrongly|gathers|every device|the same batches):"),
+]
 
 
 def dense(params, inputs):

@@ -135,6 +135,7 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.filterwarnings("ignore:all seeds get the same batches")
 def test_a_run_draws_rows_for_several_steps_at_once(case, counted):
     algorithm, more = CASES[case]
     batches = feed(5)
