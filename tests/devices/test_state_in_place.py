@@ -166,11 +166,13 @@ def test_a_large_state_starts_with_the_bits_of_a_small_one(name, monkeypatch):
     parts = {"clock": clocks.gamma(2.0)} if "clock" in inspect.signature(variant.build).parameters else {}
     algorithm = variant.build(oracles.from_loss(loss), num_workers=NUM_WORKERS, **parts)
     monkeypatch.setattr(_outcome, "doubts", lambda *_, **__: ())
-    monkeypatch.setattr(_launch, "execute", lambda loop, *_: devices.gather(loop.cores()))
+    monkeypatch.setattr(
+        _launch, "execute", lambda loop, *_: SimpleNamespace(state=devices.gather(loop.cores()), num_steps=0)
+    )
     params, found = [np.linspace(-1, 1, 9, dtype=np.float32).reshape(3, 3)], []
     for size in (arrays.SMALL_BYTES, 0):
         monkeypatch.setattr(arrays, "SMALL_BYTES", size)
-        found.append(run.run(algorithm, params, DATA[..., :3], num_steps=1, key=jax.random.key(0)))
+        found.append(run.run(algorithm, params, DATA[..., :3], num_steps=1, key=jax.random.key(0)).state)
     np.testing.assert_equal(*found)
 
 
