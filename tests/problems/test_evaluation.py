@@ -59,7 +59,6 @@ def of_equinox(layer, x, train):
     return jax.vmap(lambda row: model(row, state)[0], axis_name="batch")(x)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("apply", [of_nnx, of_linen, of_equinox])
 @pytest.mark.parametrize("layer", ["dropout", "batch normalisation"])
 @pytest.mark.parametrize(("name", "prepare"), [("measure", lambda w, _: w), ("test_measure", None)])
@@ -72,7 +71,6 @@ def test_a_measure_in_training_mode_warns(apply, layer, name, prepare):
         build(**given)
 
 
-@pytest.mark.slow
 def test_the_state_of_equinox_and_nnx_is_guarded():
     eqx = pytest.importorskip("equinox")
     with pytest.raises(ValueError, match="dropout with a fixed key"):

@@ -78,7 +78,6 @@ def test_a_random_count_is_close_to_that_of_a_run(name):
     assert run.num_updates(builder(name), PARAMS, DATA, num_steps=20_000) == pytest.approx(counted, rel=0.05)
 
 
-@pytest.mark.slow
 def test_a_schedule_that_restarts_warns():
     build = builder("fedbuff_sgd", local_steps=3)
     with pytest.warns(UserWarning, match="restarts"):
