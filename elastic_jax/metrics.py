@@ -67,7 +67,7 @@ from jax import Array
 
 from elastic_jax import _engine, clocks, links, optimizers, stacked
 from elastic_jax._core import arguments, descriptions, limits
-from elastic_jax._core.tracing import anew
+from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
 from elastic_jax._metrics import curvature as curvatures
@@ -144,7 +144,11 @@ class _OfModel(partial[PyTree]):
 def metric(measure: Measure | Total | Running, every: int) -> Metric:
     """Make a metric from your own measure: `metrics.metric(lambda moment: ..., 10)`."""
     checked: Any = check_measure("measure", measure)
-    own = type(checked)(*map(anew, checked)) if isinstance(checked, Total | Running) else anew(checked)
+    own = (
+        type(checked)(*map(with_new_identity, checked))
+        if isinstance(checked, Total | Running)
+        else with_new_identity(checked)
+    )
     return Metric(own, arguments.integer("every", every, low=1, high=2**31 - 1))
 
 
@@ -673,7 +677,7 @@ def _curvature(moment: Moment, *, problem: Problem, num_iterations: int) -> Arra
 def _test_accuracy(moment: Moment, *, problem: Problem) -> Array:
     scores = _evaluate(moment, problem=problem)
     if "test_accuracy" not in scores:
-        raise ValueError("the problem has no test_accuracy; it needs test examples, and a measure with 'accuracy'")
+        raise ValueError("test_accuracy needs a problem with test examples, and a measure with 'accuracy'")
     return scores["test_accuracy"]
 
 

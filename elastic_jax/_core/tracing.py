@@ -36,17 +36,17 @@ def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
     return call
 
 
-def anew(function: Any) -> Any:
+def with_new_identity(function: Any) -> Any:
     """Return a user's function as a new object with the same record; None and the library's own stay as they are.
 
     JAX keeps traces by the identity of a function, but what that reads from outside may have changed since.
     """
     if function is None or descriptions.is_ours(function):
         return function
-    return copy.copy(function) if isinstance(function, partial | tuple) else _Anew(function)
+    return copy.copy(function) if isinstance(function, partial | tuple) else _Wrapper(function)
 
 
-class _Anew:
+class _Wrapper:
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__, self.__module__ = function, getattr(function, "__module__", "")
         self.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)

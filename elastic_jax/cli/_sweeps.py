@@ -129,7 +129,7 @@ def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
 
 def _variants(flags: Sweep) -> dict[str, Sweep]:
     """Return {name: the flags of a sweep of this variant alone}; a variant of the user has the name of its module."""
-    names, given = zip(*(_labelled(text.strip()) for text in flags.algorithm.split(",")), strict=True)
+    names, given = zip(*(_split_label(text.strip()) for text in flags.algorithm.split(",")), strict=True)
     if twice := [name for name in names if names.count(name) > 1]:
         raise ValueError(f"--algorithm {flags.algorithm!r} has {twice[0]!r} twice; label one, as in other={twice[0]}")
     takes = {
@@ -151,7 +151,7 @@ def _variants(flags: Sweep) -> dict[str, Sweep]:
     return variants
 
 
-def _labelled(text: str) -> tuple[str, str]:
+def _split_label(text: str) -> tuple[str, str]:
     """Split "topk=DDP" into a name and a variant; the label is optional."""
     found = re.fullmatch(r"([\w -]+)=(.+)", text)
     if found is None or Path(text).is_file():

@@ -27,7 +27,7 @@ from jax.sharding import AbstractMesh, Mesh
 
 from elastic_jax import _engine, base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits
-from elastic_jax._core.tracing import anew
+from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
@@ -213,7 +213,7 @@ def build(
             "takes_key = True needs measure=, because a random loss does not have an exact value: pass "
             "measure(params, batch) -> {'loss': float[b]}"
         )
-    measure, test_measure, prepare = map(anew, (measure, test_measure, prepare))
+    measure, test_measure, prepare = map(with_new_identity, (measure, test_measure, prepare))
     own_measure, measure = measure, measure or partial(_losses_alone, loss=loss)
     examples = on_host("examples", examples)
     if batch_size is not None:

@@ -175,7 +175,7 @@ def launch(
             model.save(written, result.model_params)
     may_diverge = options.on_divergence == "continue"
     _warn(_outcome.doubts(described or ruled, [] if donated or is_short else starts, result, may_diverge=may_diverge))
-    _warn(_updates.misfits(described or ruled, result.state, result.num_steps))
+    _warn(_updates.schedule_warnings(described or ruled, result.state, result.num_steps))
     return result
 
 

@@ -1,4 +1,4 @@
-"""How far a run takes the schedules of its optimisers."""
+"""The number of updates that optimisers count in a run, and warnings of schedules that do not fit it."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def num_updates(
 
     counts, largest = jax.device_get(jit_fast_compile(simulate)(params, data))
     if counts and np.all(np.diff(largest) >= 0):
-        return max(1, _typical(counts, num_steps))
+        return max(1, _typical_count(counts, num_steps))
     warnings.warn(RESTARTS.format(algorithm.name, name), stacklevel=2)
     return int(np.max(largest if counts else base.hyper_parameters(algorithm).get("local_steps", 1)))
 
@@ -73,13 +73,13 @@ def _counts(state: PyTree, *kinds: str) -> list[Array]:
     return [node[0] for node in nodes if isinstance(node, tuple)]
 
 
-def _typical(counts: list[Any], num_steps: int) -> int:
+def _typical_count(counts: list[Any], num_steps: int) -> int:
     """Return the mean count; T if one has reached it, since absent workers catch up when they return."""
     numbers = np.concatenate([np.ravel(count) for count in counts])
     return num_steps if numbers.max() == num_steps else round(numbers.mean())
 
 
-def misfits(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
+def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
     """Yield a warning for each schedule that has restarted, or has ended before the run with this last state."""
     given, state = base.hyper_parameters(algorithm), stored.of_variant(state)
     names = [name for name, value in given.items() if isinstance(value, optax.GradientTransformation)]
@@ -90,7 +90,7 @@ def misfits(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str
         own = [fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")]
         counts = _counts(own, "ScaleByScheduleState", "WrappedScheduleState")
         for schedule in closures.schedules(given[name]) if own else ():
-            length = _typical(devices.gather(counts), num_steps) if counts else num_steps
+            length = _typical_count(devices.gather(counts), num_steps) if counts else num_steps
             tried = np.unique(np.linspace(0, max(0, length - 1), 200).astype(np.int32))
             with jax.numpy_dtype_promotion("standard"):
                 sizes = np.abs(jit_fast_compile(partial(lax.map, schedule))(tried))
