@@ -43,7 +43,7 @@ class Accelerator(NamedTuple):
 
     @property
     def usable_memory(self) -> float:
-        """Return the bytes that JAX takes: of a GPU 75 %, or the share in $XLA_PYTHON_CLIENT_MEM_FRACTION."""
+        """Return the bytes that JAX takes: of a GPU 75 %, or the share in $XLA_CLIENT_MEM_FRACTION."""
         if self.platform != "cuda":
             return self.memory
         name = next((name for name in _SHARES if os.environ.get(name)), _SHARES[-1])

@@ -410,11 +410,13 @@ def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
 def _show_fit(memory: float, chosen: Accelerator) -> None:
     whole, usable, needed = f"{chosen.memory / 1e9:.0f} GB", chosen.usable_memory, units.as_bytes(memory)
     taken = f" JAX takes {usable / chosen.memory:.0%} of them, {units.as_bytes(usable)}." * (usable < chosen.memory)
-    less = "A run needs less with more --devices-per-worker, or smaller batches."
+    less = "A run needs less with more --devices-per-worker, smaller batches, or --seed-strategy loop."
     if memory <= usable:
         page().print(f"It fits: a device needs {needed} of its {whole}.{taken}")
     elif memory <= chosen.memory:
-        more = f"Set XLA_PYTHON_CLIENT_MEM_FRACTION={math.ceil(100 * memory / chosen.memory) / 100:g} or more."
+        # JAX refuses to have both names
+        variable = next(filter(os.environ.get, costs._SHARES), costs._SHARES[0])
+        more = f"Set {variable}={math.ceil(100 * memory / chosen.memory) / 100:g} or more."
         page().print(f"It does not fit: a device needs {needed} of its {whole}.{taken} {more} {less}", style="red")
     else:
         page().print(f"It needs more than the {whole} of {chosen.name}: {needed}. {less}", style="red")

@@ -13,9 +13,10 @@ read, claims a better trade-off between error and run time; we measure that by t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, figures
 from elastic_jax._reports.console import report
-from experiments.parts import images, panels, record, tables, training_at_times
+from experiments.parts import images, jobs, panels, record, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
 from experiments.parts.settings import carried_over
@@ -150,19 +151,21 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train with each clock and way of waiting; `K` is a fixed number, or `ADASYNC`, which begins with K = `start`."""
-    problem, rows = build_problem(config), []
-    seeds = jax.random.split(jax.random.key(config.seed + 1), config.num_seeds)
-    for clock in config.clocks:
-        for waiting in config.waiting:
-            report(f"{WAITING[waiting]}, {TITLES[clock]}")
-            start = best_start(config, problem, clock, waiting, run_dir)
-            for k in (*config.fixed, 0):
-                algorithm = build(config, problem, clock, waiting, k, start=start)
-                compute = partial(train, config, problem, algorithm, seeds)
-                course = Course(**record.kept(run_dir, f"{waiting}_{clock}_{k}", compute))
-                labels = {"waiting": waiting, "clock": clock, "K": k or ADASYNC, "start": k or start}
-                rows.append({**labels, **course.as_result(times_of(config))})
-    return Results(rows)
+    problem = build_problem(config)
+    keys = jax.random.split(jax.random.key(config.seed + 1), config.num_seeds)
+
+    def one(clock: str, waiting: str, k: int) -> Result:
+        report(f"{WAITING[waiting]}, {TITLES[clock]}, K = {k or ADASYNC}")
+        start = cache(lambda: k or best_start(config, problem, clock, waiting, run_dir))
+        train = cache(lambda: trainer(config, problem, clock, waiting, k, start()))
+        name = f"{waiting}_{clock}_{k}"
+        kept = record.read_undivided(run_dir, name) or record.kept_seeds(
+            run_dir, name, config.num_seeds, lambda number: train()(keys[number])
+        )
+        labels = {"waiting": waiting, "clock": clock, "K": k or ADASYNC, "start": start()}
+        return {**labels, **Course(**kept).as_result(times_of(config))}
+
+    return Results(jobs.each(one, config.clocks, config.waiting, (*config.fixed, 0)))
 
 
 def build_problem(config: Config, num_validation: int = 0) -> base.Problem:
@@ -196,15 +199,14 @@ def best_start(config: Config, problem: base.Problem, clock: str, waiting: str, 
 
     def cost(start: int) -> float:
         seeds = jax.random.split(jax.random.key(config.seed + 2), config.num_search_seeds)
-        measured = train(config, problem, build(config, problem, clock, waiting, 0, start=start), seeds)
+        measured = record.stack(list(map(trainer(config, problem, clock, waiting, 0, start), seeds)))
         if config.num_validation:
             return -float(over_time(measured["accuracies"], config).mean())
         return float(np.log(measured["losses"]).mean())
 
-    def search() -> dict[str, np.ndarray]:
-        return {"costs": np.array([cost(start) for start in config.starts])}
-
-    searched = record.kept(run_dir, f"{waiting}_{clock}_start", search)
+    name = f"{waiting}_{clock}_start"
+    trial = partial(sweeps.kept_trial, run_dir, name, cost)
+    searched = record.kept(run_dir, name, lambda: {"costs": jobs.each(trial, config.starts)}, is_lasting=True)
     return config.starts[int(searched["costs"].argmin())]
 
 
@@ -221,11 +223,14 @@ def build(config: Config, problem: base.Problem, clock: str, waiting: str, k: in
     return algorithms.variant("adasync_sgd").build(problem.oracle, waiting=waiting, window=config.window, **shared)
 
 
-def train(config: Config, problem: base.Problem, algorithm: base.Algorithm, seed_keys: Array) -> dict[str, np.ndarray]:
-    """Train a seed for each key, all from the same start; return the fields of a `Course`."""
-    params, times = problem.init(jax.random.key(config.seed)), times_of(config)
-    course = training_at_times.follow(algorithm, problem, params, problem.data, times=times, seed_keys=seed_keys)
-    return course._asdict()
+def trainer(
+    config: Config, problem: base.Problem, clock: str, waiting: str, k: int, start: int
+) -> Callable[[Array], record.Arrays]:
+    """Return `train(key)`, which gives the fields of a `Course` for one seed; all have the same starting point."""
+    algorithm = build(config, problem, clock, waiting, k, start=start)
+    most_steps = math.ceil(config.horizon * config.num_workers / start)  # a gradient takes a second or more on average
+    train = training_at_times.trainer(algorithm, problem, times_of(config), most_steps)
+    return lambda key: train(problem.init(jax.random.key(config.seed)), key)._asdict()
 
 
 def over_time(accuracies: np.ndarray, config: Config) -> np.ndarray:

@@ -34,7 +34,7 @@ from elastic_jax import algorithms, bands, base, clocks, data, figures, schedule
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import logistic
-from experiments.parts import averaging_time, record, sweeps, tables, training_at_times
+from experiments.parts import averaging_time, jobs, record, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import some
 from experiments.parts.judging import Claim, at_most, below, claim
@@ -135,15 +135,16 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run each method under each clock at its best step size."""
-    problem, rows = build_problem(config), []
-    for clock in config.clocks:
-        for method in config.methods:
-            report(f"{clock}: {method}")
-            kept = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
-            course = Course(**{name: kept[name] for name in Course._fields})
-            labels = {"clock": clock, "method": method, "step_size": float(kept["step_size"])}
-            rows.append({**labels, **course.as_result(times_of(config))})
-    return Results(rows)
+    problem = build_problem(config)
+
+    def one(clock: str, method: str) -> Result:
+        report(f"{clock}: {method}")
+        kept = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
+        course = Course(**{name: kept[name] for name in Course._fields})
+        labels = {"clock": clock, "method": method, "step_size": float(kept["step_size"])}
+        return {**labels, **course.as_result(times_of(config))}
+
+    return Results(jobs.each(one, config.clocks, config.methods))
 
 
 def build_problem(config: Config) -> base.Problem:

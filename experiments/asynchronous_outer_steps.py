@@ -35,8 +35,8 @@ from elastic_jax._reports.console import report
 from elastic_jax.algorithms import fedbuff_sgd, outer_optimizer_sgd
 from elastic_jax.base import Algorithm, Oracle, Problem, PyTree
 from elastic_jax.problems import mlp
-from experiments.parts import clusters, panels, record, runs, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import clusters, jobs, panels, record, runs, tables
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.inner_optimizers import renewed, scheduled
 from experiments.parts.judging import Claim, Rule, above, at_most, below, claim
 
@@ -176,8 +176,9 @@ def algorithm(config: Config, oracle: Oracle, setting: Setting) -> tuple[Algorit
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train all settings; synchronous local SGD also measures how well its workers agree."""
-    built, rows = problem(config), []
-    for name in config.settings:
+    built = problem(config)
+
+    def one(name: str) -> Result:
         setting = SETTINGS[name]
         made, num_steps = algorithm(config, built.oracle, setting)
         measured = {"gradients": metrics.total_gradients(num_steps)}
@@ -189,9 +190,10 @@ def measure(config: Config, run_dir: Path) -> Results:
             }
         compute = partial(train, built, made, seed=config.seed, num_steps=num_steps, metrics=measured)
         kept = record.kept_seeds(run_dir, setting.piece, config.num_seeds, compute)
-        rows.append({"name": name, **setting._asdict(), **kept})
         report(f"{name}: loss {kept['loss'].mean():.4f}")
-    return Results(rows)
+        return {"name": name, **setting._asdict(), **kept}
+
+    return Results(jobs.each(one, config.settings))
 
 
 def train(built: Problem, made: Algorithm, number: int, **settings: Any) -> dict[str, np.ndarray]:

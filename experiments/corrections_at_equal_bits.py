@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +35,7 @@ from matplotlib.figure import Figure
 from elastic_jax import algorithms, bands, base, compressors, data, dry_run, figures, stacked
 from elastic_jax._reports.console import report
 from elastic_jax.problems import finite_sum, logistic
-from experiments.parts import curves, panels, ratios, record, splits, sweeps, tables
+from experiments.parts import curves, jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import Claim, above, claim
 from experiments.parts.splits import Splits
@@ -132,22 +132,27 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all methods on all splits: the gap at the best step size within each budget."""
-    rows = []
-    for batch_size in config.batch_sizes:
-        problem, of_alphas = _problem(config, batch_size)
-        least = {
-            alpha: record.kept(run_dir, f"lowest_{batch_size}_{alpha:g}", partial(lowest, config, problem, own))
-            for alpha, own in of_alphas.items()
-        }
-        for way in config.ways:
-            traced = tracer(config, problem, way)
-            for alpha, own in of_alphas.items():
-                name = f"{way}_{batch_size}_{alpha:g}".replace(" ", "_").replace(",", "")
-                kept = record.kept(run_dir, name, partial(trace, config, traced, own, least[alpha]["values"]))
-                labels = {"method": way, "examples": batch_size, "alpha": alpha}
-                rows += [{**labels, "budget": budget, **reported(config, kept, budget)} for budget in BUDGETS]
-            report(f"{way} with {batch_size} examples is done")
-    return Results(rows)
+    built = cache(partial(_problem, config))
+
+    def of_method(batch_size: int, way: str) -> list[Result]:
+        problem, of_alphas = built(batch_size)
+        traced = tracer(config, problem, way)
+
+        def compute(alpha: float) -> record.Arrays:
+            shards = of_alphas[alpha]
+            least = record.kept(run_dir, f"lowest_{batch_size}_{alpha:g}", partial(lowest, config, problem, shards))
+            return trace(config, traced, shards, least["values"])
+
+        def one(alpha: float) -> list[Result]:
+            name = f"{way}_{batch_size}_{alpha:g}".replace(" ", "_").replace(",", "")
+            kept = record.kept(run_dir, name, partial(compute, alpha))
+            labels = {"method": way, "examples": batch_size, "alpha": alpha}
+            return [{**labels, "budget": budget, **reported(config, kept, budget)} for budget in BUDGETS]
+
+        report(f"{way} with {batch_size} examples")
+        return jobs.concatenate(one, of_alphas)
+
+    return Results(jobs.concatenate(of_method, config.batch_sizes, config.ways))
 
 
 def within(gaps: np.ndarray, spent: np.ndarray, limit: float) -> np.ndarray:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,7 @@ from matplotlib.figure import Figure
 from elastic_jax import algorithms, bands, base, clocks, data, dry_run, figures, stability
 from elastic_jax._reports.console import report
 from elastic_jax.problems import finite_sum, logistic
-from experiments.parts import panels, ratios, record, splits, sweeps, tables
+from experiments.parts import jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import Claim, above, at_most, claim_each
 from experiments.parts.splits import Splits
@@ -120,12 +120,12 @@ def clock(num_workers: int, slowdown: float) -> clocks.Clock:
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Find the largest stable step sizes, and train on digits."""
-    rows: list[Result] = []
-    for method in ON_QUADRATICS:
-        for slowdown in config.slowdowns:
-            name = f"stable_{METHODS[method][0]}_{slowdown:g}"
-            kept = record.kept(run_dir, name, partial(largest_step_size, config, method, slowdown))
-            rows.append({"what": STABLE, "method": method, "slowdown": slowdown, "step_size": float(kept["step_size"])})
+
+    def stable(method: str, slowdown: float) -> Result:
+        name = f"stable_{METHODS[method][0]}_{slowdown:g}"
+        kept = record.kept(run_dir, name, partial(largest_step_size, config, method, slowdown))
+        return {"what": STABLE, "method": method, "slowdown": slowdown, "step_size": float(kept["step_size"])}
+
     problem = logistic.build(
         num_workers=config.num_workers,
         dataset=data.load(config.dataset),
@@ -133,29 +133,34 @@ def measure(config: Config, run_dir: Path) -> Results:
         batch_size=config.batch_size,
     )
     own = split(config)
-    least = {
-        contrast: record.kept(run_dir, f"lowest_{contrast:g}", partial(lowest, config, problem, own, contrast))[
-            "values"
-        ]
-        for contrast in config.contrasts
-    }
     reported, tuned = range(config.num_splits), range(config.num_splits, len(own))
-    for method, (variant, _) in METHODS.items():
-        first: dict[float, float] = {}
-        for slowdown in config.trained:
-            traced = tracer(config, problem, method, slowdown)
-            for contrast in config.contrasts:
-                name = f"{variant}_{slowdown:g}_{contrast:g}"
-                run = partial(train, traced, own, contrast)
-                tuning = record.kept(run_dir, f"{name}_tuning", partial(run, tuned, config.step_sizes))
-                gaps = last_gaps(config, tuning, least[contrast][tuned], slowdown)
-                best = float(config.step_sizes[gaps.mean(axis=0).argmin()])
-                both = np.array([best, first.setdefault(contrast, best)])
-                kept = record.kept(run_dir, name, partial(run, reported, both))
-                labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best}
-                rows += judged(config, kept, least[contrast][reported], labels)
-            report(f"{method}, {slowdown:g} times slower: done")
-    return Results(rows)
+    traced = cache(partial(tracer, config, problem))
+
+    def least(contrast: float) -> np.ndarray:
+        return record.kept(run_dir, f"lowest_{contrast:g}", partial(lowest, config, problem, own, contrast))["values"]
+
+    def one(method: str, slowdown: float, contrast: float) -> list[Result]:
+        def best_at(slowdown: float) -> float:
+            tune = partial(train, traced(method, slowdown), own, contrast, tuned, config.step_sizes)
+            tuning = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}_tuning", tune)
+            gaps = last_gaps(config, tuning, least(contrast)[tuned], slowdown)
+            return float(config.step_sizes[gaps.mean(axis=0).argmin()])
+
+        def compute() -> record.Arrays:
+            both = np.array([best_at(slowdown), best_at(config.trained[0])])
+            return train(traced(method, slowdown), own, contrast, reported, both)
+
+        kept = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}", compute)
+        report(f"{method}, {slowdown:g} times slower, contrast {contrast:g}: done")
+        labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best_at(slowdown)}
+        return judged(config, kept, least(contrast)[reported], labels)
+
+    return Results(
+        jobs.join(
+            lambda: jobs.each(stable, ON_QUADRATICS, config.slowdowns),
+            lambda: jobs.concatenate(one, METHODS, config.trained, config.contrasts),
+        )
+    )
 
 
 def largest_step_size(config: Config, method: str, slowdown: float) -> dict[str, np.ndarray]:

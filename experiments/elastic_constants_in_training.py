@@ -34,7 +34,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, base, compressors, figures, metrics, stacked
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import synchronous_sgd
-from experiments.parts import curves, panels, record, relaxations, runs, tables
+from experiments.parts import curves, jobs, panels, record, relaxations, runs, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import Images
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_most, claim
@@ -96,16 +96,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Train under all relaxations; the first result is synchronous SGD, whose gradients give σ²."""
     images = Images(config.dataset, config.reduction, config.channels, config.num_examples)
     problem = images.problem(num_workers=config.num_workers, batch_size=config.batch_size)
-    report(f"{SYNCHRONOUS}, for σ² and the loss")
-    reference = record.kept(run_dir, SYNCHRONOUS, partial(train, config, problem, None, run_dir))
-    losses = curves.in_stretches(reference["losses"], config.num_points)
-    rows: list[Result] = [{"relaxation": SYNCHRONOUS, "loss": losses}]
-    for relaxation in relaxations.relaxations():
-        if not config.rows or relaxation.name in config.rows:
-            report(relaxation.title)
-            kept = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
-            rows.append(result(config, problem, relaxation, kept, largest_mean(reference["variances"])))
-    return Results(rows)
+    reference = partial(record.kept, run_dir, SYNCHRONOUS, partial(train, config, problem, None, run_dir))
+
+    def one(relaxation: relaxations.Relaxation | None) -> Result:
+        if relaxation is None:
+            report(f"{SYNCHRONOUS}, for σ² and the loss")
+            return {"relaxation": SYNCHRONOUS, "loss": curves.in_stretches(reference()["losses"], config.num_points)}
+        report(relaxation.title)
+        kept = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
+        return result(config, problem, relaxation, kept, largest_mean(reference()["variances"]))
+
+    chosen = [each for each in relaxations.relaxations() if not config.rows or each.name in config.rows]
+    return Results(jobs.each(one, [None, *chosen]))
 
 
 def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, run_dir: Path) -> dict[str, np.ndarray]:
@@ -127,7 +129,7 @@ def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, 
     if relaxation is None:
         measured["variances"] = metrics.metric(variance, 1)
     num_steps = config.num_steps * config.num_workers // num_active
-    folder = run_dir / "runs" / ("synchronous" if relaxation is None else relaxation.name)
+    folder = run_dir / "runs" / record.current_name(run_dir, "synchronous" if relaxation is None else relaxation.name)
     result = runs.of_seeds(algorithm, problem, config, num_steps=num_steps, metrics=measured, run_dir=folder)
     return {name: np.asarray(result.history[name][1]) for name in measured}
 

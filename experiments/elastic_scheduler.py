@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +31,7 @@ from elastic_jax import bands, barriers, base, dry_run, figures, metrics
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import elastic_scheduling_sgd
 from elastic_jax.problems import flax_modules, resnet
-from experiments.parts import arrangements, curves, layered_time, layers, panels, record, runs, sweeps, tables
+from experiments.parts import arrangements, curves, jobs, layered_time, layers, panels, record, runs, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import Images
 from experiments.parts.images import reduced as reduced
@@ -147,16 +147,23 @@ def measure(config: Config, run_dir: Path) -> Results:
             return 1 - float(runs.evaluated(tuning, ends.params)["test_accuracy"].mean())
         return float(curves.last_quarter(ends.history["losses"][1]).mean())
 
-    step_size = config.step_size
-    if config.is_tuned:
-        step_size = sweeps.best(sweeps.kept_search(run_dir, "search", cost, step_size))
-    report(f"control: α = {step_size:g}, {len(costs.order)} layers")
-    trained = []
-    for kind, share in settings(config):
-        name = f"{kind.partition('-')[0]}_{share:g}"
+    @cache
+    def step_size() -> float:
+        best = config.step_size
+        if config.is_tuned:
+            best = sweeps.best(sweeps.kept_search(run_dir, "search", cost, best))
+        report(f"control: α = {best:g}, {len(costs.order)} layers")
+        return best
+
+    def one(setting: tuple[str, float]) -> record.Arrays:
+        kind, share = setting
+        report(f"{kind}, β = {share:g}")
         own = control if share == 1 else runner(config, problem, kind, share)
-        trained.append(record.kept(run_dir, name, partial(train, config, problem, own, step_size)))
-        report(f"{kind}, β = {share:g} is done")
+        return record.kept(
+            run_dir, f"{kind.partition('-')[0]}_{share:g}", lambda: train(config, problem, own, step_size())
+        )
+
+    trained = jobs.each(one, settings(config))
     dry_run.end()
     sizes = zip(range(len(costs.order)), costs.elements.tolist(), costs.operations.tolist(), strict=True)
     tables.save_csv(run_dir / "layers.csv", ("layer", "elements", "operations"), sizes)

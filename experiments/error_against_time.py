@@ -34,7 +34,7 @@ from elastic_jax import bands, base, clocks, data, dry_run, figures
 from elastic_jax._core import platforms
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from experiments.parts import curves, panels, published, ratios, record, tables, training_in_time
+from experiments.parts import curves, jobs, panels, published, ratios, record, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
 from experiments.parts.training_in_time import Path, Softmax
@@ -107,14 +107,14 @@ def measure(config: Config, run_dir: Folder) -> Results:
     def compute(way: str) -> dict[str, np.ndarray]:
         return train(config, problem(), way)
 
-    with dry_run.computing():  # when the search ends depends on its values
-        minimum = float(record.kept(run_dir, "minimum", lambda: found_minimum(config, problem()))["minimum"])
-    rows = []
-    for way in WAYS:
+    def one(way: str) -> Result:
         report(way)
         path = Path(**record.kept(run_dir, way, partial(compute, way)))
-        rows.append({"way": way, "minimum": minimum, "excess": path.losses - minimum, **path.as_result()})
-    return Results(rows)
+        with dry_run.computing():  # when the search ends depends on its values
+            minimum = float(record.kept(run_dir, "minimum", lambda: found_minimum(config, problem()))["minimum"])
+        return {"way": way, "minimum": minimum, "excess": path.losses - minimum, **path.as_result()}
+
+    return Results(jobs.each(one, WAYS))
 
 
 def awaited(config: Config, way: str) -> int:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,8 +32,20 @@ from elastic_jax._reports.console import report
 from elastic_jax.algorithms import shared_memory_sgd, synchronous_sgd
 from elastic_jax.base import Algorithm
 from elastic_jax.problems import logistic
-from experiments.parts import arrangements, curves, images, panels, ratios, record, runs, swarm_training, sweeps, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import (
+    arrangements,
+    curves,
+    images,
+    jobs,
+    panels,
+    ratios,
+    record,
+    runs,
+    swarm_training,
+    sweeps,
+    tables,
+)
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim_each, pick
 from experiments.parts.settings import carried_over
 
@@ -174,17 +186,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     `loss` is the training loss of the last quarter; `B` the root of the mean of ‖x_t - v_t‖² / α² until α falls, where
     x_t includes what is held back and α is that of a single step.
     """
-    problem, rows, tried = build_problem(config), [], []
-    best: dict[Setting, float] = {}
-    for setting in settings(config):
-        near = [size for other, size in best.items() if is_neighbour(other, setting)]
-        compute = partial(train, config, problem, setting, near[-1] if near else config.step_size)
-        kept = record.kept(run_dir, setting.name, compute)
-        best[setting] = float(kept["step_sizes"][kept["costs"].argmin()])
-        labels = {**setting.labels, "problem": CNN}
-        searched = zip(kept["step_sizes"], kept["costs"], strict=True)
-        tried += [{**labels, "step_size": size, "loss": loss} for size, loss in searched]
-        measured = {
+    problem = build_problem(config)
+    searches = cache(partial(search, config, run_dir))
+
+    def on_network(setting: Setting) -> Result:
+        kept = record.kept(run_dir, setting.name, lambda: train(config, problem, setting, searches(setting)))
+        best = sweeps.best(searches(setting))
+        report(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best:g}")
+        return {
+            **setting.labels,
+            "problem": CNN,
+            "step_size": best,
+            "bits": int(kept["num_bits"]),
             "loss": kept["losses"],
             "test_loss": kept["test_losses"],
             "test_accuracy": kept["accuracies"],
@@ -192,13 +205,22 @@ def measure(config: Config, run_dir: Path) -> Results:
             "losses": kept["loss_curves"],
             "accuracies": kept["accuracy_curves"],
         }
-        rows.append({**labels, "step_size": best[setting], "bits": int(kept["num_bits"]), **measured})
-        report(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best[setting]:g}")
+
+    def on_regression(setting: Setting) -> Result:
+        kept = record.kept(run_dir, f"convex_{setting.name}", partial(regression, config, setting))
+        return {**setting.labels, "problem": CONVEX, **kept, "step_size": float(kept["step_size"])}
+
+    convex = settings(replace(config, fractions=config.convex_fractions, delays=config.convex_delays))
+    rows = jobs.join(
+        lambda: jobs.each(on_network, settings(config)),
+        lambda: jobs.each(on_regression, convex if config.num_convex_seeds else ()),
+    )
+    tried = [
+        {**setting.labels, "problem": CNN, "step_size": size, "loss": loss}
+        for setting in settings(config)
+        for size, loss in searches(setting).items()
+    ]
     Results(tried).save(run_dir / "searches.csv")
-    if config.num_convex_seeds:
-        for setting in settings(replace(config, fractions=config.convex_fractions, delays=config.convex_delays)):
-            kept = record.kept(run_dir, f"convex_{setting.name}", partial(regression, config, setting))
-            rows.append({**setting.labels, "problem": CONVEX, **kept, "step_size": float(kept["step_size"])})
     return Results(rows)
 
 
@@ -289,21 +311,29 @@ def distance_sq(config: Config, result: run.Result) -> np.ndarray:
     return np.asarray(values[:, : round(min(config.drops, default=1.0) * values.shape[1])].mean((1, 2), np.float64))
 
 
-def train(config: Config, problem: base.Problem, setting: Setting, start_size: float) -> dict[str, np.ndarray]:
-    """Search for the best step size, then train all seeds with it."""
-    own = runner(config, problem, setting)
-    tuning = build_problem(config, config.num_validation) if config.num_validation else problem
-    searched = runner(config, tuning, setting) if config.num_validation else own
+def search(config: Config, run_dir: Path, setting: Setting) -> dict[float, float]:
+    """Return {step size: cost}; the search starts at the best step size of the setting with the delay before."""
+    if finished := record.read_undivided(run_dir, setting.name):
+        return dict(zip(finished["step_sizes"], finished["costs"], strict=True))
+    every = settings(config)
+    near = [other for other in every[: every.index(setting)] if is_neighbour(other, setting)]
+    start = sweeps.best(search(config, run_dir, near[-1])) if near else config.step_size
+    tuning = cache(partial(build_problem, config, config.num_validation))
+    searched = cache(lambda: runner(config, tuning(), setting))
 
     def cost(step_size: float) -> float:
-        ends = searched(step_size, config.seed + 1, config.num_search_seeds)
+        ends = searched()(step_size, config.seed + 1, config.num_search_seeds)
         if config.num_validation:
-            return 1 - float(runs.evaluated(tuning, ends.state.params)["test_accuracy"].mean())
+            return 1 - float(runs.evaluated(tuning(), ends.state.params)["test_accuracy"].mean())
         return float(curves.last_quarter(ends.history["losses"][1]).mean())
 
-    tried = sweeps.search(cost, start_size)
+    return sweeps.kept_search(run_dir, f"{setting.name}_search", cost, start)
+
+
+def train(config: Config, problem: base.Problem, setting: Setting, tried: Mapping[float, float]) -> record.Arrays:
+    """Train all seeds with the best step size of a search."""
     best = sweeps.best(tried)
-    result = own(best, config.seed + 2, config.num_seeds)
+    result = runner(config, problem, setting)(best, config.seed + 2, config.num_seeds)
     losses = result.history["losses"][1]
     # from the second on: the first is the starting point, and the end is in the state
     seen = np.concatenate([result.history["memory"][1][:, 1 : config.num_points], result.state.params[:, None]], axis=1)

@@ -29,6 +29,7 @@ from elastic_jax._reports.console import report
 from experiments.parts import (
     averaging_time,
     cooperative_figures,
+    jobs,
     mixing_floors,
     panels,
     record,
@@ -135,13 +136,17 @@ EARLIER_PAPER = Config(
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all periods; each run gives a result for every ρ, with the corresponding seconds."""
-    rows = []
-    for problem in ("quadratic",) if config.model == VGG else PROBLEMS:
-        for family in config.families:
-            report(f"{problem}, {family}")
-            for way in ways(config, family):
-                rows += run_one(config, problem, way, run_dir)
-    return Results(rows + (on_vgg(config, run_dir) if config.model == VGG else []))
+
+    def of_family(problem: str, family: str) -> list[Result]:
+        report(f"{problem}, {family}")
+        return jobs.concatenate(lambda way: run_one(config, problem, way, run_dir), ways(config, family))
+
+    def of_problem(problem: str) -> list[Result]:
+        if problem == "network" and config.model == VGG:
+            return on_vgg(config, run_dir)
+        return jobs.concatenate(partial(of_family, problem), config.families)
+
+    return Results(jobs.concatenate(of_problem, PROBLEMS))
 
 
 def on_vgg(config: Config, run_dir: Path) -> list[Result]:
@@ -225,7 +230,7 @@ def losses(config: Config, name: str, problem: base.Problem, way: Way, run_dir: 
         num_steps=num_steps,
         seeds=config.num_network_seeds if is_network else config.num_seeds,
         metrics={"losses": workers_and_mean.losses(problem, every)},
-        run_dir=run_dir / "runs" / f"{name}_{way.name}" if is_network else None,
+        run_dir=run_dir / "runs" / record.current_name(run_dir, f"{name}_{way.name}") if is_network else None,
     )
     steps, values = result.history["losses"]
     return {

@@ -19,6 +19,7 @@ import inspect
 import json
 import math
 import time
+import zlib
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
@@ -40,7 +41,7 @@ from elastic_jax._io import files
 from elastic_jax._reports import terms
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
-from experiments.parts import drawing, tables
+from experiments.parts import drawing, jobs, record, runs, tables
 from experiments.parts.answer import Answer
 from experiments.parts.judging import Claim, at_least
 
@@ -113,20 +114,25 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     start = time.perf_counter()
     console = page()
     files.check_local("run_dir", run_dir)
-    run_dir.mkdir(parents=True, exist_ok=True)
-    (run_dir / "config.json").write_text(
-        json.dumps({"size": size, **asdict(config)}, indent=2) + "\n", encoding="utf-8"
-    )
-
+    at_start = jobs.answer_time(run_dir)
+    described = json.dumps({"size": size, **asdict(config)}, indent=2) + "\n"
     problem = problems.problem("cnn").build(num_workers=config.num_workers, batch_size=config.batch_size)
 
     def train_and_tell(setting: tuple[str, ModuleType, dict[str, Any]]) -> Row:
-        row = train(config, problem, *setting, progress=size == "paper")
+        def compute() -> dict[str, Any]:
+            row = train(config, problem, *setting, progress=size == "paper")
+            return {name: value for name, value in row._asdict().items() if value is not None}
+
+        # this folder may be used again with any other configuration
+        kept = record.kept(run_dir, f"{setting[0]}-{zlib.crc32(described.encode()):08x}", compute)
+        fields: dict[str, Any] = {name: value if value.ndim else value.item() for name, value in kept.items()}
+        row = Row(**{"bounds": None, **fields})
         console.print(f"{row.label}: {cells(row)[1]}")
         return row
 
-    if size == "paper":  # long runs, which keep all cores busy
-        rows = [train_and_tell(setting) for setting in settings(config)]
+    # Long runs keep all cores busy. Threads could neither skip pieces, nor keep the order in which processes meet.
+    if size == "paper" or "*" not in jobs.options.get().only or jax.process_count() > 1:
+        rows = jobs.each(train_and_tell, settings(config))
     else:
         with ThreadPoolExecutor(1) as thread:  # while the runs are compiled, which mostly takes one core
             thread.submit(supervised.compile_evaluation, problem, problem.init(jax.random.key(config.seed)))
@@ -137,11 +143,13 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     caption = "B: E‖x − v‖² ≤ α²B², measured (largest over steps and workers) and declared; staleness in steps"
     console.print(tables.as_table(HEADINGS, [cells(row) for row in rows], title=title, caption=caption))
     table = tables.as_markdown(HEADINGS, [cells(row) for row in rows])
-    (run_dir / "table.md").write_text(table, encoding="utf-8")
-    save_metrics(rows, run_dir / "metrics.csv")
-    plot(rows, config, run_dir / "figure.png", size)
-    answer = Answer.of_run(QUESTION, size, config, claims(rows, config), time.perf_counter() - start, table)
-    answer.save(run_dir)
+    with jobs.result_folder(run_dir, at_start) as folder:
+        (folder / "config.json").write_text(described, encoding="utf-8")
+        (folder / "table.md").write_text(table, encoding="utf-8")
+        save_metrics(rows, folder / "metrics.csv")
+        plot(rows, config, folder / "figure.png", size)
+        answer = Answer.of_run(QUESTION, size, config, claims(rows, config), time.perf_counter() - start, table)
+        answer.save(folder)
     answer.tell(console, run_dir, data="curves")
     return answer
 
@@ -178,7 +186,7 @@ def train(
         algorithm = build(step_size=step_size)
     num_steps = config.num_gradients // num_active
     every = max(1, num_steps // config.num_evaluations)
-    result = run.run(
+    result = runs.train(
         algorithm,
         params,
         problem.data,

@@ -27,8 +27,8 @@ from elastic_jax._reports.console import report
 from elastic_jax.algorithms import fedbuff_sgd
 from elastic_jax.base import Problem
 from elastic_jax.problems import logistic
-from experiments.parts import published, record, regressions, runs, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import jobs, published, record, regressions, runs, tables
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, above, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -73,14 +73,15 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Measure f - f* over the updates, for each H."""
     features, labels = regressions.examples(config.dataset)
     examples = np.column_stack([features, np.ones(len(labels))]), labels  # not `intercept`: the l2 term includes it
-    rows = []
     with platforms.float64_on_cpu():
         build = partial(logistic.build, dataset=examples, reg=1 / len(labels), split="in_order", batch_size=None)
         problem, whole = build(num_workers=config.num_workers), build(num_workers=1)
-        for steps in config.local_steps:
+
+        def one(steps: int) -> Result:
             report(f"H = {steps}")
-            rows.append({"H": steps, **record.kept(run_dir, f"{steps}", partial(train, problem, whole, config, steps))})
-    return Results(rows)
+            return {"H": steps, **record.kept(run_dir, f"{steps}", partial(train, problem, whole, config, steps))}
+
+        return Results(jobs.each(one, config.local_steps))
 
 
 def train(problem: Problem, whole: Problem, config: Config, steps: int) -> dict[str, np.ndarray]:

@@ -21,8 +21,8 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures, mixings, topologies
-from experiments.parts import panels, swarm_training
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import jobs, panels, swarm_training
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -60,15 +60,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     n, period = config.num_workers, config.period
     if period % 2:
         raise ValueError(f"period = {period} is odd; it must be even, since the ring also runs with half of it")
-    ring, rows = topologies.ring(n), []
+    ring = topologies.ring(n)
     methods = {ANCHORED: (with_anchor(ring), period), SAME_PERIOD: (ring, period), SAME_TRAFFIC: (ring, period // 2)}
-    for method, (graph, own) in methods.items():
+
+    def one(method: str) -> Result:
+        graph, own = methods[method]
         given = {"mixing": mixings.constant(graph), "num_auxiliary": topologies.num_workers(graph) - n, "period": own}
         found = config.measure(run_dir, method, "cooperative_sgd", **given)
         labels = {"method": method, "period": own, "ζ": topologies.zeta(graph)}
         labels["messages per step"] = topologies.degrees(graph).sum() / own
-        rows.append({**labels, "step_size": found["step_size"], "accuracy": found["accuracy"]})
-    return Results(rows)
+        return {**labels, "step_size": found["step_size"], "accuracy": found["accuracy"]}
+
+    return Results(jobs.each(one, methods))
 
 
 def gains(results: Results) -> np.ndarray:

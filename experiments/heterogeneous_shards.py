@@ -30,7 +30,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, figures
 from elastic_jax._reports.console import report
-from experiments.parts import one_network, ratios, record, tables, ways_at_equal_bits
+from experiments.parts import jobs, one_network, ratios, record, tables, ways_at_equal_bits
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import LARGE, TINY, Images
 from experiments.parts.judging import Claim, above, at_least, at_most, claim, claim_each, near
@@ -220,16 +220,15 @@ def train(
         "sent": one_network.sent_by_each(config.num_steps, num_workers=config.num_workers),
     }
     compiled: dict[tuple[str, int], base.Algorithm] = {}
-    trained = {}
-    for method in methods(config):
+
+    def one(method: Method) -> tuple[Method, dict[float, record.Arrays]]:
         report(f"{method.title}, {method.num_steps} steps")
         algorithm = build(config, method, network.problem.oracle)
         algorithm = compiled.setdefault((method.kind, method.period), algorithm)
         given = {"num_steps": method.num_steps, "seed": config.seed}
-        trained[method] = one_network.train_on_splits(
-            network, algorithm, shards, measured, run_dir, method.name, **given
-        )
-    return trained
+        return method, one_network.train_on_splits(network, algorithm, shards, measured, run_dir, method.name, **given)
+
+    return dict(jobs.each(one, methods(config)))
 
 
 def _dissimilarity(

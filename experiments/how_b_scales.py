@@ -19,6 +19,7 @@ together with 95 % (Bonferroni over sweeps, values, problems and workers).
 from __future__ import annotations
 
 import math
+from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -34,7 +35,7 @@ from elastic_jax import bands, base, figures, metrics, stacked
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import nonconvex_logistic
-from experiments.parts import identical_workers, panels, record, runs, scaling_laws, tables
+from experiments.parts import identical_workers, jobs, panels, record, runs, scaling_laws, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, near_by_share
 from experiments.parts.scaling_laws import Sweep
@@ -85,12 +86,17 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all sweeps on all problems; then some on the logistic one with several step sizes, `STEP_SIZE`."""
-    rows = []
-    for sweep in chosen(config):
+
+    def at_values(sweep: Sweep) -> list[Result]:
         report(f"{sweep.title}, {sweep.symbol}: B = {sweep.law}")
-        for value in sweep.values[: config.num_values]:
-            rows += at(config, sweep, value, run_dir)
-    return Results(rows + [row for sweep in chosen(config) for row in at_step_sizes(config, sweep, run_dir)])
+        return jobs.concatenate(lambda value: at(config, sweep, value, run_dir), sweep.values[: config.num_values])
+
+    return Results(
+        jobs.join(
+            lambda: jobs.concatenate(at_values, chosen(config)),
+            lambda: jobs.concatenate(lambda sweep: at_step_sizes(config, sweep, run_dir), chosen(config)),
+        )
+    )
 
 
 def build_problem(config: Config, name: str, num_workers: int) -> base.Problem:
@@ -107,11 +113,13 @@ def at(config: Config, sweep: Sweep, value: float, run_dir: Path) -> list[Result
     """Measure B² / M² of the worker with the largest mean distance, on each problem; constants are over M, too."""
     num_workers = sweep.num_workers(value, config.num_workers)
     built = {name: build_problem(config, name, num_workers) for name in PROBLEMS}
-    kept: dict[str, np.ndarray] = {}
-    for together in [{name: built[name]} for name in PROBLEMS] if sweep.looks else [built]:
+
+    def one(together: dict[str, base.Problem]) -> record.Arrays:
         piece = f"{sweep.name}_{value:g}_{'_'.join(together)}".replace(" ", "_")
         compute = partial(distances, config, sweep, together, value, config.step_size, config.num_steps)
-        kept |= record.kept(run_dir, piece, compute)
+        return record.kept(run_dir, piece, compute)
+
+    kept = ChainMap(*jobs.each(one, [{name: built[name]} for name in PROBLEMS] if sweep.looks else [built]))
     rows: list[Result] = []
     for name, problem in built.items():
         unit = config.step_size**2 * (problem.constants.grad_second_moment or 1.0)
@@ -149,15 +157,16 @@ def at_step_sizes(config: Config, sweep: Sweep, run_dir: Path) -> list[Result]:
     """Measure ‖x - v‖² on the logistic problem, at the second value of a sweep."""
     if sweep.name not in STEP_SIZE_SWEEPS:
         return []
-    rows: list[Result] = []
     built = {"logistic": build_problem(config, "logistic", config.num_workers)}
-    for step_size in config.step_sizes:
+
+    def one(step_size: float) -> Result:
         num_steps = round(config.num_steps * config.step_sizes[0] / step_size)
         compute = partial(distances, config, sweep, built, sweep.values[1], step_size, num_steps)
         kept = record.kept(run_dir, f"{sweep.name}_alpha_{step_size:g}", compute)
         labels = {"relaxation": sweep.name, "problem": "logistic", "parameter": STEP_SIZE, "value": step_size}
-        rows.append({**labels, "distance_sq": kept["logistic"]})
-    return rows
+        return {**labels, "distance_sq": kept["logistic"]}
+
+    return jobs.each(one, config.step_sizes)
 
 
 def chosen(config: Config) -> list[Sweep]:

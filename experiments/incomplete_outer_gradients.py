@@ -32,8 +32,8 @@ from elastic_jax import bands, base, compressors, figures, run
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import outer_optimizer_sgd, synchronous_sgd
 from elastic_jax.bands import Band
-from experiments.parts import language_training, ratios, record, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import jobs, language_training, ratios, record, runs, tables
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, at_most, claim_each
 from experiments.parts.language_training import DIFFERENT, LARGE, TINY
 
@@ -113,14 +113,15 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Train all settings; `loss` is that of x on held-out windows, nats a token."""
     single, workers = build_problems(config)
     pretraining = single, synchronous_sgd.build(single.oracle, num_workers=1, optimizer=adam(config))
-    rows = []
-    for setting in settings(config):
+
+    def one(setting: Setting) -> Result:
         stages = pretraining, (workers, build(config, workers, setting))
         name = f"{setting.changed or 'usual'}_{setting.value:g}"
-        one = partial(train, config, stages, setting, run_dir)
-        rows.append({**setting._asdict(), **record.kept_seeds(run_dir, name, config.num_seeds, one)})
-        report(f"{setting.title}: perplexity {np.exp(rows[-1]['loss'].mean()):.4g}")
-    return Results(rows)
+        kept = record.kept_seeds(run_dir, name, config.num_seeds, partial(train, config, stages, setting, run_dir))
+        report(f"{setting.title}: perplexity {np.exp(kept['loss'].mean()):.4g}")
+        return {**setting._asdict(), **kept}
+
+    return Results(jobs.each(one, settings(config)))
 
 
 def settings(config: Config) -> list[Setting]:
@@ -182,7 +183,7 @@ def start(config: Config, stage: Stage, run_dir: Path, share: float, number: int
         trained = follow(config, stage, params, num_steps, number)
         return {"vector": ravel_pytree(trained.params)[0]}
 
-    pretrained = record.kept(run_dir, f"start_{num_steps}_{number}", pretrain)
+    pretrained = record.kept(run_dir, f"start_{num_steps}_{number}", pretrain, is_lasting=True)
     return num_steps, ravel_pytree(params)[1](jnp.asarray(pretrained["vector"]))
 
 
@@ -199,7 +200,7 @@ def follow(config: Config, stage: Stage, params: base.Params, num_steps: int, nu
     """Run `num_steps` of a stage with the random numbers and examples of a seed."""
     problem, algorithm = stage
     key = run.seed_key(jax.random.key(config.seed + 1), number)
-    return run.run(algorithm, params, problem.data, num_steps=num_steps, key=key)
+    return runs.train(algorithm, params, problem.data, num_steps=num_steps, key=key)
 
 
 def perplexities(results: Results, level: float = bands.LEVEL) -> Band:

@@ -26,8 +26,8 @@ from elastic_jax.algorithms import local_sgd
 from elastic_jax.bands import Band
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, logistic
-from experiments.parts import published, record, regressions, sparse_gradients, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import jobs, published, record, regressions, sparse_gradients, tables
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, above, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -64,14 +64,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     every = math.lcm(32, *periods)  # f is measured right after averagings
     steps = np.arange(every, arguments.integer("num_steps", config.num_steps, low=every) + 1, every)
     loaded = [regressions.examples(name) for name in config.datasets]  # report a missing one at once
-    rows = []
-    for number, (name, examples) in enumerate(zip(config.datasets, loaded, strict=True)):
+
+    def one(number: int) -> list[Result]:
+        name = config.datasets[number]
         page().print(f"{name}: {steps[-1]:,} steps")
         with platforms.float64_on_cpu():
-            gaps = record.kept(run_dir, f"{number}", partial(descend, config, examples, steps))["gaps"]
-        for period, gap in zip(periods, gaps, strict=True):
-            rows.append({"dataset": name, "H": period, "rounds": steps[None] / period, "gap": gap[None]})
-    return Results(rows)
+            gaps = record.kept(run_dir, f"{number}", partial(descend, config, loaded[number], steps))["gaps"]
+        return [
+            {"dataset": name, "H": period, "rounds": steps[None] / period, "gap": gap[None]}
+            for period, gap in zip(periods, gaps, strict=True)
+        ]
+
+    return Results(jobs.concatenate(one, range(len(loaded))))
 
 
 def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.ndarray) -> dict[str, np.ndarray]:

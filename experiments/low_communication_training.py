@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -32,7 +32,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, clocks, dry_run, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from experiments.parts import curves, language_training, panels, ratios, record, round_times, sweeps, tables
+from experiments.parts import curves, jobs, language_training, panels, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim
 from experiments.parts.language_training import (
@@ -124,21 +124,26 @@ Key = tuple[Setting, str]
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Search for the learning rates of each method, then train all settings."""
-    trainer, rates = Trainer(config, partial(server, config), seed=config.seed), {}
-    for way in config.ways:
-        rates[way] = best_rates(config, trainer, way, run_dir)
-        report(f"{way}: rates {rates[way].inner:.3g}, {rates[way].outer or 1:.3g}")
-    trained = {}
-    for own, split in keys(config):
-        compute = partial(train, trainer, own, rates[own.way], split)
-        kept = record.kept_seeds(run_dir, piece(own, split), config.num_seeds, compute)
-        trained[own, split] = Trained(**kept)
+    trainer = Trainer(config, partial(server, config), seed=config.seed)
+    rates = cache(partial(best_rates, config, trainer, run_dir=run_dir))
+
+    def one(key: Key) -> tuple[Key, Trained]:
+        own, split = key
+        kept = record.kept_seeds(
+            run_dir,
+            piece(own, split),
+            config.num_seeds,
+            lambda number: train(trainer, own, rates(own.way), split, number),
+        )
         report(f"{piece(own, split)}: perplexity {np.exp(kept['losses'][:, -1].mean()):.4g}")
+        return key, Trained(**kept)
+
+    trained = jobs.each(one, keys(config))
     dry_run.end()  # the clocks of thousands of steps run on the host
     rows = []
-    for (own, split), runs in trained.items():
+    for (own, split), runs in trained:
         declared = trainer.declared(own) if split == ALIKE else None
-        labels = {"inner_rate": rates[own.way].inner, "outer_rate": rates[own.way].outer, "declared": declared}
+        labels = {"inner_rate": rates(own.way).inner, "outer_rate": rates(own.way).outer, "declared": declared}
         rows.append({**result(config, own, split, runs), **labels})
     return Results(rows)
 
@@ -213,7 +218,8 @@ def setting(config: Config, way: str, budget: Budget = TOKENS) -> Setting:
 def keys(config: Config) -> list[Key]:
     """Return all runs: every method for every budget, and the settings of DiLoCo's tables."""
     own = [(setting(config, way, budget), ALIKE) for way in config.ways for budget in config.budgets]
-    return list(dict.fromkeys([*own, *(each for pair in published(config).values() for each in pair[:2])]))
+    compared = [key for pair in published(config).values() for key in pair[:2] if key[0].way in config.ways]
+    return list(dict.fromkeys(own + compared))
 
 
 def published(config: Config) -> dict[str, tuple[Key, Key, float, Rule]]:
@@ -255,6 +261,7 @@ def best_rates(config: Config, trainer: Trainer, way: str, run_dir: Path) -> Rat
         file = "_".join(f"rate {name} {way}".replace(",", "").split())
         costs = sweeps.kept_search(run_dir, file, cost, getattr(start, name))
         start = start._replace(**{name: sweeps.best(costs)})
+    report(f"{way}: rates {start.inner:.3g}, {start.outer or 1:.3g}")
     return start
 
 

@@ -24,7 +24,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, compressors, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from experiments.parts import language_training, panels, ratios, record, sweeps, tables
+from experiments.parts import jobs, language_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import Claim, above, below, claim
 from experiments.parts.language_training import ALIKE, DIFFERENT, LANGUAGES, LARGE, TINY, Rates, Setting, Trainer, Way
@@ -89,19 +89,26 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Search for the outer learning rates, then train all methods on both splits."""
-    trainer, rows = Trainer(config, seed=config.seed, ways=ways(config)), []
-    for split in (ALIKE, DIFFERENT):
-        for name in trainer.ways:
-            outer, memory = name.split(", ")
-            own = Setting(name, config.num_workers, config.period)
-            cost = partial(tuning_cost, config, trainer, own, split)
-            costs = sweeps.kept_search(run_dir, f"rate_{split}_{piece(name)}", cost, STARTS[outer][memory])
-            rate = min(costs, key=lambda each: costs[each])
-            one = partial(train, config, trainer, own, split, rate)
-            kept = record.kept_seeds(run_dir, f"{split}_{piece(name)}", config.num_seeds, one)
-            rows.append({"split": split, "outer": outer, "memory": memory, "rate": rate, **kept})
-            report(f"{split}, {name}, rate {rate:g}: perplexity {np.exp(kept['loss'][:, -1].mean()):.4g}")
-    return Results(rows)
+    trainer = Trainer(config, seed=config.seed, ways=ways(config))
+
+    def one(split: str, name: str) -> Result:
+        outer, memory = name.split(", ")
+        own = Setting(name, config.num_workers, config.period)
+        cost = partial(tuning_cost, config, trainer, own, split)
+
+        def rate() -> float:
+            return sweeps.best(sweeps.kept_search(run_dir, f"rate_{split}_{piece(name)}", cost, STARTS[outer][memory]))
+
+        kept = record.kept_seeds(
+            run_dir,
+            f"{split}_{piece(name)}",
+            config.num_seeds,
+            lambda number: train(config, trainer, own, split, rate(), number),
+        )
+        report(f"{split}, {name}, rate {rate():g}: perplexity {np.exp(kept['loss'][:, -1].mean()):.4g}")
+        return {"split": split, "outer": outer, "memory": memory, "rate": rate(), **kept}
+
+    return Results(jobs.each(one, (ALIKE, DIFFERENT), trainer.ways))
 
 
 def ways(config: Config) -> dict[str, Way]:

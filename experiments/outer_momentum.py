@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -29,7 +30,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from experiments.parts import outer_training, panels, ratios, record, sweeps, tables
+from experiments.parts import jobs, outer_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.images import LARGE, TINY
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_least, at_most, claim, claim_each
@@ -113,17 +114,24 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Search for the learning rates of each method, then train all settings on all splits."""
-    num_seeds = config.num_seeds + config.num_tuning_seeds
-    trainer, rows = Trainer(config, config.alphas, num_seeds=num_seeds, seed=config.seed), []
-    for alpha in config.alphas:
-        rates = all_rates(config, partial(cost, config, trainer, alpha), partial(kept_search, run_dir, alpha))
-        for setting in settings(config):
-            own = rates[setting.method]
-            compute = partial(train, config, trainer, alpha, setting, own)
-            rows.append(result(config, alpha, setting, own, record.kept(run_dir, f"{alpha:g}_{setting.name}", compute)))
-            loss = rows[-1]["loss"].mean()
-            report(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {loss:.4f}")
-    return Results(rows)
+    trainer = Trainer(config, config.alphas, num_seeds=config.num_seeds + config.num_tuning_seeds, seed=config.seed)
+
+    def one(alpha: float, setting: Setting) -> Result:
+        rates = partial(
+            best_rates,
+            config,
+            setting.method,
+            partial(cost, config, trainer, alpha),
+            partial(kept_search, run_dir, alpha),
+        )
+        name = f"{alpha:g}_{setting.name}"
+        kept = record.read_undivided(run_dir, name) or record.kept_seeds(
+            run_dir, name, config.num_seeds, lambda number: train(config, trainer, alpha, setting, rates(), number)
+        )
+        report(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {kept['last'].mean():.4f}")
+        return result(config, alpha, setting, rates(), kept)
+
+    return Results(jobs.each(one, config.alphas, settings(config)))
 
 
 def result(config: Config, alpha: float, setting: Setting, rates: Rates, kept: Mapping[str, np.ndarray]) -> Result:
@@ -136,8 +144,8 @@ def result(config: Config, alpha: float, setting: Setting, rates: Rates, kept: M
         **setting._asdict(),
         "inner_rate": rates.inner,
         "outer_rate": rates.outer,
-        "copies": float(kept["copies"]),
-        "peak": float(kept["peak"]),
+        "copies": float(np.max(kept["copies"])),
+        "peak": float(np.max(kept["peak"])),
         "loss": kept["last"],
         "steps": (np.arange(config.num_points) + 0.5)[None] * (config.num_steps / config.num_points),
         "training_loss": kept["losses"],
@@ -164,17 +172,13 @@ Search = Callable[[str, Callable[[float], float], float], float]
 """`search(name, cost, start)` returns the best learning rate."""
 
 
-def all_rates(config: Config, cost: Callable[[Setting, Rates], float], search: Search) -> dict[str, Rates]:
-    """Return {method: its learning rates}, tuned as the module's docstring describes."""
-    best_rates = {}
-    for method in (SYNCHRONOUS, AVERAGING, *config.outer):
-        setting = Setting(method, 1 if method == SYNCHRONOUS else config.period)
-        start = Rates(config.step_size, OUTER[method].rate if method in OUTER else 1.0)
-        start = with_best("inner", setting, start, cost, search)
-        if method == NESTEROV:
-            best_rates[PUBLISHED] = start
-        best_rates[method] = with_best("outer", setting, start, cost, search) if method in OUTER else start
-    return best_rates
+def best_rates(config: Config, method: str, cost: Callable[[Setting, Rates], float], search: Search) -> Rates:
+    """Return the learning rates of a method, tuned as the module's docstring describes."""
+    tuned = NESTEROV if method == PUBLISHED else method
+    setting = Setting(tuned, 1 if method == SYNCHRONOUS else config.period)
+    start = Rates(config.step_size, OUTER[tuned].rate if tuned in OUTER else 1.0)
+    rates = with_best("inner", setting, start, cost, search)
+    return with_best("outer", setting, rates, cost, search) if method in OUTER else rates
 
 
 def with_best(
@@ -199,14 +203,16 @@ def cost(config: Config, trainer: Trainer, alpha: float, setting: Setting, rates
     return float(np.mean([trainer.train(alpha, setting, rates, number).search_loss for number in numbers]))
 
 
-def train(config: Config, trainer: Trainer, alpha: float, setting: Setting, rates: Rates) -> dict[str, np.ndarray]:
-    """Train all seeds of one setting."""
-    runs = [trainer.train(alpha, setting, rates, number) for number in range(config.num_seeds)]
+def train(
+    config: Config, trainer: Trainer, alpha: float, setting: Setting, rates: Rates, number: int
+) -> dict[str, Any]:
+    """Train one seed of a setting."""
+    loss, _, losses, copies = trainer.train(alpha, setting, rates, number)
     return {
-        "last": np.array([trained.loss for trained in runs]),
-        "losses": np.stack([trained.losses.reshape(config.num_points, -1).mean(axis=1) for trained in runs]),
-        "copies": runs[0].copies.sum(),
-        "peak": runs[0].copies.max(),
+        "last": loss,
+        "losses": losses.reshape(config.num_points, -1).mean(axis=1),
+        "copies": copies.sum(),
+        "peak": copies.max(),
     }
 
 

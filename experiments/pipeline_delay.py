@@ -21,7 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,16 +29,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import Array, lax
+from jax import Array
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from optax.contrib import MuonDimensionNumbers
 
-from elastic_jax import bands, base, data, dry_run, figures, run, stacked
+from elastic_jax import bands, base, data, dry_run, figures, metrics, run
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import pipeline_sgd
 from elastic_jax.base import Problem, PyTree
-from experiments.parts import language_training, ratios, record, tables
+from elastic_jax.run._tunable import Tunable
+from experiments.parts import jobs, language_training, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, Estimates, above, claim
 
@@ -93,6 +94,7 @@ OPTIMIZERS: Mapping[str, Optimizer] = {
     ADAMW: Optimizer(lambda rate, weight_decay: optax.adamw(rate, weight_decay=weight_decay), 0.03, 3.0),
     SGD: Optimizer(lambda rate, _: optax.sgd(rate, momentum=0.9), 1.0, 16.0),
 }
+METRICS = {"losses": metrics.loss(1)}
 WARM_UP = 0.1
 """Part of the steps in which learning rates rise."""
 PUBLISHED: Mapping[tuple[str, Delay], tuple[float, float, float]] = {
@@ -123,7 +125,7 @@ class Config(language_training.Sizes):
     num_rates: int = 3
     """Learning rates that are tried at once."""
     in_turn: bool = False
-    """If true, runs are trained one after the other, which needs the least memory."""
+    """Has no effect: runs are always trained one after the other."""
 
 
 SIZES: Mapping[str, Config] = {
@@ -150,22 +152,32 @@ def measure(config: Config, run_dir: Path) -> Results:
     dataset = replace(config, num_test=2 * config.num_test).load()
     problem = config.problem(dataset, num_workers=1, batch_size=config.batch_size)
     held_out = [language_training.as_shards(dataset, half) for half in (0, 1)]
-    rows: list[Result] = []
     frequencies = loss_of_frequencies(dataset)
-    for name in config.optimizers:
-        train = partial(trained, config, problem, held_out, name)
-        fresh = record.kept(run_dir, f"{name}_0", partial(searched, config, train, OPTIMIZERS[name].start))
-        best = fresh["rates"][chosen(fresh)]
-        rows.append(result(name, 0, 0.0, FROM_FRESH, fresh, chosen(fresh)))
-        report(f"{name}: rate {best:.3g}, loss {rows[-1]['loss'].mean():.4g}")
-        rates = best / OPTIMIZERS[name].factor ** np.arange(config.num_rates)
-        for delay in config.delays:
-            runs = record.kept(run_dir, f"{name}_{delay}", partial(train, rates, delay))
-            for place, prediction in enumerate(PREDICTIONS):
-                own = {key: value if key == "rates" else value[:, place] for key, value in runs.items()}
-                rows.append(result(name, delay, prediction, FROM_FRESH, own, 0))
-                rows.append(result(name, delay, prediction, OWN, own, chosen(own)))
-            report(f"{name}, τ = {delay}: " + ", ".join(f"{row['loss'].mean():.4g}" for row in rows[-4:]))
+    programs = cache(lambda name, delay: Tunable(partial(build, config, problem, name, delay)))
+
+    def train_seeds(name: str, delay: Delay, rate: float, prediction: float) -> record.Arrays:
+        point = {"rate": rate, "prediction": prediction}
+        compute = partial(train_seed, config, problem, held_out, programs(name, delay), point)
+        return record.kept_seeds(run_dir, f"{name}_{delay}_at_{rate:g}_{prediction:g}", config.num_seeds, compute)
+
+    def one(name: str, delay: Delay) -> list[Result]:
+        report(f"{name}, {in_words(delay)}")
+        train = partial(trained, partial(train_seeds, name))
+        fresh = partial(record.kept, run_dir, f"{name}_0", partial(searched, config, train, OPTIMIZERS[name].start))
+        if delay == 0:
+            return [result(name, 0, 0.0, FROM_FRESH, fresh(), chosen(fresh()))]
+        divisors = OPTIMIZERS[name].factor ** np.arange(config.num_rates)
+        runs = record.kept(
+            run_dir, f"{name}_{delay}", lambda: train(fresh()["rates"][chosen(fresh())] / divisors, delay)
+        )
+        rows = []
+        for place, prediction in enumerate(PREDICTIONS):
+            own = {key: value if key == "rates" else value[:, place] for key, value in runs.items()}
+            rows.append(result(name, delay, prediction, FROM_FRESH, own, 0))
+            rows.append(result(name, delay, prediction, OWN, own, chosen(own)))
+        return rows
+
+    rows = jobs.concatenate(one, config.optimizers, (0, *config.delays))
     return Results([{**row, "frequencies": frequencies} for row in rows])
 
 
@@ -208,10 +220,7 @@ def searched(config: Config, train: Callable[..., dict[str, np.ndarray]], start:
 
 
 def trained(
-    config: Config,
-    problem: Problem,
-    held_out: list[base.Shards],
-    name: str,
+    train_seeds: Callable[..., record.Arrays],
     rates: np.ndarray,
     delay: Delay,
     predictions: tuple[float, ...] = PREDICTIONS,
@@ -222,62 +231,52 @@ def trained(
         `rates` [r]; `losses` [r, q, S, 2] of x at the end, on both halves of the held-out windows; `training_losses`
         [r, q, S] at the views, the mean over the last tenth of the steps.
     """
-    shape = len(rates), len(predictions), config.num_seeds
-    keys = jnp.stack([run.seed_key(jax.random.key(config.seed), number) for number in range(config.num_seeds)])
-    of_rates, of_predictions, of_seeds = np.indices(shape).reshape(3, -1)
-    rows = jnp.float32(rates)[of_rates], jnp.float32(predictions)[of_predictions], keys[of_seeds]
-
-    @jax.jit
-    def train(rows: tuple[Array, ...], shards: base.Shards, held_out: list[base.Shards]) -> tuple[Array, Array]:
-        one = partial(_train, shards=shards, held_out=held_out, config=config, problem=problem, name=name, delay=delay)
-        return stacked.map_rows(one, *rows, in_turn=config.in_turn)
-
-    losses, training_losses = (np.asarray(each, np.float64) for each in train(rows, problem.data, held_out))
-    worst = np.log(config.num_subwords)  # of a model that has learnt nothing
-    return {
-        "rates": np.asarray(rates, np.float64),
-        "losses": np.fmin(losses, worst).reshape(*shape, 2),
-        "training_losses": np.fmin(training_losses, worst).reshape(shape),
-    }
+    rows = [record.stack([train_seeds(delay, rate, prediction) for prediction in predictions]) for rate in rates]
+    return {"rates": np.asarray(rates, np.float64), **record.stack(rows)}
 
 
-def _train(
-    rate: Array,
-    prediction: Any,
-    key: Array,
-    *,
-    shards: base.Shards,
-    held_out: list[base.Shards],
+def train_seed(
     config: Config,
     problem: Problem,
-    name: str,
-    delay: Delay,
-) -> tuple[Array, Array]:
+    held_out: list[base.Shards],
+    program: Tunable,
+    point: dict[str, float],
+    number: int,
+) -> record.Arrays:
     """Return the losses of one run on both halves of the held-out windows, float[2], and its last training losses."""
+    key = run.seed_key(jax.random.key(config.seed), number)
+    end = program.run(
+        point,
+        problem.init(key),
+        problem.data,
+        num_steps=config.num_steps,
+        key=key,
+        init_key=key,
+        metrics=METRICS,
+        **jobs.run_options(),
+    )
+    losses = [float(language_training.mean_loss(problem.objective, half, end.params)) for half in held_out]
+    last = end.history["losses"][1][-max(config.num_steps // 10, 1) :]
+    worst = np.log(config.num_subwords)  # of a model that has learnt nothing
+    return {"losses": np.fmin(losses, worst), "training_losses": np.fmin(last.mean(), worst)}
+
+
+def build(config: Config, problem: Problem, name: str, delay: Delay, *, rate: Any, prediction: Any) -> base.Algorithm:
+    """Build the pipeline with an optimiser, its highest learning rate, and a strength of prediction."""
     rising, num_steps = WARM_UP * config.num_steps, config.num_steps
 
     def schedule(count: Array) -> Array:
         left = (num_steps - count) / (num_steps - rising)
-        return rate * jnp.minimum((count + 1) / rising, left).astype(rate.dtype)
+        return rate * jnp.minimum((count + 1) / rising, left).astype(jnp.float32)
 
     stages = {"num_stages": 2 * config.num_layers, "leaf_stages": partial(stage, num_layers=config.num_layers)}
-    algorithm = pipeline_sgd.build(
+    return pipeline_sgd.build(
         problem.oracle,
         num_workers=1,
         optimizer=OPTIMIZERS[name].make(schedule, config.weight_decay),
         prediction=prediction,
         **(stages if delay == STAGES else {"leaf_delays": delay}),
     )
-
-    def advance(state: pipeline_sgd.State, number: Array) -> tuple[pipeline_sgd.State, Array]:
-        state, info = algorithm.step(base.step_key(key, number), state, shards)
-        return state, info.losses[0]
-
-    start = algorithm.init(key, problem.init(key))
-    state, losses = lax.scan(advance, start, jnp.arange(num_steps, dtype=jnp.int32))
-    params = algorithm.global_params(state)
-    measured = [jnp.mean(lax.map(partial(problem.objective, params), half)) for half in held_out]
-    return jnp.stack(measured), jnp.mean(losses[-max(num_steps // 10, 1) :])
 
 
 def stage(path: str, *, num_layers: int) -> int:

@@ -28,7 +28,7 @@ from elastic_jax import bands, base, compressors, figures, links
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.compressors import Compressor
-from experiments.parts import averaging_time, panels, record, swarm_training, tables
+from experiments.parts import averaging_time, jobs, panels, record, swarm_training, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, below, claim
 from experiments.parts.swarm_training import ACCURACIES, PLACES, RESIDUAL, TINY, Network, Program
@@ -116,14 +116,16 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Train with all kinds of messages."""
     problem = swarm_training.build_problem(config.network, num_workers=config.num_workers, seed=config.seed)
-    rows = []
-    for kind in config.kinds:
+
+    def one(kind: str) -> Result:
         compute = partial(train, config, problem, build(config, problem, kind))
         name = "_".join(kind.replace(",", "").split())
-        rows.append(result(config, kind, record.kept_seeds(run_dir, name, config.num_seeds, compute)))
-        mean, node = (rows[-1][place].mean() for place in ("accuracy", "accuracy_of_node"))
+        row = result(config, kind, record.kept_seeds(run_dir, name, config.num_seeds, compute))
+        mean, node = (row[place].mean() for place in ("accuracy", "accuracy_of_node"))
         report(f"{kind}: {mean:.2f} %, one node {node:.2f} %")
-    return Results(rows)
+        return row
+
+    return Results(jobs.each(one, config.kinds))
 
 
 def result(config: Config, kind: str, kept: Mapping[str, np.ndarray]) -> Result:

@@ -22,7 +22,7 @@ from matplotlib.figure import Figure
 from elastic_jax import clocks, figures, links, metrics, oracles, run
 from elastic_jax._core import arguments
 from elastic_jax.algorithms import local_sgd
-from experiments.parts import cooperative_figures, panels, published, record, tables
+from experiments.parts import cooperative_figures, jobs, panels, published, record, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim
 
@@ -81,15 +81,17 @@ def simulate(config: Config, period: int) -> dict[str, np.ndarray]:
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Simulate each period; a period of the paper has a result for each of its runs."""
-    rows: list[Result] = []
-    for period in config.periods:
+
+    def one(period: int) -> list[Result]:
         ours = float(record.kept(run_dir, f"period_{period}", partial(simulate, config, period))["minutes"])
         row = {"τ": period, "simulated": ours}
+        rows: list[Result] = []
         for step_size in FIGURES if period in PERIODS else ():
             use = "fitted" if (step_size, period) in FITTED else "predicted"
             rows.append({**row, "published": their_minutes(step_size, period), "step size": step_size, "run": use})
-        rows += [] if period in PERIODS else [row]
-    return Results(rows)
+        return rows or [row]
+
+    return Results(jobs.concatenate(one, config.periods))
 
 
 def claims(results: Results, _: Config) -> list[Claim]:

@@ -41,7 +41,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.clocks import Clock
 from elastic_jax.schedules import Schedule
-from experiments.parts import averaging_time, panels, published, ratios, record, tables
+from experiments.parts import averaging_time, jobs, panels, published, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
 
@@ -124,18 +124,24 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Record the seconds of all schedules for each `x`, P in figure 5 and K in figure 6; then compute the bounds."""
-    rows: list[Result] = []
-    for times in TIMES:
+
+    def of_clock(times: str) -> list[Result]:
+        def of_workers(n: int) -> Result:
+            kept = record.kept(
+                run_dir, f"speed_up_{TIMES.index(times)}_{n}", partial(speed_up_seconds, config, times, n)
+            )
+            return speed_up(times, n, kept["seconds"])
+
+        def of_awaited(k: int) -> list[Result]:
+            kept = record.kept(run_dir, f"total_{TIMES.index(times)}_{k}", partial(total_seconds, config, times, k))
+            return totals(config, times, k, kept["seconds"])
+
         report(times)
-        for n in config.num_workers:
-            piece = f"speed_up_{TIMES.index(times)}_{n}"
-            kept = record.kept(run_dir, piece, partial(speed_up_seconds, config, times, n))["seconds"]
-            rows.append(speed_up(times, n, kept))
-        for k in config.awaited:
-            piece = f"total_{TIMES.index(times)}_{k}"
-            kept = record.kept(run_dir, piece, partial(total_seconds, config, times, k))["seconds"]
-            rows += totals(config, times, k, kept)
-    return Results(rows + bounds(config))
+        return jobs.join(
+            lambda: jobs.each(of_workers, config.num_workers), lambda: jobs.concatenate(of_awaited, config.awaited)
+        )
+
+    return Results(jobs.concatenate(of_clock, TIMES) + bounds(config))
 
 
 def speed_up(times: str, num_workers: int, seconds: np.ndarray) -> Result:

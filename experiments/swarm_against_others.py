@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +26,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, figures, mixings, topologies
 from elastic_jax._reports.console import report
-from experiments.parts import panels, record, swarm_training, sweeps, tables
+from experiments.parts import jobs, panels, record, swarm_training, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
 from experiments.parts.settings import carried_over
@@ -76,7 +76,7 @@ class Config:
 
     network: Network = field(default_factory=Network)
     ways: tuple[str, ...] = tuple(WAYS)
-    """The methods that are compared, among them large batch and swarm."""
+    """The methods that are compared; the claims need large batch and swarm."""
     num_workers: tuple[int, ...] = (8, 16, 32)
     """n."""
     local_steps: int = 3
@@ -151,27 +151,34 @@ class Setting(NamedTuple):
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train with all methods and numbers of workers, each with its best step size."""
-    rows = []
-    for num_workers in config.num_workers:
-        problem = swarm_training.build_problem(config.network, num_workers=num_workers, seed=config.seed)
-        alike = {way: step_sizes(config, problem, Setting(way, num_workers), run_dir) for way in config.ways}
-        best: dict[str, float] = {}
-        for setting in settings(config, num_workers):
-            own = alike[setting.way]
-            tried = [best[setting.way]] if setting.way in best else own
-            measured = [run_all(config, problem, setting, each, run_dir, is_first=each == own[0]) for each in tried]
-            rows.append(max(measured, key=reached))
-            best[setting.way] = rows[-1]["step_size"]
-            mean, node = (rows[-1][place].mean() for place in ("accuracy", "accuracy_of_node"))
-            title = f"{setting.way}, n = {num_workers}, epochs × {setting.multiplier:g}"
-            report(f"{title}: {mean:.2f} %, one node {node:.2f} %")
-    return Results(rows)
+    problems = cache(lambda n: swarm_training.build_problem(config.network, num_workers=n, seed=config.seed))
+    candidates = cache(lambda way, n: step_sizes(config, problems(n), Setting(way, n), run_dir))
+
+    def best_run(setting: Setting) -> tuple[int, Result]:
+        """Return the place of the best step size among the candidates, and its result."""
+        way, n, multiplier = setting
+        sizes = partial(candidates, way, n)
+        places = [0]
+        if config.is_searched and not config.num_validation:  # otherwise there is only one
+            places = list(range(len(sizes()))) if multiplier == 1 else [best_run(Setting(way, n))[0]]
+        measured = [(place, run_all(config, problems(n), setting, sizes, place, run_dir)) for place in places]
+        return max(measured, key=lambda pair: reached(pair[1]))
+
+    def one(setting: Setting) -> Result:
+        _, row = best_run(setting)
+        mean, node = (row[place].mean() for place in ("accuracy", "accuracy_of_node"))
+        title = f"{setting.way}, n = {setting.num_workers}, epochs × {setting.multiplier:g}"
+        report(f"{title}: {mean:.2f} %, one node {node:.2f} %")
+        return row
+
+    return Results(jobs.each(one, [setting for n in config.num_workers for setting in settings(config, n)]))
 
 
 def settings(config: Config, num_workers: int) -> list[Setting]:
     """Return all methods at equal epochs, then the swarm with more."""
     equal = [Setting(way, num_workers) for way in config.ways]
-    return equal + [Setting(SWARM, num_workers, multiplier) for multiplier in config.multipliers if multiplier != 1]
+    more = config.multipliers if SWARM in config.ways else ()
+    return equal + [Setting(SWARM, num_workers, multiplier) for multiplier in more if multiplier != 1]
 
 
 def build(config: Config, problem: base.Problem, setting: Setting, highest: float | None = None) -> Program:
@@ -201,12 +208,13 @@ def step_sizes(config: Config, problem: base.Problem, setting: Setting, run_dir:
 
 
 def run_all(
-    config: Config, problem: base.Problem, setting: Setting, step_size: float, run_dir: Path, *, is_first: bool = True
+    config: Config, problem: base.Problem, setting: Setting, sizes: Callable[[], list[float]], place: int, run_dir: Path
 ) -> Result:
-    """Train all seeds of a setting. Names of files contain the step size, except for the first one."""
-    compute = partial(train, config, problem, build(config, problem, setting, step_size))
-    name = setting.name if is_first else f"{setting.name}_{step_size:g}"
-    return result(config, setting, step_size, record.kept_seeds(run_dir, name, config.num_seeds, compute))
+    """Train all seeds with the step size `sizes()[place]`, which is in the names of files unless it is the first."""
+    program = cache(lambda: build(config, problem, setting, sizes()[place]))
+    name = f"{setting.name}_{sizes()[place]:g}" if place else setting.name
+    kept = record.kept_seeds(run_dir, name, config.num_seeds, lambda number: train(config, problem, program(), number))
+    return result(config, setting, sizes()[place], kept)
 
 
 def result(config: Config, setting: Setting, step_size: float, kept: Mapping[str, np.ndarray]) -> Result:

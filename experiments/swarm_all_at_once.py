@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +23,8 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, compressors, figures, metrics, topologies
 from elastic_jax.algorithms import swarm_sgd
 from elastic_jax.problems import quadratic
-from experiments.parts import panels, record, runs, swarm_training, sweeps
-from experiments.parts.experiment import Results, experiment
+from experiments.parts import jobs, panels, record, runs, swarm_training, sweeps
+from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, POINT, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
@@ -67,13 +66,19 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Find the error floors and train the network; the first result is large-batch SGD."""
-    rows = [{"method": LARGE_BATCH, "graph": "", **config.measure(run_dir, LARGE_BATCH, "synchronous_sgd")}]
-    for graph, method in product(config.graphs, METHODS):
+
+    def baseline() -> list[Result]:
+        return [{"method": LARGE_BATCH, "graph": "", **config.measure(run_dir, LARGE_BATCH, "synchronous_sgd")}]
+
+    def one(graph: str, method: str) -> Result:
         given = {"topology": GRAPHS[graph], "local_steps": config.local_steps, **METHODS[method]}
-        found = record.kept(run_dir, f"floors_{graph}_{method[:3]}", partial(floors, config, given))
-        trained = config.measure(run_dir, f"{graph} {method}", "swarm_sgd", **given)
-        rows.append({"method": method, "graph": graph, **trained, "alpha": np.array([config.step_sizes]), **found})
-    return Results(rows)
+        found, trained = jobs.join(
+            lambda: [record.kept(run_dir, f"floors_{graph}_{method[:3]}", partial(floors, config, given))],
+            lambda: [config.measure(run_dir, f"{graph} {method}", "swarm_sgd", **given)],
+        )
+        return {"method": method, "graph": graph, **trained, "alpha": np.array([config.step_sizes]), **found}
+
+    return Results(jobs.join(baseline, lambda: jobs.each(one, config.graphs, METHODS)))
 
 
 def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray]:

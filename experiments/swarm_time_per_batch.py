@@ -37,7 +37,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.algorithms.decentralized import _exchanges
 from elastic_jax.bands import Band
 from elastic_jax.problems import quadratic
-from experiments.parts import meeting_times, panels, ratios, record, tables
+from experiments.parts import jobs, meeting_times, panels, ratios, record, tables
 from experiments.parts.averaging_time import Link
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, End, around, at_least, at_most, claim, near
@@ -138,16 +138,20 @@ class Setting(NamedTuple):
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Simulate all methods in all settings; the last result, `LIBRARY`, compares the simulation with the library."""
-    known = record.kept(run_dir, "library", partial(library, config))
-    dry_run.end()  # the simulation runs on the host
-    rows: list[Result] = []
-    for setting in settings(config):
-        report(setting.name)
-        for n in config.num_workers:
-            piece = f"{setting.bandwidth:g}_{setting.randomness:g}_{n}"
-            kept = record.kept(run_dir, piece, partial(seconds, config, setting, n))
-            rows += [result(config, setting, method, n, kept[method.name]) for method in methods(config)]
-    return Results([*rows, {"method": LIBRARY, **known}])
+
+    def of_library() -> list[Result]:
+        known = record.kept(run_dir, "library", partial(library, config))
+        dry_run.end()  # the simulation runs on the host
+        return [{"method": LIBRARY, **known}]
+
+    def one(setting: Setting, n: int) -> list[Result]:
+        report(f"{setting.name}, n = {n}")
+        piece = f"{setting.bandwidth:g}_{setting.randomness:g}_{n}"
+        kept = record.kept(run_dir, piece, partial(seconds, config, setting, n))
+        return [result(config, setting, method, n, kept[method.name]) for method in methods(config)]
+
+    known, *rows = jobs.join(of_library, lambda: jobs.concatenate(one, settings(config), config.num_workers))
+    return Results([*rows, known])
 
 
 def result(config: Config, setting: Setting, method: Method, num_workers: int, seconds: np.ndarray) -> Result:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import numpy as np
@@ -34,7 +34,9 @@ from elastic_jax import algorithms, bands, base, compressors, data, figures, met
 from elastic_jax._reports.console import page
 from elastic_jax.data import translation
 from elastic_jax.problems import bleu, decoding, sequences, transformer
-from experiments.parts import curves, earlier, one_network, panels, record, runs, sweeps, tables
+from elastic_jax.run._storage import run_folder
+from elastic_jax.run._storage.measurements import Binary
+from experiments.parts import curves, earlier, jobs, one_network, panels, record, runs, sweeps, tables
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
@@ -233,16 +235,20 @@ def measure(config: Config, run_dir: Path) -> Results:
     copied = bleu.corpus_bleu(corpus.sources, corpus.references)
     num_pairs = len(corpus.dataset.train_inputs)
     page().print(f"{num_pairs} pairs, {len(corpus.sources)} to translate: copying {copied:.1f}")
-    step_sizes, rows = best_step_sizes(config, problem, run_dir), []
-    for name, multiplier in settings(config):
+    step_size = cache(partial(best_step_size, config, problem, run_dir))
+
+    def one(setting: tuple[str, float]) -> Result:
+        name, multiplier = setting
         # not needed if all seeds are kept
-        program = cache(partial(build, config, problem, name, step_size=step_sizes[name], multiplier=multiplier))
+        program = cache(lambda: build(config, problem, name, step_size=step_size(name), multiplier=multiplier))
         own = piece(name, multiplier)
         compute = partial(train, config, problem, program, run_dir / "runs" / own)
         kept = record.kept_seeds(run_dir, own, config.num_seeds, compute)
-        rows.append(result(config, corpus, name, multiplier, step_sizes[name], kept))
-        page().print(f"{rows[-1]['way']}: BLEU {rows[-1]['bleu'].mean():.1f}")
-    return Results([*rows, {"way": SOURCE, "bleu": copied}])
+        row = result(config, corpus, name, multiplier, step_size(name), kept)
+        page().print(f"{row['way']}: BLEU {row['bleu'].mean():.1f}")
+        return row
+
+    return Results([*jobs.each(one, settings(config)), {"way": SOURCE, "bleu": copied}])
 
 
 def result(
@@ -283,15 +289,16 @@ def piece(name: str, multiplier: float = 1.0) -> str:
     return "_".join([*name.replace(",", "").split(), *([] if multiplier == 1 else [f"{multiplier:g}"])])
 
 
-def best_step_sizes(config: Config, problem: base.Problem, run_dir: Path) -> dict[str, float]:
-    """Return {method: step size with the lowest loss at the end of short runs}, on separate seeds.
+def best_step_size(config: Config, problem: base.Problem, run_dir: Path, name: str) -> float:
+    """Return a method's step size with the lowest loss at the end of short runs, on separate seeds.
 
     A swarm and large batches need different step sizes: the length of Adam's steps hardly depends on the gradient's
     norm, and the mean of n noisy steps is about √n shorter than one step on the mean gradient.
     """
-    found = dict.fromkeys(config.ways, config.step_size)
     if not config.search_steps:
-        return found
+        return config.step_size
+    if WAYS[name].rate_of in config.ways:
+        name = WAYS[name].rate_of
     short = replace(
         config, num_steps=config.search_steps, warm_up=config.warm_up * config.search_steps // config.num_steps
     )
@@ -300,7 +307,7 @@ def best_step_sizes(config: Config, problem: base.Problem, run_dir: Path) -> dic
         dataset = sweeps.for_validation(corpus.dataset, config.num_validation)
         problem = build_problem(config, corpus._replace(dataset=dataset))
 
-    def cost(name: str, step_size: float) -> float:
+    def cost(step_size: float) -> float:
         program = build(short, problem, name, step_size=step_size)
         ends = (follow(short, problem, program, config.num_seeds + each) for each in range(config.num_search_seeds))
         if config.num_validation:
@@ -308,11 +315,7 @@ def best_step_sizes(config: Config, problem: base.Problem, run_dir: Path) -> dic
         losses = np.array([end.history["losses"][1] for end in ends])
         return float(losses[:, -losses.shape[1] // 10 :].mean())
 
-    for name in config.ways:
-        if WAYS[name].rate_of not in config.ways:
-            tried = sweeps.kept_search(run_dir, f"{piece(name)}_search", partial(cost, name), config.step_size)
-            found[name] = sweeps.best(tried)
-    return {name: found[WAYS[name].rate_of if WAYS[name].rate_of in config.ways else name] for name in config.ways}
+    return sweeps.best(sweeps.kept_search(run_dir, f"{piece(name)}_search", cost, config.step_size))
 
 
 @lru_cache(maxsize=1)
@@ -378,7 +381,7 @@ def build(
     measured = {
         "losses": metrics.loss(1),
         "copies": one_network.copies_sent(num_steps),
-        "worker": metrics.metric(first_view, num_steps),
+        "view": Binary(first_view, num_steps),
     }
     return Program(algorithm, num_steps, measured)
 
@@ -388,8 +391,14 @@ def train(
 ) -> dict[str, np.ndarray]:
     """Train one seed; return its losses, the bits sent, and the translations by x and by one worker as tokens."""
     folder = folder.with_name(f"{folder.name}_{number}")
-    result = follow(config, problem, program(), number, run_dir=folder, checkpoint_every=config.checkpoint_every)
-    worker = ravel_pytree(result.params)[1](result.history["worker"][1][-1])
+    built, view = program(), "view"
+    stored = run_folder.read_config(folder / run_folder.CONFIG)
+    if stored and view not in stored["run"]["metrics"]:  # an earlier version has begun to write the view as text
+        measured = {**built.measured, "worker": metrics.metric(first_view, built.num_steps)}
+        del measured[view]
+        built, view = built._replace(measured=measured), "worker"
+    result = follow(config, problem, built, number, run_dir=folder, checkpoint_every=config.checkpoint_every)
+    worker = ravel_pytree(result.params)[1](result.history[view][1][-1])
     return {
         "losses": np.asarray(result.history["losses"][1], np.float64),
         "copies": result.history["copies"][1][-1] / config.num_workers,
@@ -481,7 +490,7 @@ def samples(config: Config, run_dir: Path) -> tuple[Sample, ...]:
     """Return the first test sentences with their translations by x of each method's first seed."""
     corpus, outputs = load(config), {}
     for name, multiplier in settings(config):
-        kept = record.kept(run_dir, f"{piece(name, multiplier)}_0", dict)
+        kept = record.kept(run_dir, f"{piece(name, multiplier)}_0", dict, is_lasting=True)
         outputs[title(name, multiplier)] = corpus.as_texts(kept["of_mean"][: config.num_samples])
     return tuple(
         Sample(source, reference, {name: texts[place] for name, texts in outputs.items()})
@@ -499,7 +508,12 @@ def show_samples(config: Config, run_dir: Path) -> None:
             page().print(f"  > {output}  ({name})")
 
 
-judged = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, remarks=show_samples)
+def add_samples(answer: Answer, config: Config, run_dir: Path) -> TranslationAnswer:
+    """Return the answer with sample translations."""
+    return TranslationAnswer(**vars(answer), samples=samples(config, run_dir), score=bleu.signature())
+
+
+judged = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, remarks=show_samples, extend=add_samples)
 
 
 def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
@@ -509,8 +523,4 @@ def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
         own = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
         sentences = tuple(Sample(**each) for each in own.get("samples", ()))
         return TranslationAnswer(**vars(stored), samples=sentences, score=own.get("score", ""))
-    answer_fields = vars(judged(config, size=size, run_dir=run_dir))
-    config = record.restored(config, json.loads((run_dir / record.CONFIG).read_bytes()))  # it may be an earlier one
-    answer = TranslationAnswer(**answer_fields, samples=samples(config, run_dir), score=bleu.signature())
-    answer.save(run_dir)
-    return answer
+    return cast(TranslationAnswer, judged(config, size=size, run_dir=run_dir))

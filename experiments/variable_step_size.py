@@ -29,7 +29,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, data, figures
 from elastic_jax._reports.console import report
-from experiments.parts import panels, published, ratios, record, sweeps, tables
+from experiments.parts import jobs, panels, published, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, above, below, claim
 from experiments.parts.training_in_time import Path, Softmax
@@ -104,13 +104,12 @@ def measure(config: Config, run_dir: Folder) -> Results:
     def compute(way: str, multiple: float) -> dict[str, np.ndarray]:
         return train(config, problem(), algorithm(way), multiple)
 
-    rows = []
-    for way in WAYS:
-        report(way)
-        for multiple in sorted(config.multiples):
-            kept = record.kept(run_dir, f"{way}_{multiple:g}", partial(compute, way, multiple))
-            rows.append(result(config, way, multiple, Path(**kept)))
-    return Results(rows)
+    def one(way: str, multiple: float) -> Result:
+        report(f"{way}, step size × {multiple:g}")
+        kept = record.kept(run_dir, f"{way}_{multiple:g}", partial(compute, way, multiple))
+        return result(config, way, multiple, Path(**kept))
+
+    return Results(jobs.each(one, WAYS, sorted(config.multiples)))
 
 
 def result(config: Config, way: str, multiple: float, path: Path) -> Result:

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import problems
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Constants, Problem
 from proofs_check import _stash, planted, settings, two_samples
@@ -245,7 +246,7 @@ def sampled_constants(name: str, *constants: str) -> tuple[float, ...]:
 @functools.cache
 def sampled_problem(name: str) -> Problem:
     """Return a problem of `SAMPLED_PROBLEMS`, with identical workers."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         registered, given = SAMPLED_PROBLEMS[name]
         build = functools.partial(problems.problem(registered).build, **given)
         return replicated(build, num_workers=NUM_WORKERS_SAMPLED)

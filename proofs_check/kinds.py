@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, Oracle, PyTree
 from elastic_jax.laws.settings import uneven_gradients
@@ -106,7 +107,7 @@ def start(algorithm: Algorithm) -> PyTree:
 
 def lay_out(kind: Kind, algorithm: Algorithm, variables: Variables, seed: int) -> Trajectory:
     """Run an instance and return its trajectory, for statements. f(x_t) and ∇f(x_t) are unknown, and NaN."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         allowed = kind.allowed(jax.tree.map(jnp.asarray, variables))
         seen = jax.device_get(_roll(kind, algorithm, allowed, jnp.asarray(seed)))
     runs, steps = seen.info.weights.shape[:2]

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import base, compressors, crashes, delays, drops
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import cases, planted, trajectory
@@ -160,7 +161,7 @@ def drawn_again(case: Case, draw: Callable[..., jax.Array], seen: PyTree, *, is_
         is_adaptive: whether the result depends on `seen`; otherwise the first run stands for all.
     """
     run = case.trajectory
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         seen = jax.tree.map(lambda leaf: jnp.asarray(leaf if is_adaptive else leaf[:1]), seen)
         keys = schedule_keys(trajectory.run_key(is_exact=run.is_exact), run.num_steps)
         return np.asarray(_over_runs(draw)(keys, jnp.arange(run.num_steps, dtype=jnp.int32), seen))

@@ -22,6 +22,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import mixings
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import cases, claims, missing_messages, statistics, trajectory, watched
@@ -99,7 +100,7 @@ def matrices(case: Case) -> np.ndarray:
 def _matrices(algorithm: Algorithm, *, is_exact: bool, num_steps: int) -> np.ndarray:
     """Return W_t for runs of an algorithm; cached, because it is slow to compile."""
     mixed, key = known(algorithm), trajectory.run_key(is_exact=is_exact)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         keys = missing_messages.schedule_keys(key, num_steps)
         steps = jnp.arange(num_steps, dtype=jnp.int32)
         draws = jit_fast_compile(jax.vmap(mixed.mixing.matrix))(keys, steps // mixed.period)

@@ -13,10 +13,10 @@ from contextvars import ContextVar
 from types import ModuleType
 from typing import Any, NamedTuple, cast
 
-import jax
 import networkx
 
 from elastic_jax import algorithms, barriers, clocks, compressors, crashes, delays, drops, reads, shares
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Oracle
 from elastic_jax.laws.cases import Case
 
@@ -87,7 +87,7 @@ class Setting(NamedTuple):
 
 def made(setting: Setting, oracle: Oracle, num_workers: int, step_size: float) -> Algorithm:
     """Build the algorithm of a setting, in float64."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         return setting.build(oracle, num_workers=num_workers, step_size=step_size, **setting.arguments)
 
 

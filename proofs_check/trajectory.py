@@ -20,6 +20,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, stacked
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import QUICK, jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, Info, Problem, PyTree
 from elastic_jax.laws.quick_keys import quick_key
@@ -144,7 +145,7 @@ def every_path(
         num_layers: number of equally large leaves that the parameters are split into; the trajectory stores them flat.
     """
     _limit_programs()
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         named = list(objectives.values())
         coefficients = jax.tree.map(lambda *leaves: jnp.asarray(np.stack(leaves)), *[o.coefficients for o in named])
         cut = two_samples.layers(np.stack([o.start for o in named]), num_layers)
@@ -188,7 +189,7 @@ def sampled(
         has_own_schedules: give each run its own schedule, so that means are over schedules too.
     """
     _limit_programs()
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         key_schedule, key_samples = run_key(seed, is_exact=False)
         key_params = _keys(seed, is_exact=False)[2]
         if has_own_schedules:
@@ -335,7 +336,7 @@ def num_active(algorithm: Algorithm, num_layers: int = 1) -> int:
         algorithm: any.
         num_layers: number of leaves that the parameters are split into.
     """
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         objective = two_samples.objectives()["quadratic"]
         coefficients = jax.tree.map(np.float64, objective.coefficients)
         params = two_samples.layers(objective.start, num_layers)

@@ -19,6 +19,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.laws.quick_keys import quick_key
@@ -59,7 +60,7 @@ def record(
         fields: {name: [S, ...]}: fields of the initial state to replace, if it has them.
         **known: further values that statements read.
     """
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         given = jax.tree.map(jnp.asarray, (starts, data, dict(fields or {})))
         states, info, params = jax.device_get(_roll(keys, *given, algorithm=algorithm))
     named = {"params": params, "keys": keys, "num_workers": algorithm.num_workers}

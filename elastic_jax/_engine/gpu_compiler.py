@@ -72,4 +72,6 @@ def compile_for(
         return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=NamedSharding(gpus, spec))
 
     call = jax.jit(exported.call, donate_argnums=tuple(range(len(jax.tree.leaves(donated)))))
-    return call.lower(*map(on_gpus, leaves)).compile({**xla.with_users_flags(xla.WITHOUT_A_GPU), **options})
+    return call.lower(*map(on_gpus, leaves)).compile(
+        {**xla.with_users_flags(xla.known_options(xla.WITHOUT_A_GPU)), **options}
+    )

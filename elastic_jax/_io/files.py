@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import codecs
+import errno
 import os
 import re
 import struct
+import tempfile
 import time
 import zlib
 from collections.abc import Callable
@@ -92,10 +94,26 @@ def is_visible(path: Path, *, wait: bool = False) -> bool:
         time.sleep(0.1)
 
 
+def has_flock(folder: Path) -> bool:
+    """Return whether the storage releases locks when their process ends; on Lustre this depends on a mount option."""
+    try:
+        import fcntl
+    except ImportError:  # Windows has locks of its own
+        return True
+    with tempfile.TemporaryFile(dir=folder) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            return error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
+    return True
+
+
 def write_shared(path: Path, write: Callable[[Path], object]) -> None:
     """Replace a file at once by what `write` puts at the path that it gets; other processes may be doing the same."""
     draft = path.with_suffix(f".{os.urandom(8).hex()}.part{path.suffix}")  # process ids repeat on other machines
     write(draft)
+    with draft.open("ab") as file:  # or a machine that crashes could leave an empty file under the final name
+        os.fsync(file.fileno())
     draft.replace(path)
 
 

@@ -104,6 +104,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         num_steps=num_steps,
         key=key,
         seeds=None if flags.num_seeds == 1 else arguments.integer("--num-seeds", flags.num_seeds, low=1),
+        seed_strategy=flags.seed_strategy,
         metrics=without_newer_metrics(measured, run_dir),
         mesh=mesh,
         run_dir=run_dir,
@@ -189,6 +190,8 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
     if flags.dry_run:
         return dry_run.report(train_now, name=Path(flags.algorithm).name, accelerator=flags.accelerator)
     mesh = start.keywords["mesh"]
+    # before training, since JAX falls back to the CPU if it cannot use the GPU
+    print(f"Training on {1 if mesh is None else mesh.size} x {jax.devices()[0].device_kind}", flush=True)
     remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
     with ThreadPoolExecutor(1) as thread:
         if mesh is None:  # while the run compiles, which mostly takes one core

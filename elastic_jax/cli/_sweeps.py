@@ -309,6 +309,7 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
         num_steps=flags.num_steps,
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
+        seed_strategy=flags.seed_strategy,
         metrics=_runs.without_newer_metrics(measured, first_run, "test_accuracy"),
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import MISSING, asdict, dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 
 import tyro
 
@@ -26,6 +26,13 @@ if TYPE_CHECKING:
 
 AcceleratorName = Annotated[str, tyro.conf.arg(metavar="NAME|MEMORY,RATE")]
 """A text for `costs.accelerator`, which `--help` must not import."""
+SeedStrategy = Annotated[
+    Literal["auto", "vmap", "loop"],
+    tyro.conf.arg(
+        help="Compute seeds, and the points of a sweep, in one batch (vmap) or in turn (loop), which needs less "
+        "memory. auto takes the batch if it is faster and fits."
+    ),
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -189,14 +196,17 @@ class Distributed(Devices):
 
     @contextmanager
     def spreading(self, mesh: Mesh | None) -> Iterator[None]:
-        """Spread runs over the mesh; warn if devices were to share a worker, and no run could use them."""
+        """Spread runs over the mesh; warn if no run could use it."""
         from elastic_jax import processes
 
         with processes.spreading(mesh) as spread:
             yield
-        if self.devices_per_worker > 1 and not spread and processes.writes(mesh):
+        if mesh is not None and mesh.size > 1 and not spread and processes.writes(mesh):
+            flag = "--distributed" if self.is_multiprocess() else f"--num-devices {self.num_devices}"
+            if self.devices_per_worker > 1:
+                flag += f" --devices-per-worker {self.devices_per_worker}"
             warnings.warn(
-                f"--devices-per-worker {self.devices_per_worker} had no effect: it applies to unfinished calls of "
+                f"{flag} had no effect: it applies to unfinished calls of "
                 "run.run with more than 64 KiB of state, whose workers can be split evenly over the groups of devices",
                 UserWarning,
                 stacklevel=1,
@@ -257,7 +267,7 @@ PROOFS = "proofs"
 """Name of the metric that --prove adds."""
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
-    *("no_engine", "details", "log", "style", "font", "x"),
+    *("no_engine", "details", "log", "style", "font", "x", "seed_strategy"),
     *NAMES,
 )
 
@@ -322,6 +332,7 @@ class Flags:
     """Number of runs, each with its own batches and schedule. They share the split, and by default the start."""
     own_starts: bool = field(default=False, kw_only=True)
     """Give each of these runs its own initial parameters."""
+    seed_strategy: SeedStrategy = field(default="auto", kw_only=True)
     measure_every: int = 10
     """Steps between two measurements. The objective needs all training data, so it is part of every tenth."""
     checkpoint_every: int | None = None

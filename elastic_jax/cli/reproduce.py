@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import fnmatch
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from elastic_jax._io import texts
-from elastic_jax.cli.flags import AcceleratorName, Distributed, Engine
+from elastic_jax.cli.flags import AcceleratorName, Distributed, Engine, SeedStrategy
 
 
 @dataclass(frozen=True)
@@ -30,10 +31,12 @@ class Reproduce(Engine, Distributed):
     all: bool = False
     """Run every registered variant instead of one for each family, if the experiment offers this choice."""
     run_dir: Path | None = None
-    """Folder for the results; default runs/NAME-SIZE, followed by what --set changes."""
+    """Folder for the results; default runs/NAME-SIZE, followed by what --set changes.
+    Any number of jobs may share it; --set num_seeds=... extends it."""
     json: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
     """Write {question, size, claims: [{claim, expected, measured, low, high, holds, verdict}], words, changes, seconds,
-    machine, commit, versions} to this file; with --dry-run {accelerator, programs, memory_bytes, hours, ...}."""
+    machine, commit, versions} to this file; with --dry-run {accelerator, programs, memory_bytes, hours, ...};
+    with --status, or if --only leaves pieces out, {pieces: [{name, state, values}]}."""
     dry_run: bool = False
     """Run nothing: lower every program for an accelerator, and estimate the memory, operations and hours it needs.
     It does not need the data set. With --num-devices, which are then virtual, the memory is that of one device.
@@ -50,16 +53,33 @@ class Reproduce(Engine, Distributed):
     """Size of the figure: 3.5 inches wide, 7 inches, or a slide of 16:9. `plot FOLDER` redraws it, too."""
     font: Literal["sans", "times", "latex"] = "sans"
     """Type of the figure; latex is Computer Modern, and needs no LaTeX."""
+    status: bool = False
+    """Compute nothing: list the pieces that are done, running and left, with their values so far."""
+    only: Annotated[tuple[str, ...], tyro.conf.arg(metavar="PATTERN ...")] = ()
+    """Compute only the pieces with these names, and the searches that they need; --status lists the names.
+    Example: --only 'large_batch_*' swarm_8_1_0."""
+    checkpoint_minutes: float = 10.0
+    """Minutes between the checkpoints of a run, which a killed job loses at most. SIGTERM and Ctrl-C save at once."""
+    seed_strategy: SeedStrategy = "auto"
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the answer; return the record, and status 0 unless a claim fails."""
         from elastic_jax._core import arguments, registry
 
+        minutes = arguments.real("--checkpoint-minutes", self.checkpoint_minutes, above=0.0)
+        if self.status + self.dry_run + bool(self.only) > 1:
+            raise ValueError("--status, --only and --dry-run exclude each other; give one of them")
+        if self.status:  # leave the memory of the GPUs to the jobs
+            import jax
+
+            jax.config.update("jax_platforms", "cpu")
         mesh = self.mesh()  # before an experiment is imported, which may start JAX
         with registry.bundled_package("experiments") as experiments:
-            from experiments.parts import answer, listing, settings
+            from experiments.parts import answer, jobs, listing, settings
 
-            is_run = any((self.size, self.smoke, self.all, self.run_dir, self.dry_run, self.set))
+            is_run = any(
+                (self.size, self.smoke, self.all, self.run_dir, self.dry_run, self.set, self.status, self.only)
+            )
             if (self.list and is_run) or (not self.name and is_run):
                 problem = "--list runs nothing" if self.list else "the experiment is missing"
                 raise ValueError(
@@ -81,20 +101,31 @@ class Reproduce(Engine, Distributed):
                 print(f"The main experiment of {papers[0].title} is {name}.")
             if changes := settings.differences(config, unchanged):
                 print(answer.as_changed(changes, size))
+            patterns = () if self.status else self.only or ("*",)
+            options = jobs.assigned(jobs.options, jobs.Options(patterns, minutes, self.seed_strategy))
             if self.dry_run:
                 from elastic_jax import dry_run
 
-                with self.spreading(mesh):
+                with self.spreading(mesh), options:
                     return dry_run.plan(module.main, config, size=size, name=name, accelerator=self.accelerator)
-            from experiments.parts import drawing
+            from experiments.parts import drawing, status
 
             default = Path("runs") / f"{name}-{size}{settings.label(changes)}"
             with (
                 self.shared(arguments.folder("--run-dir", self.run_dir or default)) as run_dir,
                 drawing.styled(self.style, self.font),
+                options,
             ):
-                found = module.main(config, size=size, run_dir=run_dir)
-            return found.as_json(), found.status
+                try:
+                    found = module.main(config, size=size, run_dir=run_dir)
+                except jobs.Pending as pending:
+                    pieces = status.show(run_dir, pending.left)
+                else:
+                    return found.as_json(), found.status
+            for pattern in self.only:
+                if not fnmatch.filter((piece["name"] for piece in pieces), pattern):
+                    raise ValueError(f"--only {pattern} matches none of these pieces; * stands for any text")
+            return {"pieces": pieces}, 0
 
 
 def show_fields(words: Sequence[str]) -> None:

@@ -42,18 +42,21 @@ def download(
         path: the destination, to which the verified file is moved atomically.
         verify: `verify(part)` returns None, or a description of what is wrong with the file.
         progress: the progress display.
-        num_tries: >= 1, number of connections; each resumes where the last one was interrupted.
-        wait: seconds before the second connection, doubled before each further one.
+        num_tries: >= 1, number of connections in a row that may fail without new bytes; each resumes the last one.
+        wait: seconds before the next connection, doubled after each one without new bytes.
 
     Raises:
-        ConnectionError: if the server is not reached, refuses, or all connections are interrupted. The partial file is
-            kept for the next call.
+        ConnectionError: if the server is not reached, refuses, or sends nothing new. The partial file is kept
+            for the next call.
         ValueError: if the complete file is wrong. It is removed.
     """
     files.check_local("path", path)
     part = path.with_name(path.name + ".part")
     task = progress.add_task(path.name, total=None)
-    for attempt in range(num_tries):
+    num_failed = 0
+    is_repeated = False
+    furthest = _size(part)  # a server that cannot resume sends the same bytes again, which is no progress
+    while True:
         was_continued = part.exists()
         try:
             _receive(url, part, lambda done, total: progress.update(task, completed=done, total=total))
@@ -61,10 +64,12 @@ def download(
             reason = str(error) or type(error).__name__
             if isinstance(error, urllib.error.HTTPError):
                 reason = f"the server answers {error.code} {error.reason}"
-            if attempt + 1 == num_tries or not _is_transient(error):
+            num_failed = 0 if _size(part) > furthest else num_failed + 1
+            furthest = max(furthest, _size(part))
+            if num_failed >= num_tries or not _is_transient(error):
                 kept = f"; {part.stat().st_size} bytes are kept in {part}" if part.exists() else ""
                 raise ConnectionError(f"{url}: {reason}{kept}") from error
-            time.sleep(wait * 2**attempt)
+            time.sleep(wait * 2 ** max(0, num_failed - 1))
             continue
         wrong = verify(part)
         if wrong is None:
@@ -72,8 +77,14 @@ def download(
             return
         part.unlink()
         # A resumed download may have started as a different file, so try once more from scratch.
-        if not was_continued or attempt + 1 == num_tries:
+        if not was_continued or is_repeated:
             raise ValueError(f"{url}: {wrong}; the file was removed")
+        is_repeated = True
+        furthest = 0
+
+
+def _size(path: Path) -> int:
+    return path.stat().st_size if path.exists() else 0
 
 
 def digest(path: Path, algorithm: str) -> str:
@@ -84,7 +95,7 @@ def digest(path: Path, algorithm: str) -> str:
 
 def _receive(url: str, part: Path, report: Callable[[int, int | None], None]) -> None:
     """Append the missing bytes to `part`; raise a `ConnectionError` if the connection ends before the file does."""
-    done = part.stat().st_size if part.exists() else 0
+    done = _size(part)
     request = urllib.request.Request(url, headers={"User-Agent": "elastic-jax", "Accept-Encoding": "identity"})
     if done:
         request.add_header("Range", f"bytes={done}-")

@@ -84,11 +84,12 @@ def _apt(package: checksums.Package, scratch: Path) -> Path:
 
 
 def _run(command: list[str], folder: Path, package: checksums.Package) -> None:
-    if shutil.which(command[0]) is None:
+    program = shutil.which(command[0])  # on Windows, npm is npm.cmd, which is not found by its bare name
+    if program is None:
         raise ConnectionError(f"{package.spec}: {command[0]} is not installed")
     try:
         subprocess.run(
-            command,
+            [program, *command[1:]],
             cwd=folder,
             check=True,
             capture_output=True,

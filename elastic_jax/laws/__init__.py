@@ -44,8 +44,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-import jax
-
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._core.registry import with_users_line
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax.laws._contract import TOLERANCES as TOLERANCES
@@ -123,7 +122,7 @@ def findings(
 ) -> Iterator[Finding]:
     """Yield the findings of `check` one by one."""
     name = module.__name__.rpartition(".")[2] if name is None else name
-    with jax.enable_x64(True):  # laws are judged to 1e-12
+    with float64_on_cpu():  # laws are judged to 1e-12
         for case in of_module(name, module):
             refusal = case.refusal()
             for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:

@@ -92,8 +92,8 @@ def run(
         seed_strategy: "vmap" computes all seeds in one step; "loop" runs them separately with one program, and on the
             CPU small ones in parallel, up to one per core. "auto" is "loop" with a mesh, with keys of `rbg` (from which
             JAX draws other numbers under "vmap"), if a condition that depends on the seed guards much work (under
-            "vmap" both branches run), and on the CPU if the step has convolutions or a large state; otherwise "vmap".
-            A stored run keeps the strategy with which it began.
+            "vmap" both branches run), if the batch would not fit into memory, and on the CPU if the step has
+            convolutions or a large state; otherwise "vmap". A stored run keeps the strategy with which it began.
         metrics: {name: metric}, of `metrics`.
         chunk: number of steps before the host gets control again, >= 1; None: as many as take about 0.3 s,
             or 0.01 s for each seed of a "loop" if that is longer.

@@ -17,8 +17,10 @@ from elastic_jax._core import arrays, layouts
 from elastic_jax._reports import console
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run._loop import Loop
+from elastic_jax.run._peers import in_any_process
 from elastic_jax.run._program import LoopCarry
 from elastic_jax.run._results import Diverged, Interrupted, Result
+from elastic_jax.run._scratch import Finished, Scratch
 from elastic_jax.run._storage.checkpointing import Checkpoints, Deferred
 
 GATHERED_BYTES = 2**20
@@ -33,6 +35,7 @@ def execute(
     progress: bool,
     strategy: str | None,
     watch: Callable[[int, dict[str, PyTree]], None] | None = None,
+    scratch: Scratch | None = None,
 ) -> Result:
     """Run chunks until the end, a divergence or an interruption; then save."""
     every, mesh = checkpoint_every or loop.num_steps, loop.program.mesh
@@ -43,9 +46,10 @@ def execute(
         if loop.done < loop.num_steps:  # a finished run needs no program
             with console.counting_seconds("compiling", is_shown=is_shown):
                 compile_seconds = loop.compile(None if checkpoints is None else checkpoints.prepare)
-        start, is_stopped = time.perf_counter(), False
+        start = saved_at = time.perf_counter()
+        is_stopped = False
         while loop.done < loop.num_steps and loop.divergence is None:
-            is_stopped = bool(processes.exchange(mesh, (interruption.name is not None,)).any())
+            is_stopped = in_any_process(mesh, interruption.name is not None)
             if is_stopped:
                 break
             try:
@@ -56,20 +60,31 @@ def execute(
                 bar.update(loop.done)
                 if watch is not None:
                     watch(loop.done, measured)
+            except Finished:
+                break
             except BaseException:
                 if processes.num_in(mesh) == 1:  # saving needs all processes
                     _save_partial(loop, checkpoints)
                 raise
-            if checkpoints is not None and loop.divergence is None and loop.done % every == 0:
+            is_due = loop.done % every == 0
+            if scratch:
+                is_due = in_any_process(mesh, time.perf_counter() - saved_at > scratch.seconds)
+            if checkpoints is not None and loop.divergence is None and is_due:
                 _save(loop, checkpoints)
+                saved_at = time.perf_counter()
+        is_worth_saving = not scratch or in_any_process(
+            mesh, interruption.name is not None or time.perf_counter() - start > scratch.seconds / 10
+        )
         # a diverged run is not saved: it would only diverge again
-        if checkpoints is not None and loop.divergence is None and loop.done:
+        if checkpoints is not None and loop.divergence is None and loop.done and is_worth_saving:
             _save(loop, checkpoints)
         seconds = time.perf_counter() - start
         shown.close()
         if checkpoints is not None:
             with console.counting_seconds("saving the last checkpoint", is_shown=is_shown):
                 checkpoints.wait()
+    if scratch:  # further runs follow, so a signal in the last chunk must not be lost
+        is_stopped = in_any_process(mesh, interruption.name is not None)
     result = _result(loop, seconds, compile_seconds, strategy)
     if result.num_failures:
         warnings.warn(
@@ -91,6 +106,7 @@ def execute(
 
 def _save(loop: Loop, checkpoints: Checkpoints) -> None:
     notes = {"feed": loop.feed.state_at(loop.done), "batches": loop.feed.sums_at(loop.done)}
+    loop.history.save_binary()  # first, so that no checkpoint is ahead of its measurements
     checkpoints.save(loop.done, loop.cores(), notes)
     loop.history.mark(loop.done)
 

@@ -18,7 +18,7 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import _engine, base, devices, dry_run, keys, oracles, processes, stacked
+from elastic_jax import _engine, base, costs, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, platforms
 from elastic_jax._core.tracing import or_usual_keys, traced_once
@@ -41,12 +41,13 @@ from elastic_jax.run._program import (
     separately_evaluated,
 )
 from elastic_jax.run._results import Result, record_divergence, record_final
+from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 from elastic_jax.run._start import INIT as INIT
 from elastic_jax.run._start import init_key, is_function
 from elastic_jax.run._storage import changes, model, run_folder, run_records
 from elastic_jax.run._storage.checkpointing import Checkpoints
-from elastic_jax.run._storage.measurements import History, stored_labels
+from elastic_jax.run._storage.measurements import Binary, History, stored_labels
 from elastic_jax.run._storage.run_records import Records
 
 SETTINGS = {
@@ -57,6 +58,8 @@ SETTINGS = {
 """JAX settings that affect results: {name in a record: name in `jax.config`}."""
 LANE_BYTES = 1024
 """Bytes that are counted for the keys, measurements and Python objects of a lane, whatever its state."""
+BATCH_SHARE = 0.8
+"""Share of the memory that a batch of lanes may fill, since the estimate can be too low and omits cuDNN's workspace."""
 MOST_STACKED = 256
 """Largest number of seeds whose keys are made one by one; stacking thousands of arrays takes minutes to compile."""
 
@@ -66,21 +69,25 @@ class Options(NamedTuple):
 
     num_steps: int
     key: Array
-    seeds: int | None
-    share_schedule: bool
-    seed_strategy: str
-    metrics: Mapping[str, Metric]
-    chunk: int | None
-    check: str
-    on_divergence: str
-    mesh: Mesh | None
-    run_dir: Path | None
-    checkpoint_every: int | None
-    config: Mapping[str, Any]
-    config_defaults: Mapping[str, Any]
-    progress: bool
-    watch: Callable[[int, dict[str, PyTree]], None] | None
+    seeds: int | None = None
+    share_schedule: bool = False
+    seed_strategy: str = "auto"
+    metrics: Mapping[str, Metric] = {}
+    chunk: int | None = None
+    check: str = "auto"
+    on_divergence: str = "raise"
+    mesh: Mesh | None = None
+    run_dir: Path | None = None
+    checkpoint_every: int | None = None
+    config: Mapping[str, Any] = {}
+    config_defaults: Mapping[str, Any] = {}
+    progress: bool = True
+    watch: Callable[[int, dict[str, PyTree]], None] | None = None
     donate_params: bool = False
+    scratch: Scratch | None = None
+    """The `run_dir` as it was given, if it is a scratch folder."""
+    has_point_axis: bool = True
+    """False for one point without seeds: adding the axis to its result, and removing it, would copy the state."""
 
 
 class Layout(NamedTuple):
@@ -132,11 +139,13 @@ def launch(
     With points, `algorithm.init` gets (point, params) instead of `params`. Lanes are the seeds of the first point, then
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
+    if isinstance(scratch := keywords.get("run_dir"), Scratch):
+        keywords |= {"run_dir": scratch.folder, "scratch": scratch}
     options = _checked(Options(**keywords), described or algorithm)
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
     starts = starts_of(params, options.key, options.seeds, options.share_schedule)
     params = starts[0]
-    rules = old_rules.of_folder(options.run_dir, described or algorithm)
+    rules = old_rules.of_folder(None if options.scratch else options.run_dir, described or algorithm)
     ruled = algorithm if described else old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
     check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
     layout = _lay_out(ruled, shapes_of(params), data, points, options, check_memory)
@@ -166,12 +175,21 @@ def launch(
         if written is not None and loop.done < loop.num_steps:
             (written / model.FILE).unlink(missing_ok=True)
         try:
-            result = execute(loop, checkpoints, every, options.on_divergence, progress, layout.strategy, options.watch)
+            result = execute(
+                loop,
+                checkpoints,
+                every,
+                options.on_divergence,
+                progress,
+                layout.strategy,
+                options.watch,
+                options.scratch,
+            )
         finally:
             record_divergence(written, loop.divergence)
         if written is not None and result.final:
             record_final(written, result, _optimal_value(keywords.get("metrics") or {}, data))
-        if layout.folder is not None and not points and result.divergence is None:
+        if layout.folder is not None and not (points or options.scratch) and result.divergence is None:
             model.save(written, result.model_params)
     may_diverge = options.on_divergence == "continue"
     _warn(_outcome.doubts(described or ruled, [] if donated or is_short else starts, result, may_diverge=may_diverge))
@@ -275,8 +293,8 @@ def _lay_out(
     oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
     oracles.check_loss(base.oracle_of(algorithm), params, feed.data)
 
-    num_lanes = None if options.seeds is None and not points else (len(points) or 1) * (options.seeds or 1)
-    lanes = num_lanes or 1
+    lanes = (len(points) or 1) * (options.seeds or 1)
+    num_lanes = lanes if options.seeds or (points and options.has_point_axis) else None
     state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
     check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
     is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
@@ -292,7 +310,9 @@ def _lay_out(
     if strategy in ("auto", "vmap") and not is_plain:
         sizes: dict[str, Any] = {"seeds": options.seeds, "share_schedule": options.share_schedule}
         best, shared = _seeds.plan(algorithm, key, start, feed.data, num_points=len(points), **sizes)
-        strategy = best if strategy == "auto" else strategy
+        if strategy == "auto":
+            is_batched = best == "vmap" and _batch_fits(program, key, state, feed.data, lanes, state_bytes)
+            strategy = "vmap" if is_batched else "loop"
     gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
     num_devices = 1 if mesh is None else mesh.size
     check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
@@ -301,6 +321,14 @@ def _lay_out(
         check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
     shared, is_checked = shared if strategy == "vmap" else None, may_stop and not is_cheap
     return Layout(program, feed, key, state, given, num_lanes, strategy, folder, is_checked, shared)
+
+
+def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_lanes: int, state_bytes: int) -> bool:
+    """Return whether the device, or the accelerator of a dry run, has room for a step of all lanes at once."""
+    step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
+    recorder = dry_run.recorder()
+    limit = recorder.accelerator.usable_memory if recorder else limits.of_device().num_bytes
+    return state_bytes + stacked.num_bytes(data) + num_lanes * step.memory <= BATCH_SHARE * limit
 
 
 @or_usual_keys
@@ -397,7 +425,7 @@ def _opened(
         **({run_records.OLD_RULES: rules} if rules else {}),
     }
     sums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
-    if processes.writes(mesh):
+    if processes.writes(mesh) and not options.scratch:
         start = (points[0], params) if points else params
         try:
             with _engine.switched(True):  # the checksums must not depend on the switch
@@ -411,9 +439,11 @@ def _opened(
                 stacklevel=1,
             )
     records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, sums)
+    # describing the functions can take longer than a short run, and the owner of a scratch folder knows them
+    short_record = {"config": options.config, "variant": described.name, **settings}
     with (
         together(mesh, folder),
-        run_folder.opened(folder, records, mesh),
+        run_folder.opened(folder, short_record if options.scratch else records, mesh),
         Checkpoints(folder / run_folder.CHECKPOINTS, mesh=mesh) as checkpoints,
     ):
         yield checkpoints
@@ -450,7 +480,10 @@ def _begin(
     start = partial(start_lane, axes=(0, axis) if points else axis, is_small=is_quick, is_resumed=is_resumed)
     lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
     path, writes = layout.folder and layout.folder / run_folder.METRICS, processes.writes(program.mesh)
-    history = History(program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes)
+    binary = [name for name, metric in program.metrics if options.scratch or isinstance(metric, Binary)]
+    history = History(
+        program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes, binary=binary
+    )
     may_stop = options.on_divergence != "continue"
     return Loop(program, lanes, feed, history, options.num_steps, 0, options.chunk, may_stop=may_stop)
 

@@ -17,6 +17,8 @@ The default, `"auto"`, chooses the loop in these cases:
 case                                            on a CPU                                 on an accelerator
 ----------------------------------------------  ---------------------------------------  -------------------------------
 a mesh, or keys of `rbg`                        always                                   always
+a batch that is estimated to need more than     always                                   always
+  80 % of the memory
 conditions or lengths of loops that depend on   if they guard more than S bytes of       above 64 MiB; this limit is
   the seed, as in AdaSync and Scaffnew          reads and writes                         estimated, not measured
 a large state                                   if that of one run has more than S       never

@@ -182,7 +182,6 @@ def sweep(
                 seed_strategy=seed_strategy,
                 metrics=metrics,
                 chunk=chunk,
-                check="auto",
                 on_divergence="continue",
                 mesh=mesh,
                 run_dir=None if run_dir is None else run_dir / folder,
@@ -195,7 +194,6 @@ def sweep(
                 },
                 config_defaults=config_defaults,
                 progress=progress,
-                watch=None,
                 points=[{name: jnp.asarray(point.values[name], dtype) for name in traced} for point in places],
                 described=first.algorithm,
             )

@@ -37,7 +37,7 @@ from elastic_jax import bands, base, figures, metrics
 from elastic_jax._core import arguments
 from elastic_jax._reports.console import report
 from elastic_jax.problems import vgg
-from experiments.parts import published, record, runs, tables, workers_and_mean
+from experiments.parts import jobs, published, record, runs, tables, workers_and_mean
 from experiments.parts.experiment import Result, Results
 from experiments.parts.images import Images
 from experiments.parts.judging import PAPER, Claim, above, claim, near
@@ -105,18 +105,19 @@ def train(config: Network, shown: Mapping[str, Sequence[Run]], run_dir: Path) ->
     network: dict[str, Any] = {"channels": config.channels, "norm": "batch", "is_augmented": config.is_augmented}
     problem = vgg.build(num_workers=n, dataset=dataset, batch_size=config.batch_size, **network)
     epoch_length = math.ceil(len(dataset.train_targets) / (n * config.batch_size))
-    rows: list[Result] = []
-    for figure, own in shown.items():
-        for way, step_size in own:
-            report(f"VGG-16, figure {figure}: {way.title}, step size {step_size:g}")
-            compute = trainer(config, problem, way, step_size, epoch_length)
-            kept = record.kept_seeds(run_dir, f"vgg_{way.name}_{step_size:g}", config.num_network_seeds, compute)
-            labels = {"problem": VGG, "figure": figure, "curve": curve_name(way, n)}
-            settings = {"family": way.family, "period": way.period, "step size": step_size}
-            measured = {"epoch": np.arange(config.num_epochs)[None], "accuracy": kept["accuracy"]}
-            loss = np.abs(kept["workers"] - kept["anchor"]) if figure == "4b" else kept["workers"]
-            rows.append({**labels, **settings, **measured, "loss": loss})
-    return rows
+
+    def one(figure: str, curve: tuple[Way, float]) -> Result:
+        way, step_size = curve
+        report(f"VGG-16, figure {figure}: {way.title}, step size {step_size:g}")
+        compute = trainer(config, problem, way, step_size, epoch_length)
+        kept = record.kept_seeds(run_dir, f"vgg_{way.name}_{step_size:g}", config.num_network_seeds, compute)
+        labels = {"problem": VGG, "figure": figure, "curve": curve_name(way, n)}
+        settings = {"family": way.family, "period": way.period, "step size": step_size}
+        measured = {"epoch": np.arange(config.num_epochs)[None], "accuracy": kept["accuracy"]}
+        loss = np.abs(kept["workers"] - kept["anchor"]) if figure == "4b" else kept["workers"]
+        return {**labels, **settings, **measured, "loss": loss}
+
+    return jobs.concatenate(lambda figure: jobs.each(partial(one, figure), shown[figure]), shown)
 
 
 def curve_name(way: Way, num_workers: int) -> str:

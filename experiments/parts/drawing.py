@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -16,19 +16,14 @@ from matplotlib.text import Text
 import experiments
 from elastic_jax import figures
 from elastic_jax._reports import terms
-from experiments.parts import answer, catalogue, hidden, record, settings
+from experiments.parts import answer, catalogue, hidden, jobs, record, settings
 
 _look: ContextVar[tuple[str, str]] = ContextVar("look", default=("page", "sans"))
 
 
-@contextmanager
-def styled(style: str, font: str) -> Iterator[None]:
+def styled(style: str, font: str) -> AbstractContextManager[None]:
     """Give the figures of experiments in this context a style and a font of `figures.paper`."""
-    token = _look.set((style, font))
-    try:
-        yield
-    finally:
-        _look.reset(token)
+    return jobs.assigned(_look, (style, font))
 
 
 def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any) -> list[Path]:
@@ -70,7 +65,7 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
             f"answer.json and {record.CONFIG} in {run_dir} name no experiment of this version ({error}); "
             "elastic-jax reproduce NAME opens older folders, with --run-dir"
         ) from error
-    if hasattr(script, "draw_folder"):  # it keeps no pieces
+    if hasattr(script, "draw_folder"):  # it draws from its tables
         return save(lambda: script.draw_folder(config, run_dir), path, question=question, size=size, config=config)
     with record.only_reading():
         results = script.measure(config, run_dir)

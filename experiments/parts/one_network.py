@@ -20,7 +20,7 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import base, data, metrics, run, stacked
 from elastic_jax._engine import convolutions
 from elastic_jax.problems import cnn
-from experiments.parts import record, splits
+from experiments.parts import jobs, record, runs, splits
 from experiments.parts.images import Images
 
 PARAMS = "params"
@@ -71,7 +71,7 @@ def train(
 
     The program is compiled once per `algorithm` and `measured`, so pass the same objects again.
     """
-    result = run.run(
+    result = runs.train(
         algorithm,
         network.problem.init(jax.random.key(seed)),
         shards,
@@ -107,10 +107,10 @@ def train_on_splits(
         found = train(network, algorithm, own[number], measured, num_steps=num_steps, seed=seed, number=number)
         return {**{key: values for key, values in found.items() if key != "views"}, **judged(network, found)}
 
-    return {
-        alpha: record.kept_seeds(run_dir, f"{name}_{alpha:g}", len(own), partial(one, own))
-        for alpha, own in shards.items()
-    }
+    def on_split(alpha: float) -> tuple[float, record.Arrays]:
+        return alpha, record.kept_seeds(run_dir, f"{name}_{alpha:g}", len(shards[alpha]), partial(one, shards[alpha]))
+
+    return dict(jobs.each(on_split, shards))
 
 
 def copies_sent(every: int) -> metrics.Metric:

@@ -13,16 +13,14 @@ from functools import cache, partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import Array, lax
 
-from elastic_jax import base, compressors, data, run, stacked
-from elastic_jax._methods import stored
+from elastic_jax import base, compressors, data, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
 from elastic_jax.problems import cnn
-from experiments.parts import one_network
+from elastic_jax.run._tunable import Tunable
+from experiments.parts import jobs, one_network
 from experiments.parts.images import Images
 
 SYNCHRONOUS, AVERAGING, NESTEROV, PUBLISHED = "synchronous", "averaging", "Nesterov", "Nesterov, as published"
@@ -48,6 +46,7 @@ STATES = ("states averaged", "states reset")
 """Alternatives to keeping the inner states when workers average."""
 FRAGMENTS, LATE, FOUR_BITS = "in fragments", "in fragments, late", "in fragments, late, 4 bits"
 STREAMING = (FRAGMENTS, LATE, FOUR_BITS)
+METRICS = {"losses": metrics.loss(1), "bits": metrics.bits_sent(1)}
 
 
 class Rates(NamedTuple):
@@ -120,36 +119,29 @@ class Trainer:
         self.shards = one_network.split(network, alphas, num_seeds=num_seeds, seed=seed)
         self.program = cache(self._program)
 
-    def _program(self, setting: Setting) -> Callable[..., tuple[base.Params, Array, Array]]:
-        """Return the training of a setting: the final model, and losses and bits of a worker by step, float32[T]."""
-        num_steps = self.sizes.num_steps
-
-        def follow(rates: Rates, params: base.Params, shards: base.Shards, key: Array) -> Any:
-            algorithm = build(self.problem.oracle, self.sizes, setting, rates)
-
-            def advance(state: base.PyTree, number: Array) -> tuple[base.PyTree, tuple[Array, Array]]:
-                state, info = algorithm.step(base.step_key(key, number), state, shards)
-                return state, (jnp.mean(info.losses), jnp.max(info.bits_sent))
-
-            state = algorithm.init(base.step_key(key, num_steps), params)
-            state, (losses, bits) = lax.scan(advance, state, jnp.arange(num_steps, dtype=jnp.int32))
-            return stored.model(state, algorithm.global_params(state)), losses, bits
-
-        return jax.jit(follow)
+    def _program(self, setting: Setting) -> Tunable:
+        return Tunable(lambda **rates: build(self.problem.oracle, self.sizes, setting, Rates(**rates)))
 
     def train(self, alpha: float, setting: Setting, rates: Rates, number: int) -> Trained:
         """Train seed `number` of a setting; losses are not finite if it diverges."""
-        params, losses, bits = self.program(setting)(
-            rates,
+        key = run.seed_key(jax.random.key(self.seed + 1), number)
+        result = self.program(setting).run(
+            rates._asdict(),
             self.problem.init(jax.random.key(self.seed)),
             self.shards[alpha][number],
-            run.seed_key(jax.random.key(self.seed + 1), number),
+            num_steps=self.sizes.num_steps,
+            key=key,
+            init_key=base.step_key(key, self.sizes.num_steps),
+            metrics=METRICS,
+            **jobs.run_options(),
         )
+        params = result.model_params
+        losses, bits = (np.asarray(result.history[name][1], np.float64) for name in METRICS)
         return Trained(
             float(self.problem.evaluate(params)["test_loss"]),
             float(self.other.evaluate(params)["test_loss"]),
-            np.asarray(losses, np.float64),
-            np.asarray(bits, np.float64) / (8 * stacked.num_bytes(params)),
+            losses,
+            bits.max(axis=1) / (8 * stacked.num_bytes(params)),
         )
 
 

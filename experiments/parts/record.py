@@ -1,18 +1,20 @@
 """Store finished pieces of work in the run folder, so that an interrupted experiment can be resumed.
 
 The folder holds the configuration, which must be the same when it is opened again, and one file for each finished
-piece. A piece is written completely or not at all.
+piece. A piece is written completely or not at all. Only the number of seeds may grow; `jobs` shares out the pieces.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import time
 import warnings
 import zipfile
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, fields, is_dataclass, replace
 from functools import partial
@@ -23,11 +25,15 @@ import numpy as np
 
 from elastic_jax import processes
 from elastic_jax._io import files
-from elastic_jax.run._storage.run_folder import write_atomically
+from elastic_jax._reports.console import page
+from elastic_jax.run._storage.run_folder import held, write_atomically
+from experiments.parts import jobs
 
 CONFIG = "config.json"
 INPUTS = "inputs.json"
 PIECES = "pieces"
+EXTENDED = "extended"
+"""File among the pieces of a folder whose seeds have grown: the end of the names of pieces that depend on all seeds."""
 SECONDS = "_seconds"
 FORMERLY = "formerly"
 """Key in the metadata of a field that corrects a result: the value with which folders without the field were made."""
@@ -35,6 +41,8 @@ FORMER_SMOKE = "former_smoke"
 """Key in the metadata of a field: a value that size smoke had before, with which its folders continue."""
 
 Config = TypeVar("Config")
+Arrays = dict[str, np.ndarray]
+Compute = Callable[[], Mapping[str, Any]]
 _is_reading: ContextVar[bool] = ContextVar("is_reading", default=False)
 
 
@@ -49,6 +57,23 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
         configuration, keeps it, with a warning.
     """
     files.check_local("run_dir", run_dir)
+    config, _ = _reconcile(run_dir, config, size)  # before anything is written to what may be a foreign folder
+    if jobs.options.get().only:
+        mesh = processes.get_default_mesh()
+        run_dir.mkdir(parents=True, exist_ok=True)
+        jobs.warn_of_weak_locks(run_dir)
+        with jobs.take_turn(run_dir):
+            _, has_grown = _reconcile(run_dir, config, size)  # another job may have come first
+            if has_grown and processes.writes(mesh):
+                _extend(run_dir)
+            write_atomically(run_dir / CONFIG, json.dumps(_described(config, size), indent=2) + "\n")
+            (run_dir / PIECES).mkdir(exist_ok=True)
+        processes.exchange(mesh, (0,))
+    return config
+
+
+def _reconcile(run_dir: Path, config: Config, size: str) -> tuple[Config, bool]:
+    """Return the configuration to run with, and whether it has more seeds than the folder."""
     given: Any = config
     described, defaults = _described(given, size), _described(type(given)(), size)
     former = {each.name: each.metadata[FORMERLY] for each in fields(given) if FORMERLY in each.metadata}
@@ -70,15 +95,22 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
             and _is_of_either(found, described, _described(replaced, size))
         ):
             replaced = restored(given, found)  # a value of --set has since become the size's own
-        if replaced is not None and described != found == _described(replaced, size):
+        if (
+            replaced is not None
+            and replaced != given
+            and described != found
+            and _continues(found, _described(replaced, size))
+        ):
             warnings.warn(
                 f"{run_dir} was started with an earlier set-up of size {size} and continues with it, see its {CONFIG}; "
                 "for the current set-up, give another --run-dir",
                 stacklevel=2,
             )
-            return open_folder(run_dir, replaced, size=size)
+            return _reconcile(run_dir, replaced, size)
         described |= old
-        names = sorted(name for name in {*found, *described} if found.get(name) != described.get(name))
+        names = sorted(
+            name for name in {*found, *described} if not _continues(found.get(name), described.get(name), name)
+        )
         if names:
             differences = ", ".join(f"{name} = {found.get(name)} there, {described.get(name)} now" for name in names)
             raise ValueError(f"{run_dir} holds a run with another configuration: {differences}; give another --run-dir")
@@ -88,10 +120,36 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
                 f"{name} = {getattr(config, name)!r}, give another --run-dir",
                 stacklevel=2,
             )
-        config = replace(given, **{name: former[name] for name in old}) if old else config
-    (run_dir / PIECES).mkdir(parents=True, exist_ok=True)
-    write_atomically(path, json.dumps(described, indent=2) + "\n")
-    return config
+        return replace(given, **{name: former[name] for name in old}) if old else config, found != described
+    return config, False
+
+
+def _continues(old: Any, new: Any, name: str = "") -> bool:
+    """Return whether two configurations, or values of the field `name`, are equal except for more seeds."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return all(_continues(old.get(key), new.get(key), key) for key in old | new)
+    return bool(old == new or (re.fullmatch("num_(network_|convex_)?seeds", name) and (old or 0) < (new or 0)))
+
+
+def _extend(run_dir: Path) -> None:
+    """Set aside the pieces that depend on the number of seeds; raise `InUse` if a job is computing any piece."""
+    unfinished = list((run_dir / PIECES).glob(f"*{jobs.RUNNING}"))
+    with ExitStack() as locks:
+        for folder in unfinished:
+            locks.enter_context(held(folder))
+    for folder in unfinished:
+        shutil.rmtree(folder)
+    write_atomically(run_dir / PIECES / EXTENDED, current_name(run_dir, "") + "+")
+    page().print(
+        f"{run_dir} gets more seeds. Single seeds and searches are kept, so an added seed may be one on which a step "
+        "size was chosen. Other pieces are computed again, with a + after their names."
+    )
+
+
+def current_name(run_dir: Path, name: str) -> str:
+    """Return the name of something that must be computed again whenever the folder gets more seeds."""
+    path = run_dir / PIECES / EXTENDED
+    return name + path.read_text(encoding="utf-8") if files.is_visible(path) else name
 
 
 @contextmanager
@@ -111,25 +169,18 @@ def watching_inputs(run_dir: Path) -> Iterator[None]:
             )
 
     def note(read: Path) -> None:
-        if str(read) not in sums:
+        if str(read) not in sums and jobs.options.get().only:
             sums[str(read)] = files.checksum(read)
-            write_atomically(path, json.dumps(sums, indent=2) + "\n")
+            with jobs.take_turn(run_dir):
+                write_atomically(path, json.dumps(sums, indent=2) + "\n")
 
-    token = files.on_input.set(note)
-    try:
+    with jobs.assigned(files.on_input, note):
         yield
-    finally:
-        files.on_input.reset(token)
 
 
-@contextmanager
-def only_reading() -> Iterator[None]:
+def only_reading() -> AbstractContextManager[None]:
     """Make a missing piece a `ValueError`, instead of computing it."""
-    token = _is_reading.set(True)
-    try:
-        yield
-    finally:
-        _is_reading.reset(token)
+    return jobs.assigned(_is_reading, True)
 
 
 def restored(like: Any, stored: Any) -> Any:
@@ -162,27 +213,38 @@ def _filled(found: Any, defaults: Any) -> Any:
     return defaults | {name: _filled(value, defaults.get(name)) for name, value in found.items()}
 
 
-def kept(run_dir: Path, name: str, compute: Callable[[], Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
-    """Return `compute()`, or read it from the folder if it was computed before.
+def kept(run_dir: Path, name: str, compute: Compute, *, is_lasting: bool = False) -> Arrays:
+    """Return `compute()`, or read it from the folder if this or another job has computed it.
+
+    Args:
+        run_dir: of the experiment.
+        name: of the piece.
+        compute: returns {name: array}. Its runs through `experiments.parts.runs` resume from checkpoints.
+        is_lasting: whether the piece stays valid if the folder gets more seeds.
 
     Raises:
         ValueError: if the stored file is damaged, or this process does not see it.
+        jobs.Pending: see `jobs.each`. Outside of that, this waits for a job that holds the piece.
     """
-    path = run_dir / PIECES / f"{name}.npz"
+    path = run_dir / PIECES / f"{name if is_lasting else current_name(run_dir, name)}.npz"
     if _is_reading.get() and not path.exists():
         raise ValueError(f"{path} is missing, so the figure needs training; elastic-jax reproduce does both")
-    mesh = processes.get_default_mesh()
-    if not processes.exchange(mesh, (path.exists(),))[0, 0]:  # several processes compute it together
-        start = time.perf_counter()
-        found = compute()
-        if processes.writes(mesh):
-            unfinished = path.with_suffix(".unfinished")
-            with unfinished.open("wb") as file:
-                np.savez(file, **{**found, SECONDS: np.asarray(time.perf_counter() - start)})  # type: ignore[arg-type]  # a stub's flaw
-            unfinished.rename(path)
-        processes.exchange(mesh, (0,))
-    if not processes.writes(mesh) and not files.is_visible(path, wait=True):
+    writes = processes.writes(processes.get_default_mesh())
+
+    def write(work: jobs.Work) -> None:
+        arrays = {**compute(), SECONDS: time.perf_counter() - work.started_at}
+        if writes:
+            files.write_shared(work.folder / "piece.npz", lambda draft: np.savez(draft, **arrays))
+            (work.folder / "piece.npz").replace(path)
+
+    jobs.each(jobs.compute_once, [path], [write])
+    if not writes and not files.is_visible(path, wait=True):
         raise ValueError(f"only process 0 sees {path.resolve()}; --run-dir must be on storage that all processes share")
+    return read(path)
+
+
+def read(path: Path) -> Arrays:
+    """Return the arrays of a piece; raise a `ValueError` if it is damaged."""
     try:
         with path.open("rb") as piece, np.load(piece) as stored:
             return {key: stored[key] for key in stored.files if key != SECONDS}
@@ -190,12 +252,23 @@ def kept(run_dir: Path, name: str, compute: Callable[[], Mapping[str, np.ndarray
         raise ValueError(f"{path} is damaged ({error}); remove it, and it is computed again") from error
 
 
-def kept_seeds(
-    run_dir: Path, name: str, num_seeds: int, compute: Callable[[int], Mapping[str, np.ndarray]]
-) -> dict[str, np.ndarray]:
+def kept_seeds(run_dir: Path, name: str, num_seeds: int, compute: Callable[[int], Mapping[str, np.ndarray]]) -> Arrays:
     """Return `compute(number)` of all seeds, stacked: [S, ...]. Each seed is a piece of its own, NAME_0, NAME_1, ..."""
-    seeds = [kept(run_dir, f"{name}_{number}", partial(compute, number)) for number in range(num_seeds)]
-    return {key: np.stack([seed[key] for seed in seeds]) for key in seeds[0]}
+
+    def one(number: int) -> Arrays:
+        return kept(run_dir, f"{name}_{number}", partial(compute, number), is_lasting=True)
+
+    return stack(jobs.each(one, range(num_seeds)))
+
+
+def stack(pieces: Sequence[Mapping[str, Any]]) -> Arrays:
+    """Return the arrays of several pieces with a new first axis."""
+    return {key: np.stack([piece[key] for piece in pieces]) for key in pieces[0]}
+
+
+def read_undivided(run_dir: Path, name: str) -> Arrays | None:
+    """Return a piece that an earlier version has stored, and that is now divided into several; None without it."""
+    return kept(run_dir, name, dict) if jobs.exists(run_dir / PIECES / f"{current_name(run_dir, name)}.npz") else None
 
 
 def seconds(run_dir: Path) -> float:

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from elastic_jax import base, run
-from experiments.parts import sweeps
+from experiments.parts import jobs, sweeps
 
 CHEAP = {"check": "every_step"}
 """Argument of runs whose steps cost next to nothing: it saves compiling another program."""
@@ -18,17 +18,22 @@ Runs = Callable[[float, int, int], run.Result]
 """`runs(step size, key, number of seeds)`; all of them have one compiled program."""
 
 
+def train(algorithm: base.Algorithm, params: base.Params, data: base.PyTree, **options: Any) -> run.Result:
+    """Call `run.run`; within a piece, the run has a folder from which it resumes."""
+    return run.run(algorithm, params, data, **jobs.run_options() | options)
+
+
 def of_seeds(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> run.Result:
     """Run `config.num_seeds` seeds from one starting point; arguments of `run.run` in `others` take precedence."""
     key = jax.random.key(config.seed)
     given = {"params": problem.init(key), "key": jax.random.key(config.seed + 1), "seeds": config.num_seeds}
-    return run.run(algorithm, data=problem.data, **{**given, **others})
+    return train(algorithm, data=problem.data, **{**given, **others})
 
 
 def of_one(algorithm: base.Algorithm, problem: base.Problem, number: int, *, seed: int, **others: Any) -> run.Result:
     """Run seed `number` from its own starting point."""
     start, key = (run.seed_key(jax.random.key(own), number) for own in (seed, seed + 1))
-    return run.run(algorithm, problem.init(start), problem.data, key=key, **others)
+    return train(algorithm, problem.init(start), problem.data, key=key, **others)
 
 
 def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> Runs:

@@ -16,7 +16,7 @@ import itertools
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -116,15 +116,16 @@ class Comparison:
         shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}
         problem, tuning = (build_problem(self.network, held, **shards) for held in (0, self.num_validation))
         made = partial(build, self.network, variant=variant, arguments=arguments, epochs=self.epochs, local_steps=1)
-        best = sweeps.best(search(self, tuning, made, run_dir, name))
-        program = made(problem, highest=best)
+        best = cache(lambda: sweeps.best(search(self, tuning, made, run_dir, name)))
+        program = cache(lambda: made(problem, highest=best()))
 
         def one(number: int) -> dict[str, np.ndarray]:
-            run = train(problem, program, seed=self.seed, number=number)
-            copies = run["bits"][-1] / bits_of_copy(problem) / program.num_rounds
+            run = train(problem, program(), seed=self.seed, number=number)
+            copies = run["bits"][-1] / bits_of_copy(problem) / program().num_rounds
             return {"accuracy": 100 * run["accuracies"][1, 0], "copies": copies}
 
-        return {"step_size": best, **record.kept_seeds(run_dir, name, self.num_seeds, one)}
+        seeds = record.kept_seeds(run_dir, name, self.num_seeds, one)
+        return {"step_size": best(), **seeds}
 
 
 def search(
@@ -135,11 +136,12 @@ def search(
     The cost is the final validation error of x, or without a validation split the final training loss.
     """
     scaled = sweeps.sweepable(problem)
-    program, numbers = made(scaled, highest=1.0), range(config.num_seeds, config.num_seeds + config.num_search_seeds)
+    program = cache(partial(made, scaled, highest=1.0))  # not needed if the search is stored
+    numbers = range(config.num_seeds, config.num_seeds + config.num_search_seeds)
 
     def cost(size: float) -> float:
         given = scaled._replace(data=sweeps.with_step_size(problem, size))
-        ends = [train(given, program, seed=config.seed, number=number) for number in numbers]
+        ends = [train(given, program(), seed=config.seed, number=number) for number in numbers]
         if config.num_validation:
             return 1 - float(np.mean([end["accuracies"][1, 0] for end in ends]))
         return float(np.mean([over_blocks(end["losses"], config.num_points)[-1] for end in ends]))

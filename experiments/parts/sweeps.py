@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -95,14 +96,19 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
 
 
 def kept_search(run_dir: Path, name: str, cost: Callable[[float], float], start: float) -> dict[float, float]:
-    """Run `search`, or read its result from the run folder."""
+    """Run `search`, or read its result from the run folder; each trial is a piece, too."""
 
     def tried() -> dict[str, np.ndarray]:
-        costs = search(cost, start)
+        costs = search(partial(kept_trial, run_dir, name, cost), start)
         return {"step_sizes": np.array(list(costs)), "losses": np.array(list(costs.values()))}
 
-    sizes, costs = record.kept(run_dir, name, tried).values()
+    sizes, costs = record.kept(run_dir, name, tried, is_lasting=True).values()
     return dict(zip(sizes.tolist(), costs.tolist(), strict=True))
+
+
+def kept_trial(run_dir: Path, name: str, cost: Callable[[Any], float], value: float) -> float:
+    """Return `cost(value)`, or read it from the run folder."""
+    return float(record.kept(run_dir, f"{name}_at_{value:g}", lambda: {"cost": cost(value)}, is_lasting=True)["cost"])
 
 
 def best(costs: Mapping[float, float]) -> float:

@@ -1,10 +1,12 @@
 """Measure training at given simulated seconds, whether a step is an update or the arrival of a gradient.
 
-Seeds run one after the other in one program, so that a condition within a step executes only the branch that is taken.
+Seeds run one after the other, so that a condition within a step executes only the branch that is taken. `follow` has
+a loop of its own, for steps that take microseconds; `trainer` uses the library's, which saves checkpoints.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,8 +15,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import base, keys
+from elastic_jax import base, dry_run, keys, metrics
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
+from elastic_jax.run._scratch import Finished
+from experiments.parts import runs
 from experiments.parts.experiment import Result
 from experiments.parts.training_in_time import INIT
 
@@ -61,6 +65,50 @@ def follow(
     stretches = jnp.asarray(np.diff(times), jnp.float32)
     static = {"algorithm": algorithm, "objective": problem.objective, "evaluate": problem.evaluate}
     _, found = _run(keys.unrolled(seed_keys), start, data, stretches, **static)
+    return _as_course(found)
+
+
+def trainer(
+    algorithm: Algorithm, problem: Problem, times: np.ndarray, expected_steps: int
+) -> Callable[[Params, Array], Course]:
+    """Return `train(params, key)`: `follow` for one seed, without its axis. A dry run counts `expected_steps`."""
+    # the start is due in the first step, and nothing after the last time
+    stretches = jnp.asarray([0, *np.diff(times), np.inf], jnp.float32)
+
+    def start() -> tuple[Array, ...]:
+        return jnp.float32(0), jnp.int32(0), jnp.zeros((4, len(times)), jnp.float32), jnp.zeros(2, jnp.float32)
+
+    def update(carried: tuple[Array, ...], moment: metrics.Moment) -> tuple[Array, ...]:
+        seconds, place, table, counts = carried
+
+        def measure(due: PyTree) -> PyTree:
+            seconds, place, table = due
+            values = problem.objective(moment.params, moment.data), problem.evaluate(moment.params)["test_accuracy"]
+            return seconds - stretches[place], place + 1, table.at[:, place].set(jnp.float32([*values, *counts]))
+
+        info = moment.info
+        due = lax.while_loop(lambda due: due[0] > stretches[due[1]], measure, (seconds + info.elapsed, place, table))
+        return *due, counts + jnp.float32([info.workers.shape[0], jnp.any(info.weights > 0)])
+
+    num_steps = expected_steps if dry_run.recorder() else INIT - 1
+    measured = {"course": metrics.metric(metrics.Running(start, update), num_steps)}
+
+    def train(params: Params, key: Array) -> Course:
+        table = np.ones((4, len(times)))
+
+        def watch(_: int, seen: PyTree) -> None:
+            _, place, table[:], _ = seen["course"]
+            if place == len(times):
+                raise Finished
+
+        options = {"metrics": measured, "watch": watch, "on_divergence": "continue", "progress": False}
+        runs.train(algorithm, params, problem.data, num_steps=num_steps, key=key, **options)
+        return _as_course(table)
+
+    return train
+
+
+def _as_course(found: Any) -> Course:
     losses, accuracies, grads, updates = (np.asarray(each, np.float64) for each in found)
     return Course(losses, accuracies, grads, np.diff(grads, prepend=0) / np.maximum(np.diff(updates, prepend=0), 1))
 

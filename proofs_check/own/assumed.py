@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import jax
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import claims
 from proofs_check.own import calls, evaluation, members, runs
 from proofs_check.own.statements import Method, Statement
@@ -19,7 +19,7 @@ def assumptions(statement: Statement, method: Method) -> list[Hypothesis]:
     if statement.assume is None:
         return []
     family = members.family(statement)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         start = evaluation.probe(statement, 1).start[None]
         known = runs.numbers(statement, method, evaluation.algorithm(statement, method, family), start)
     try:

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import two_samples
 from proofs_check.own import functions
 from proofs_check.own.functions import Family, Member
@@ -60,7 +61,7 @@ def of_class(statement: Statement) -> tuple[Member, list[str]] | None:
     if L is None or statement.dim != two_samples.NUM_COORDINATES:
         return None
     batch, names = [], []
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         for name, objective in two_samples.objectives().items():
             known = objective.constants
             if known.optimal_value is None or not known.smoothness:

@@ -22,6 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from elastic_jax.laws.quick_keys import quick_key
@@ -82,7 +83,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Stall | No
     chosen = class_of(statement)
     if isinstance(chosen, str):
         return NoStall(chosen, "skipped")
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         algorithm = method.build(ledger.oracle, statement.num_workers)
         length = cycles.round_length(algorithm)
         if isinstance(length, str):

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm
 from proofs_check.worst_cases import lasting, ledger
 from proofs_check.worst_cases.ledger import Ledger
@@ -54,7 +54,7 @@ def round_length(algorithm: Algorithm) -> int | str:
     seen = ledger.record(algorithm, num_steps=NUM_STEPS)
     if isinstance(seen, str):
         return seen
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         if lasting.is_random(algorithm, jnp.zeros(1), ((), jnp.zeros((seen.workers.shape[1], 1)))):
             return "its schedule is random"
     rounding = ROUNDING * np.abs(seen.params[:, 1:]).max()

@@ -37,6 +37,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import arguments
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.worst_cases import simplex
 
@@ -115,7 +116,7 @@ def _evaluate_block(function: Interpolant, points: Array) -> tuple[Array, Array]
 def evaluate(function: Interpolant, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return f, float64[k], and ∇f, float64[k, d], at points float64[k, d]; for any k the same program runs."""
     padded = np.pad(points, ((0, -len(points) % BLOCK), (0, 0)))
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         blocks = [
             jax.device_get(_evaluate_block(function, block)) for block in padded.reshape(-1, BLOCK, points.shape[1])
         ]

@@ -29,6 +29,7 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import arguments
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine import jax_internals, jaxprs, xla
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
@@ -143,7 +144,7 @@ def record(
     arguments.integer("num_layers", num_layers, low=1)
     if base.oracle_of(algorithm) not in (oracle, None):  # None: it is not an argument of `step`
         raise ValueError(_ANOTHER_ORACLE)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         keys = _keys(np.asarray(seed), num_steps=num_steps) if keys is None else keys
         run = _compiled(algorithm, jax.ShapeDtypeStruct(keys.shape, keys.dtype), num_layers)
         if isinstance(run, str):

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import claims
 from proofs_check.own import evaluation, facts, members
 from proofs_check.own.functions import Member
@@ -52,7 +52,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
     chosen = evaluation.paths_of(statement, method)
     if chosen.num_runs > 1:
         return f"expectations need {chosen.num_runs} runs, and this search follows one"
-    with jax.enable_x64(True), claims.as_numpy():
+    with float64_on_cpu(), claims.as_numpy():
         keys, signs = chosen.keys(seed)[0], chosen.signs(seed)[0]
         try:
             random = queries.random(statement, method, keys, signs, number=NUM_RANDOM, seed=seed)

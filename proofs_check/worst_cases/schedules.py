@@ -20,6 +20,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import descriptions
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from elastic_jax.delays import DelayModel
@@ -86,7 +87,7 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
         counts = facts.counting(statement, method)
     except claims.UnknownError as unknown:
         return f"{family.name} do not have run.{unknown}"
-    with jax.enable_x64(True), claims.as_numpy():
+    with float64_on_cpu(), claims.as_numpy():
         problem = _Problem(statement, method, family, method.given["delays"], (counts.shape, tuple(counts.ravel())))
         keys, signs = ascent.batches(paths, np.array([seed]))
         drawn = [members.raw(statement, shape[0], generator, kind) for kind in range(NUM_MEMBERS)]

@@ -64,6 +64,7 @@ from jax.flatten_util import ravel_pytree
 
 from elastic_jax import oracles
 from elastic_jax._core import arguments
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Params, PyTree
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import ends, lasting
@@ -165,7 +166,7 @@ def search(
     arguments.integer("num_steps", num_steps, low=1)
     arguments.integer("longest_cycle", longest_cycle, low=1)
     generator = np.random.default_rng(arguments.integer("seed", seed, low=0))
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         lowest, highest, unravel = _corners(low, high)
         starts = generator.uniform(lowest, highest, (num_starts, len(lowest)))
         slopes_sq = ends.slopes_sq(algorithm, data, starts, unravel=unravel)
@@ -263,7 +264,7 @@ def of_statement(statement: Statement, method: Method, *, seed: int = 0) -> Stal
     low, high = (np.asarray(arguments.array("STARTS", corner), float) for corner in statement.starts)
     if low.shape != high.shape or not np.all(low < high):
         raise ValueError(f"STARTS = {statement.starts}; every x_0 must be lower in the first corner than in the second")
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         algorithm = method.build(oracles.from_loss(statement.objective), statement.num_workers)
         for longest_cycle in (1000, 10_000):
             stall = search(

@@ -25,11 +25,11 @@ ORACLE = oracles.from_loss(lambda x, centre: jnp.sum((x - centre) ** 2) / 2)
 
 
 def test_only_one_module_chooses_by_the_backend():
-    files = [path for name in ("elastic_jax", "experiments") for path in (ROOT / name).rglob("*.py")]
+    files = [path for name in ("elastic_jax", "experiments", "proofs_check") for path in (ROOT / name).rglob("*.py")]
     asking = [path for path in files if re.search(r"default_backend\(\) [=!]=", path.read_text("utf-8"))]
     assert {path.name for path in asking if "benchmarks" not in path.parts} == {"platforms.py"}
     in_float64 = [path for path in files if "enable_x64(True)" in path.read_text("utf-8")]
-    assert {path.name for path in in_float64 if "laws" not in path.parts} == {"platforms.py"}
+    assert {path.name for path in in_float64} == {"platforms.py"}
 
 
 def test_a_program_for_the_cpu_of_a_machine_with_a_tpu_takes_the_branches_of_a_cpu(monkeypatch):

@@ -13,9 +13,9 @@ def checked(script, config, folder, *, size="tiny", least_figure_bytes=30_000):
     """Run an experiment, check the contract, and return the answer."""
     answer = script.main(config, size=size, run_dir=folder)
     check_files(script, answer, folder, least_figure_bytes)
-    if any((folder / record.PIECES).glob("*.npz")):  # a script that takes a minute keeps nothing
+    if any((folder / record.PIECES).glob("*.npz")):
         check_files(script, resumed(script, config, answer, folder), folder, least_figure_bytes)
-    if (folder / record.PIECES).exists():
+    if not hasattr(script, "draw_folder"):  # the demo takes any folder
         check_refusals(script, config, answer, folder)
     return answer
 

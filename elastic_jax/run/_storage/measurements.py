@@ -29,6 +29,14 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
+BINARY = "binary_metrics.npz"
+"""File with the measurements that are not in `metrics.csv`: {metric: its steps, "metric/number of a leaf": values}."""
+
+
+class Binary(Metric):
+    """A metric with too many numbers for `metrics.csv`, such as parameters; it is saved with each checkpoint."""
+
+
 class History:
     """The measurements of each metric; with a `path` they are also written to a file."""
 
@@ -40,10 +48,12 @@ class History:
         num_seeds: int | None,
         path: Path | None,
         writes: bool = True,
+        binary: Sequence[str] = (),
     ) -> None:
         """Start without measurements; `values` is {metric: tree of shapes of one measurement of one seed}.
 
-        With `writes=False` the file is only read, because another process writes it.
+        With `writes=False` the file is only read, because another process writes it. The metrics named in `binary` go
+        to the file `BINARY` instead.
         """
         self._metrics = dict(metrics)
         total = jax.ShapeDtypeStruct((), np.dtype(np.float64))
@@ -54,13 +64,15 @@ class History:
         self._values: dict[str, list[list[np.ndarray]]] = {name: [] for name in self._metrics}
         self._unwritten: list[tuple[str, np.ndarray, list[np.ndarray]]] = []
         seeds = () if num_seeds is None else (num_seeds,)
-        self._leaves = {
+        self._binary = binary
+        self._all_leaves = {
             name: [
                 Leaf(label, str(leaf.dtype), (*seeds, *leaf.shape), num_seeds)
                 for label, leaf in zip(labels(name, shapes), jax.tree.leaves(shapes), strict=True)
             ]
             for name, shapes in self._shapes.items()
         }
+        self._leaves = {name: leaves for name, leaves in self._all_leaves.items() if name not in binary}
         self._columns = Columns(path or Path(), [*chain(*self._leaves.values())])
 
     def append(self, name: str, steps: np.ndarray, rows: PyTree) -> None:
@@ -76,9 +88,10 @@ class History:
 
     def flush(self) -> None:
         """Write new measurements to the file, and force them to disk."""
-        if self._path is None or not self._writes:
+        if self._path is None or not self._writes or (self._binary and not self._leaves):
             self._unwritten.clear()
             return
+        self._unwritten = [block for block in self._unwritten if block[0] in self._leaves]
         size = self._path.stat().st_size if self._path.exists() else 0
         text = "" if size else _csv_line(COLUMNS)
         text += "".join(_csv_rows(self._leaves[name], steps, leaves) for name, steps, leaves in self._unwritten)
@@ -103,6 +116,26 @@ class History:
             self._columns.append(size, text.encode(), blocks)
         self._unwritten.clear()
 
+    def save_binary(self) -> None:
+        """Write all measurements of the binary metrics."""
+        if self._path and self._writes and self._binary:
+            arrays: dict[str, Any] = {}
+            for name in self._binary:
+                arrays[name] = self._all_steps(name)
+                for number, values in enumerate(self._joined(name, self._values[name])):
+                    arrays[f"{name}/{number}"] = values
+            files.write_shared(self._path.with_name(BINARY), lambda draft: np.savez(draft, **arrays))
+
+    def _load_binary(self, path: Path, span: Span) -> None:
+        files.is_visible(path, wait=not self._writes)
+        with np.load(path) as arrays:
+            for name in self._binary:
+                is_kept = span.has(arrays[name], self._metrics[name].every)
+                self._steps[name] = [arrays[name][is_kept]]
+                leaves = enumerate(self._all_leaves[name])
+                # the view restores bfloat16, which NumPy stores as raw bytes
+                self._values[name] = [[arrays[f"{name}/{number}"][is_kept].view(leaf.dtype) for number, leaf in leaves]]
+
     def mark(self, done: int) -> None:
         """Note that the file ends at a checkpoint after `done` steps, so that it need not be parsed to resume."""
         if self._path is not None and self._writes:
@@ -117,11 +150,15 @@ class History:
             ValueError: another program has changed the file; it is left as it is.
             OSError: the file cannot be written.
         """
+        span = Span(done, last)
+        if self._path and self._binary and done:
+            self._load_binary(self._path.with_name(BINARY), span)
+            if not self._leaves:
+                return
         if self._path is None or not files.is_visible(self._path, wait=done > 0 and not self._writes):
             return
         if self._writes:
             self._path.open("ab").close()  # report missing permissions here, not after the first steps
-        span = Span(done, last)
         if self._load_arrays(span):
             return
         try:
@@ -206,7 +243,7 @@ class History:
 
     def _joined(self, name: str, blocks: list[list[np.ndarray]]) -> list[np.ndarray]:
         """Return each leaf of a metric over all blocks: [m, ...], or [m, S, ...] with seeds."""
-        nothing = [np.empty((0, *leaf.shape), leaf.dtype) for leaf in self._leaves[name]]
+        nothing = [np.empty((0, *leaf.shape), leaf.dtype) for leaf in self._all_leaves[name]]
         return [np.concatenate(parts) for parts in zip(nothing, *blocks, strict=True)]
 
     def _tree(self, name: str, blocks: list[list[np.ndarray]]) -> PyTree:

@@ -13,13 +13,11 @@ descriptions of the library's insides, see `_compat.old_records`. Format 1, of v
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import platform
 import re
 import sys
-import tempfile
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -85,7 +83,7 @@ def held(folder: Path) -> Iterator[None]:
     import filelock  # here, so that a run without a folder does not need it
 
     folder.mkdir(parents=True, exist_ok=True)
-    has_flock, owner = _has_flock(folder), folder / OWNER
+    has_flock, owner = files.has_flock(folder), folder / OWNER
     lock = (
         filelock.FileLock(folder / LOCK, timeout=0) if has_flock else filelock.SoftFileLock(folder / _HELD, timeout=0)
     )
@@ -111,22 +109,8 @@ def held(folder: Path) -> Iterator[None]:
         lock.release()
 
 
-def _has_flock(folder: Path) -> bool:
-    """Return whether the storage releases locks when their process ends; on Lustre this depends on a mount option."""
-    try:
-        import fcntl
-    except ImportError:  # Windows has locks of its own
-        return True
-    with tempfile.TemporaryFile(dir=folder) as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            return error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
-    return True
-
-
 @contextmanager
-def opened(folder: Path, records: Records, mesh: Mesh | None) -> Iterator[None]:
+def opened(folder: Path, records: Records | Mapping[str, Any], mesh: Mesh | None) -> Iterator[None]:
     """Lock the folder and call `open_folder` in the process that writes; the others check that they see its files.
 
     Raises:

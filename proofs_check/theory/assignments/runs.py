@@ -18,6 +18,7 @@ import scipy  # its parts are imported when they are first used
 from jax import Array
 
 from elastic_jax import algorithms, base, clocks, schedules
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import PyTree
 from elastic_jax.clocks import Clock
 from elastic_jax.laws.quick_keys import quick_key
@@ -206,7 +207,7 @@ def case(
     """
     setting, targets = {**SETTINGS, **ALONE}[label], drawn_targets() if targets is None else targets
     algorithm = _built(setting, clock, oracle or bounded_grads, len(targets), step_size)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         key_schedule, key_samples = trajectory.split_key(quick_key(seed), number=2)
         if not is_one_schedule:
             key_schedule = trajectory.split_key(key_schedule, number=num_seeds)

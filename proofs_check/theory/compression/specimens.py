@@ -13,6 +13,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import compressors, problems
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Problem, PyTree
@@ -82,7 +83,7 @@ def sent(compressor: Compressor, *, num_draws: int = 1, is_tree: bool = False) -
         num_draws: S; one is enough for a deterministic compressor.
         is_tree: whether the message is a tree with leaves of `LEAVES` entries instead of one vector.
     """
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         rows = jnp.asarray(np.stack(list(messages().values())))
         places = np.cumsum(LEAVES)[:-1]
         tree = tuple(jnp.split(rows, places, axis=1)) if is_tree else (rows,)
@@ -153,7 +154,7 @@ def sampled(
 
 @functools.cache
 def _problem() -> Problem:
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         build = partial(problems.problem("quadratic").build, dim=6)
         return cases.replicated(build, num_workers=cases.NUM_WORKERS_EXACT)
 

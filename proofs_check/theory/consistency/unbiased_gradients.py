@@ -34,6 +34,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.problems import finite_sum
 from proofs_check import cases, hypotheses, record, statistics
 from proofs_check.cases import Case
@@ -130,7 +131,7 @@ def _nearest(case: Case) -> Comparison:
 def _of_every_example(case: Case) -> np.ndarray:
     """Return the gradients of all m examples at the views of a few runs, [R, T, k, m, d]; all workers share them."""
     views = case.trajectory.views[:NUM_RUNS_ENUMERATED]
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         grads = np.asarray(_compiled()(jnp.asarray(views.reshape(-1, views.shape[-1]))))
     return grads.reshape(*views.shape[:-1], *grads.shape[1:])
 

@@ -32,6 +32,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import base, mixings, topologies
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from proofs_check import cases, mixed, record, statistics
@@ -140,7 +141,7 @@ def _drawn(algorithm: Algorithm, num_steps: int) -> Comparison:
     applied = np.stack(each, axis=1)
     choices = _all(n, size)
     nearest = choices[np.abs(applied[:, :, None] - choices).max(axis=(3, 4)).argmin(axis=2)]
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         draw = jax.vmap(jax.vmap(lambda key: mixing.matrix(base.split_key(key).schedule, jnp.zeros((), jnp.int32))))
         declared = np.asarray(jit_fast_compile(draw)(keys), np.float64)
     is_due = (np.arange(num_steps) + 1) % mixed.known(algorithm).period == 0

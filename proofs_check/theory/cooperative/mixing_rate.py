@@ -31,6 +31,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import mixings, topologies
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from elastic_jax.laws.quick_keys import quick_key
@@ -133,7 +134,7 @@ def _of_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
 @functools.cache
 def _blocks(name: str) -> np.ndarray:
     """Return W_{k+b-1} ... W_k for k = 0, ..., b - 1: float64[S, b, r, r]."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         mixing = MIXINGS[name]()
         keys = jax.random.split(quick_key(2), (2 * NUM_DRAWS, 2 * mixing.block))
         numbers = jnp.arange(2 * mixing.block, dtype=jnp.int32)

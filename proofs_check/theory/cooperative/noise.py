@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, PyTree
 from proofs_check import mixed, trajectory
@@ -89,7 +90,7 @@ def _run(
     name: str, algorithm: Algorithm, oracle: Any, numbers: Array, step_size: float, *, dim: int, is_exact: bool
 ) -> Case:
     key, num_steps = trajectory.run_key(is_exact=is_exact), len(numbers)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         keys = trajectory.step_keys(key[0], key[1:], num_steps=num_steps)[0]
         noisy = algorithm._replace(step=partial(algorithm.step, oracle=oracle))
         seen = jax.device_get(_roll(keys, jnp.zeros(dim), (), numbers, algorithm=noisy))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import jax
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import trajectory
 
 NUM_COORDINATES = 3
@@ -18,7 +18,7 @@ def far_apart(num_rows: int) -> np.ndarray:
 
 def keys(*, num_runs: int, num_steps: int) -> Array:
     """Return the pair of keys for each step, key[S, T, 2], with a separate schedule for each run."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         both = trajectory.run_key(1, is_exact=False)
         schedules, samples = (trajectory.split_key(key, number=num_runs) for key in both)
         return trajectory.step_keys(schedules, samples, num_steps=num_steps)[:, :-1]

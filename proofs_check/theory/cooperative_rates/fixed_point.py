@@ -30,12 +30,12 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
 from elastic_jax import problems
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Problem
 from proofs_check import cases, trajectory
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
@@ -156,7 +156,7 @@ def fixed_point(problem: Problem, period: int) -> np.ndarray:
 
 @functools.cache
 def _problem(workers: str) -> Problem:
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         problem = problems.problem("quadratic").build(**WORKERS[workers])
         given = {
             name: jnp.broadcast_to(jnp.asarray(values), problem.data[name].shape)

@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import mixings, problems, topologies
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Problem
 from proofs_check import cases, two_samples
 from proofs_check.theory.cooperative import anchored_gossip, runs
@@ -126,5 +126,5 @@ PROBLEMS: Mapping[str, Callable[[], Problem]] = {
 @functools.cache
 def problem(name: str) -> Problem:
     """Build one of `PROBLEMS`, in float64."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         return PROBLEMS[name]()

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Oracle, Problem
 from proofs_check import _stash, cases, settings, trajectory, two_samples
 from proofs_check.cases import Case
@@ -127,7 +128,7 @@ def _sample(setting: settings.Setting, name: str, step_size: float, num_steps: i
 
 def slopes(points: np.ndarray, problem: Problem, worker: int) -> np.ndarray:
     """Return ∇f_i at points [..., d], computed as ∇f on the data of worker i alone."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         data = jax.tree.map(lambda leaf: leaf[worker : worker + 1], problem.data)
         _, found = trajectory.evaluated(points.reshape(-1, points.shape[-1]), data, objective=problem.objective)
         return found.reshape(points.shape)

@@ -31,11 +31,11 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import clocks, oracles
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Constants, Shards
 from proofs_check import cases, claims, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
@@ -61,7 +61,7 @@ def worst(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     for name, build in runs.variants():
         for (n, q), label in cases.subset(sizes_and_clocks, number=2):
             given: dict[str, Any] = {"num_workers": n, "num_functions": q, "step_size": STEP_SIZE}
-            with jax.enable_x64(True):
+            with float64_on_cpu():
                 algorithm = build(_oracle(), clock=runs.CLOCKS[label], **given)
             units = _run("", algorithm, np.stack([np.eye(NUM_STEPS)] * runs.NUM_SEEDS)).runs
             signs = np.where(units.params[:, -2] > units.views[:, -1], -1.0, 1.0)

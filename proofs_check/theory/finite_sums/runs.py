@@ -17,6 +17,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, clocks, oracles
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Shards
 from proofs_check import settings, trajectory, watched
 from proofs_check.claims import Plant, Recording
@@ -113,7 +114,7 @@ def run(
         fields: {name: value}: fields of the initial state to replace.
         **given: further arguments of `build`.
     """
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         algorithm = plant(build(oracle(), num_workers=len(problem.targets), **given))
         keys = watched.keys(num_runs=num_seeds, num_steps=num_steps)
         data = watched.repeated(problem.shards, keys)

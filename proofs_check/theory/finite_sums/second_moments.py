@@ -29,6 +29,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
@@ -71,7 +72,7 @@ def maps(problem: LeastSquares, step_size: float) -> np.ndarray:
         # the machine stores the new residual and reads the new x
         return jnp.concatenate([x, residuals.at[i, j].set(new).ravel(), views.at[i].set(x).ravel()])
 
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         derivatives = jit_fast_compile(jax.vmap(jax.jacfwd(arrive, argnums=3), (0, 0, 0, None)))
         machines, functions = np.indices((n, q)).reshape(2, -1)
         return np.asarray(derivatives(machines, functions, features.reshape(-1, d), jnp.zeros(d + n * q + n * d)))

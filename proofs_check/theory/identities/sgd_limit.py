@@ -25,9 +25,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import cases, claims, record, settings, trajectory, two_samples
 from proofs_check.cases import Case
 from proofs_check.claims import Bug, Bugs, Claim, Recording
@@ -90,7 +90,7 @@ def _at_limit(name: str) -> Iterator[Recording]:
     """Run a variant with its `SGD_LIMIT` on each of `OBJECTIVES`."""
     module = settings.variants()[name]
     given = {"num_workers": cases.NUM_WORKERS_EXACT, "step_size": cases.STEP_SIZE, **module.SGD_LIMIT}
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         algorithm = module.build(two_samples.oracle, **given)
     chosen = {objective: two_samples.objectives()[objective] for objective in OBJECTIVES}
     runs = trajectory.every_path(algorithm, chosen, max_tosses=8)

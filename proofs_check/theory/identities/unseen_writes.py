@@ -19,10 +19,10 @@ Source
 
 from __future__ import annotations
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
@@ -54,7 +54,7 @@ def _unseen(case: Case) -> np.ndarray:
     if run.memories is not None:
         written = written.copy()
         written[:, :-1] -= np.diff(run.memories, axis=1).sum(axis=2)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         shown = by_age(jnp.asarray(written), model.max_delay)
     return missing_messages.drawn_again(case, model.draw, shown, is_adaptive=model.is_adaptive)
 

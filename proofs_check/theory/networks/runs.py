@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, mixed, settings, two_samples, watched
@@ -42,7 +43,7 @@ def with_gradients(
     given = {"num_workers": problem.num_workers, "step_size": cases.STEP_SIZE}
     for name, module in settings.variants().items():
         for label in cases.subset(parts, number=2) if field in module.State._fields else ():
-            with jax.enable_x64(True):
+            with float64_on_cpu():
                 algorithm = plant(module.build(problem.oracle, **given, **parts[label]))
             setting = f"{name} ({label}) on {PROBLEM}, {NUM_SEEDS} seeds"
             yield watched.record(setting, algorithm, starts, keys, watched.repeated(problem.data, keys))
@@ -70,7 +71,7 @@ def far_apart(
     fields = {"local_params": begins, "estimates": 0 * begins}
     for name, module in settings.variants().items():
         for label in cases.subset(parts, number=1) if "estimates" in module.State._fields else ():
-            with jax.enable_x64(True):
+            with float64_on_cpu():
                 algorithm = plant(module.build(two_samples.oracle, num_workers=len(begin), **parts[label]))
             setting = f"{name} ({label}) without gradients, n = {len(begin)}"
             yield watched.record(setting, mixed.still(algorithm), begins[:, 0], keys, fields=fields)
@@ -85,7 +86,7 @@ def scale(run: Watched) -> float:
 
 def drawn(run: Watched) -> np.ndarray:
     """Draw the shares of each step again from the keys of the schedules: float64[S, T, n, n]."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         return np.asarray(_draw(run.keys[:, :-1, 0], matrix=run.shares.matrix), np.float64)
 
 

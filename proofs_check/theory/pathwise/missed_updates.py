@@ -30,6 +30,7 @@ import jax.numpy as jnp
 import optax
 
 from elastic_jax import base, metrics
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws import settings as problem
 from elastic_jax.laws.cases import Case
@@ -50,7 +51,7 @@ def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> I
     modules = {name: settings.variants()[name] for name, _ in settings.builds(having)}
     for name in cases.subset((name for name in modules if hasattr(modules[name], "ROUTE")), number=2):
         given = {"optimizer": ADAMW} if "optimizer" in inspect.signature(modules[name].build).parameters else {}
-        with jax.enable_x64(True):
+        with float64_on_cpu():
             algorithm = Case(name, modules[name], given).build()
             if isinstance(route := _route.find(algorithm), str):
                 continue

@@ -27,12 +27,12 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import PyTree
 from proofs_check import planted, settings, trajectory, watched
@@ -65,7 +65,7 @@ def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]
         return jnp.zeros(keys.shape[0], grads.dtype), jnp.split(grads, len(DELAYS), axis=1)
 
     for name, build in settings.builds("leaf_delays", "prediction"):
-        with jax.enable_x64(True):
+        with float64_on_cpu():
             algorithm = plant(
                 build(
                     oracle,

@@ -18,6 +18,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import algorithms
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Constants, Problem, PyTree
 from proofs_check import _stash, cases, statistics, trajectory, watched
 from proofs_check.claims import Claim, Plant, Recording, Side
@@ -124,7 +125,7 @@ def watch(text: str, algorithm: Algorithm, setting: Setting, *, num_runs: int, n
 @functools.cache
 def built(setting: Setting, **given: Any) -> Algorithm:
     """Build the variant of a setting; `given` are all arguments of its `build` that not every variant has."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         return algorithms.variants()[setting.variant].build(
             problem(setting).oracle, num_workers=setting.num_workers, step_size=setting.step_size, **given
         )

@@ -19,6 +19,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, clocks, deadlines
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.laws.quick_keys import quick_key
@@ -166,7 +167,7 @@ def _round(make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.D
         probabilities = timing.depths[np.arange(NUM_WORKERS), depths].prod(axis=1)
         depths, probabilities = depths[probabilities > 0], probabilities[probabilities > 0]
         drawn = deadline._replace(draw=partial(_handed_out, depths=depths))
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         params, data = (jax.tree.map(jnp.asarray, layers(each)) for each in (START, GRADS))
         keys = jax.random.split(quick_key(0 if is_exact else 1), len(probabilities))
         one = jax.vmap(partial(_one, algorithm=make(deadline=drawn)), (0, 0, None, None))

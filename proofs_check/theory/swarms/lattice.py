@@ -40,6 +40,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import compressors
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.compressors import Compressor
 from elastic_jax.laws.quick_keys import quick_key
@@ -110,7 +111,7 @@ def _decoded(
         far: added to both ends.
         short: side of the cells, in units of s.
     """
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         keys, message = jax.random.split(quick_key(0), NUM_DRAWS), jnp.asarray(X + far)
         receiver = jnp.asarray(X + place * (Y - X) + far)
         decoded, counted = jax.device_get(_sent(lattice, short)(keys, message, receiver))

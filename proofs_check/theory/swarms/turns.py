@@ -18,6 +18,7 @@ from jax import Array, lax
 
 from elastic_jax import base, topologies
 from elastic_jax._core.arguments import ObjectiveWarning
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Oracle, PyTree
 from elastic_jax.laws.quick_keys import quick_key
@@ -154,7 +155,7 @@ def recorded(
     for name, build in settings.builds("local_steps", "topology", "mode"):
         with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
             algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
-        with jax.enable_x64(True):
+        with float64_on_cpu():
             keys, begun = jax.random.split(quick_key(0), num_seeds), np.zeros(data.shape) if start is None else start
             roll = jax.vmap(partial(_roll, algorithm=algorithm, num_steps=num_steps), (0, None, None))
             turns, is_due = jax.device_get(jit_fast_compile(roll)(keys, jnp.asarray(begun), jnp.asarray(data)))

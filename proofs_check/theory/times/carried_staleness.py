@@ -32,6 +32,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, schedules
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.laws.quick_keys import quick_key
@@ -128,7 +129,7 @@ def algorithms() -> dict[str, Algorithm]:
 def run(label: str, algorithm: Algorithm, plant: Plant = lambda right: right) -> Recording:
     """Run an algorithm, with a bug, and its schedule alone."""
     schedule = cases.declared(algorithm)["schedule"]
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         keys = trajectory.split_key(quick_key(0), number=NUM_SEEDS)
         one = partial(_roll, algorithm=plant(algorithm), schedule=schedule)
         seen = jax.device_get(jit_fast_compile(jax.vmap(one))(keys))

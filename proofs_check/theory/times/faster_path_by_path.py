@@ -35,6 +35,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check.claims import Bug, Bugs, Claim, Recording
@@ -71,7 +72,7 @@ def side_by_side(plant: Plant, kind: str) -> tuple[np.ndarray, np.ndarray]:
 
         return lax.scan(advance, distinct.init(key, 0.0), jnp.arange(NUM_ROUNDS, dtype=jnp.int32))[1]
 
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         several, distinct = jax.device_get(jit_fast_compile(jax.vmap(one))(jnp.asarray(times())))
     return several, distinct
 

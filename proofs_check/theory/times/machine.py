@@ -16,6 +16,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import clocks, schedules
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.clocks import Clock
 from elastic_jax.laws.quick_keys import quick_key
@@ -152,7 +153,7 @@ def on_tables(
 
 
 def _run(schedule: Callable[[Array], Schedule], given: Array, num_rounds: int) -> Run:
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         keys = trajectory.split_key(quick_key(0), number=len(given))
         one = partial(_roll, schedule=schedule, num_rounds=num_rounds)
         rounds, jobs = jax.device_get(jit_fast_compile(jax.vmap(one))(keys, given))

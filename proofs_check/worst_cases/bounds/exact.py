@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm
 from proofs_check import kinds, traced
 from proofs_check.own import evaluation
@@ -92,7 +93,7 @@ def _has_weights(algorithm: Algorithm, found: Ledger) -> bool:
     """Return whether a ledger, which is recorded with d = 1 + T k, holds for the d of instances; tested as there."""
     kind, shape = kinds.KINDS[KIND], (kinds.NUM_STEPS, kinds.NUM_WORKERS, kinds.NUM_COORDINATES)
     gradients = np.random.default_rng(0).uniform(-1, 1, shape) / kinds.NUM_COORDINATES
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         seen = traced.degrees(lambda given: kind.roll(algorithm, given, jnp.asarray(0)), [{KIND: gradients}], [1])
     run = kinds.lay_out(kind, algorithm, {KIND: gradients}, 0)
     predicted = np.tensordot(found.differences, gradients[np.arange(kinds.NUM_STEPS)[:, None], found.workers], 2)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm
 from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
@@ -94,7 +95,7 @@ def _statement(kind: str, setting: Setting, step_size: float) -> Statement:
 def problem(instance: Instance) -> tuple[Statement, saved.Instance]:
     """Return the arguments of `saved.run` for an instance, projected onto the constraints of its kind."""
     claim = statement(instance.kind, instance.setting, instance.step_size)
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         variables = jax.device_get(KINDS[instance.kind].allowed(instance.variables))
     return claim, instance._replace(variables=variables).as_saved()
 

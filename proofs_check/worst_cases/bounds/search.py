@@ -18,6 +18,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import arguments
+from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from proofs_check import cases, evidence, kinds
@@ -54,7 +55,7 @@ SIZES = Sizes()
 def settings(kind: str) -> Iterator[str]:
     """Return the settings whose variant declares a positive bound for the constants of this kind."""
     spec = KINDS[arguments.one_of("kind", kind, KINDS)]
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         for each in instances.tried():
             declared = instances.bound(spec, made(each, spec.oracle, spec.num_workers, instances.STEP_SIZE / 4))
             if 0 < declared < float("inf"):
@@ -92,7 +93,7 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
 
 def _worst_uneven(setting: str, seed: int) -> Instance:
     """Return the worst of `kinds.uneven_sequences` for one schedule; the steps of an ascent are too coarse for them."""
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         step_size = _largest_step_size(exact.KIND, setting)
     tried = [
         instances.measured(Instance(exact.KIND, setting, step_size, seed, np.nan, 0, 0, {"gradients": gradients}))
@@ -104,7 +105,7 @@ def _worst_uneven(setting: str, seed: int) -> Instance:
 def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
     """Return the exact worst instance or that of an ascent, or the reason why there is none."""
     spec = KINDS[kind]
-    with jax.enable_x64(True):
+    with float64_on_cpu():
         step_size = _largest_step_size(kind, setting)
         algorithm = instances.build(kind, setting, step_size)
         if kind == exact.KIND:

@@ -1,0 +1,49 @@
+"""Run one compiled program again with other hyper-parameters, as a line search does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+from jax import Array
+
+from elastic_jax import keys
+from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.run._launch import launch
+from elastic_jax.run._results import Result
+from elastic_jax.run._sweeps import Build, Swept, _with_points
+
+
+class Tunable:
+    """An algorithm whose real hyper-parameters are inputs of its program, so that new values compile nothing."""
+
+    def __init__(self, build: Build) -> None:
+        """`build(**point)` returns the algorithm, and must accept traced numbers."""
+        self._build = build
+        self._algorithm: Algorithm | None = None
+
+    def run(
+        self, point: Mapping[str, float], params: Params, data: PyTree, *, init_key: Array, **options: Any
+    ) -> Result:
+        """Run one seed of `build(**point)` to its end, even if it diverges.
+
+        Args:
+            point: {name: number}, with the same names in every call.
+            params: [...], the starting point.
+            data: as in `run.run`.
+            init_key: key[], for the algorithm's `init`.
+            **options: further arguments of `run.run`.
+        """
+        concrete = self._build(**point)
+        if self._algorithm is None:
+            self._algorithm = _with_points(self._build, concrete)._replace(init=self._init)
+        dtype = jax.tree.leaves(params)[0].dtype
+        numbers = {name: np.asarray(value, dtype) for name, value in point.items()}
+        options |= {"on_divergence": "continue", "config": point, "has_point_axis": False}
+        return launch(self._algorithm, params, data, points=[(numbers, init_key)], described=concrete, **options)
+
+    def _init(self, _: Array, start: PyTree) -> Swept:
+        (point, key), params = start
+        return Swept(point, self._build(**point).init(keys.unrolled(key), params))

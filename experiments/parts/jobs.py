@@ -1,0 +1,247 @@
+"""Let several jobs share the pieces of one experiment, without a scheduler.
+
+Every job runs the whole script. A piece that another job holds, or that `--only` leaves out, raises `Pending`. `each`
+then goes on to its next item, and comes back when that job has finished the piece or has died.
+
+    rows = jobs.each(measure_one, config.methods, config.periods)
+
+A piece that needs another one, such as the result of a search, asks for it while it is computed. So its name is known
+in advance, and `--only` computes what it needs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import operator
+import os
+import re
+import shutil
+import tempfile
+import time
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from elastic_jax import processes
+from elastic_jax._io import files
+from elastic_jax._reports.console import page
+from elastic_jax.run._peers import in_any_process
+from elastic_jax.run._scratch import Scratch
+from elastic_jax.run._storage.run_folder import InUse, held
+
+Value = TypeVar("Value")
+
+RUNNING = ".running"
+"""Suffix of the folder with the lock and the checkpoints of an unfinished piece."""
+POLL_SECONDS = 1.0
+MOUNTS = Path("/proc/mounts")
+
+
+class Options(NamedTuple):
+    """The flags of `elastic-jax reproduce` that may differ between the jobs of one folder."""
+
+    only: Sequence[str] = ("*",)
+    """Patterns for the names of the pieces to compute; without any, the folder is only read."""
+    checkpoint_minutes: float = 10.0
+    seed_strategy: str = "auto"
+
+
+class Pending(Exception):  # noqa: N818  (it is not an error)
+    """Pieces are missing that this job cannot compute now."""
+
+    def __init__(self, taken: Iterable[Path] = (), left: Iterable[Path] = ()) -> None:
+        """Note the files of the pieces that other jobs have `taken`, and of those that `--only` has `left` out."""
+        self.taken = list(taken)
+        self.left = list(left)
+
+
+@dataclass
+class Work:
+    """A piece that this job is computing."""
+
+    folder: Path
+    started_at: float
+    """Time of its start, plus the seconds of the pieces that it has asked for."""
+    num_runs: int = 0
+
+
+options = ContextVar("options", default=Options())  # noqa: B039  (it is immutable)
+_work: ContextVar[Work | None] = ContextVar("work", default=None)
+_is_in_loop = ContextVar("is_in_loop", default=False)
+
+
+@contextmanager
+def assigned(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+    """Give a context variable a value within this context."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def each(function: Callable[..., Value], *axes: Iterable[Any]) -> list[Value]:
+    """Return `function(*item)` for each item of the product of the axes; an item is called again while it is pending.
+
+    Only the outermost call waits for other jobs, when nothing else is left to do.
+
+    Raises:
+        Pending: after all other items, with the missing pieces of all.
+    """
+    items = list(itertools.product(*axes))
+    values: dict[int, Value] = {}
+    pending: dict[int, Pending] = {}
+    ready: Sequence[int] = range(len(items))
+    while ready:
+        for place in ready:
+            try:
+                with assigned(_is_in_loop, True):
+                    values[place] = function(*items[place])
+                pending.pop(place, None)
+            except Pending as error:
+                pending[place] = Pending(error.taken, error.left)  # a traceback would keep the item's arrays alive
+        ready = [] if _is_in_loop.get() else _wait_for_any(pending)
+    if pending:
+        errors = pending.values()
+        raise Pending((path for e in errors for path in e.taken), (path for e in errors for path in e.left))
+    return [values[place] for place in range(len(items))]
+
+
+def concatenate(function: Callable[..., Iterable[Value]], *axes: Iterable[Any]) -> list[Value]:
+    """Return `each` as one list, for a function that returns several results."""
+    return list(itertools.chain(*each(function, *axes)))
+
+
+def join(*parts: Callable[[], Iterable[Value]]) -> list[Value]:
+    """Return the results of independent parts of an experiment as one list."""
+    return concatenate(operator.call, parts)
+
+
+def _wait_for_any(pending: dict[int, Pending]) -> list[int]:
+    """Return the items of which a piece is no longer taken, as soon as there are any; none if nothing is taken."""
+    taken = sorted({path for error in pending.values() for path in error.taken})
+    for attempt in itertools.count() if taken else ():
+        free = {path for path in taken if not is_taken(path)}
+        if free:
+            return [place for place, error in pending.items() if free.intersection(error.taken)]
+        if attempt == 0:
+            page().print(f"Waiting for other jobs: {', '.join(path.stem for path in taken)}")
+        time.sleep(POLL_SECONDS)
+    return []
+
+
+def is_taken(piece: Path) -> bool:
+    """Return whether a living job holds the piece with this file."""
+    with ExitStack() as locks:
+        return not _try_lock(piece, locks)
+
+
+def _try_lock(piece: Path, locks: ExitStack) -> bool:
+    """Lock a piece unless it is finished; return False if it is taken. Process 0 decides for all of its job."""
+    mesh = processes.get_default_mesh()
+    is_free = True
+    if processes.writes(mesh) and not piece.exists():
+        try:
+            locks.enter_context(held(piece.with_suffix(RUNNING)))
+        except InUse:
+            is_free = False
+        except OSError:
+            if not files.is_visible(piece):  # otherwise its job has just finished it, and removed the folder
+                raise
+    return not in_any_process(mesh, not is_free)
+
+
+def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
+    """Call `write` to make the file of a piece, unless it exists; then remove the piece's checkpoints.
+
+    Raises:
+        Pending: another job holds the piece, or `--only` leaves it out and no other piece is asking for it.
+    """
+    mesh = processes.get_default_mesh()
+    outer = _work.get()
+    work = Work(piece.with_suffix(RUNNING), time.perf_counter())
+    is_wanted = outer or any(fnmatchcase(piece.stem, pattern) for pattern in options.get().only)
+    with ExitStack() as locks:
+        if is_wanted and not _try_lock(piece, locks):
+            raise Pending(taken=[piece])
+        if not exists(piece):
+            if not is_wanted:
+                raise Pending(left=[piece])
+            start = work.started_at
+            with assigned(_work, work):
+                write(work)
+            processes.exchange(mesh, (0,))
+            if outer:
+                outer.started_at += time.perf_counter() - start
+    if processes.writes(mesh):
+        shutil.rmtree(work.folder, ignore_errors=True)
+
+
+def exists(path: Path) -> bool:
+    """Return whether a file exists; all processes of a job get the same answer."""
+    return in_any_process(processes.get_default_mesh(), files.is_visible(path))
+
+
+def run_options() -> dict[str, Any]:
+    """Return arguments of `run.run` for the next run of this piece, whose runs must always come in the same order."""
+    work = _work.get()
+    if work is None:
+        return {}
+    work.num_runs += 1
+    _, minutes, strategy = options.get()
+    return {"run_dir": Scratch(work.folder / str(work.num_runs), 60 * minutes), "seed_strategy": strategy}
+
+
+@contextmanager
+def take_turn(run_dir: Path) -> Iterator[None]:
+    """Hold the lock of the whole folder, after waiting for it."""
+    with ExitStack() as locks:
+        while True:
+            try:
+                locks.enter_context(held(run_dir))
+                break
+            except InUse:
+                time.sleep(POLL_SECONDS / 10)
+        yield
+
+
+def answer_time(run_dir: Path) -> int | None:
+    """Return when the answer was written, by the storage's clock; None if there is none."""
+    path = run_dir / "answer.json"
+    return path.stat().st_mtime_ns if files.is_visible(path) else None
+
+
+@contextmanager
+def result_folder(run_dir: Path, at_start: int | None) -> Iterator[Path]:
+    """Yield where to write the result: a temporary folder if another job has written it since this `answer_time`.
+
+    Raises:
+        Pending: the folder is only read.
+    """
+    if not options.get().only:
+        raise Pending
+    with take_turn(run_dir), tempfile.TemporaryDirectory() as spare:
+        yield run_dir if answer_time(run_dir) == at_start else Path(spare)
+
+
+def warn_of_weak_locks(run_dir: Path) -> None:
+    """Warn if the storage cannot lock, or if Linux lists it as locking only within one machine."""
+    if not files.has_flock(run_dir):
+        warnings.warn(
+            f"the storage of {run_dir} cannot lock files, so the end of a killed job is not noticed: others wait for "
+            f"it until you delete its file lock.held, in this folder or in pieces/NAME{RUNNING}",
+            stacklevel=2,
+        )
+    lines = map(str.split, os.fsdecode(MOUNTS.read_bytes()).splitlines() if MOUNTS.exists() else ())
+    flags = {line[1]: line[3] for line in lines if run_dir.resolve().is_relative_to(line[1])}
+    if flags and (flag := re.search(r"localflock|nolock|local_lock=(all|flock)", flags[max(flags, key=len)])):
+        warnings.warn(
+            f"the storage of {run_dir} is mounted with {flag[0]}, so it cannot lock files between machines; run all "
+            "jobs on one machine, or use other storage",
+            stacklevel=2,
+        )
