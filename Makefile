@@ -32,11 +32,11 @@ WITH_PAGE = PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html"
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
 WITHOUT_SLOW_FILES = $$(grep -rlE --include='test_*.py' '^(pytestmark = \[?|    )pytest\.mark\.slow' tests | sed 's/^/--ignore=/')
 # Marks of tests that have a target of their own.
-APART = optimized or proofs or realdata or smoke
+APART = optimized or proofs or realdata or smoke or paper or slurm
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
-.PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler check-all check-release
-.PHONY: install-peers test-peers peers-table lint types prove bench bench-peers data test-data docs site accelerator clean
+.PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler test-paper test-slurm check-all check-release
+.PHONY: install-peers test-peers peers-table lint types prove bench bench-peers bench-jobs data test-data docs site accelerator clean
 
 help:  ## what can be made
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -60,7 +60,7 @@ test: install  ## the quick tests: every variant's equations, the parts, verdict
 	$(QUICK) $(PYTEST) -m 'not (slow or $(APART))' $(WITHOUT_SLOW_FILES) $(ARGS)
 
 test-all: install  ## the quick and the slow tests, and the proofs; of one folder with ARGS=tests/run
-	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (optimized or realdata or smoke)' $(ARGS)
+	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (optimized or realdata or smoke or paper or slurm)' $(ARGS)
 
 test-ci: install  ## the slow tests of `.ci/run`: stored runs, offered names, the laws, users' files, the manual
 	$(QUICK) $(PYTEST) -m 'slow and ci and not ($(APART))' $(ARGS)
@@ -76,6 +76,21 @@ test-proofs: install  ## every statement of the theory in all its settings, and 
 
 test-smoke: install  ## every experiment at size smoke: its files, resuming, refusals, and whether its stored numbers have moved
 	$(PYTEST) -m smoke $(call marked,smoke) $(ARGS)
+
+test-paper: install  ## every experiment at size paper, with fewer steps, widths, seeds and examples; needs `make data`
+	ELASTIC_JAX_DATA=$(DATA_ROOT) $(QUICK) $(PYTEST) -m paper -rP --show-capture=log -o faulthandler_timeout=7200 $(call marked,paper) $(ARGS)
+
+# Debian's packages are only unpacked, so nothing is installed on the machine, and no service starts.
+SLURM := $(abspath $(VENV))/slurm
+
+$(VENV)/slurm/.unpacked: | install
+	mkdir -p "$(SLURM)"
+	cd "$(SLURM)" && apt-get -q download munge libmunge2 libhwloc15 liblua5.1-0 slurmctld slurmd slurm-client \
+		slurm-wlm-basic-plugins && for package in *.deb; do dpkg-deb -x $$package .; done
+	@touch $@
+
+test-slurm: $(VENV)/slurm/.unpacked  ## a job array and srun, on a real Slurm on loopback; needs Debian 12, and was tried as root
+	UNPACKED_SLURM="$(SLURM)" $(KEPT) $(BIN)/python -m pytest -q -m slurm $(call marked,slurm) $(ARGS)
 
 test-wheel: install  ## the wheel alone, on the newest Python with the newest packages: commands, first examples, some tests
 	$(KEPT) .ci/wheel
@@ -126,8 +141,8 @@ test-gpu-compiler: $(VENV)/cuda/.installed  ## what a step copies, sorts and wai
 check-all: install-docs  ## lint, types, every test that needs no download, and all proofs; continues after a failure
 	$(MAKE) --keep-going lint types test-all test-optimized
 
-check-release: install-peers data  ## the site, the wheel, the lowest versions, PyTorch and Flower, downloaded data, every experiment at size smoke, the GPU's compiler
-	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-lowest test-peers test-pytorch test-data test-smoke test-gpu-compiler
+check-release: install-peers data  ## the site, the wheel, the lowest versions, PyTorch and Flower, downloaded data, every experiment at sizes smoke and paper, Slurm, the GPU's compiler
+	$(MAKE) --keep-going --jobs 2 test-site test-wheel test-lowest test-peers test-pytorch test-data test-smoke test-gpu-compiler test-paper test-slurm
 
 lint: install  ## style and imports
 	$(BIN)/ruff check .
@@ -144,6 +159,9 @@ bench: install  ## step times against hand-written loops
 
 bench-peers: install  ## the same work by FedJAX, DrJAX, decent-bench and PyTorch, each in an environment of its own
 	$(BIN)/elastic-jax bench --peers --markdown docs/benchmark_tables.md $(ARGS)
+
+bench-jobs: install  ## two jobs that share an experiment against one, with a core each; needs Linux and Fashion-MNIST
+	PATH="$(abspath $(BIN)):$$PATH" tools/two_jobs.sh $(ARGS)
 
 data: install  ## fetch MNIST, Fashion-MNIST, CIFAR-10, the help pages and the dictionary
 	$(BIN)/elastic-jax data fetch mnist --root $(DATA_ROOT)

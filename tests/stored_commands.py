@@ -27,6 +27,7 @@ TABLE = (
     "--problem logistic --problem-set init_scale=1 --data own.csv --target kind "
     "--num-workers 2 --num-seeds 2 --own-starts"
 )
+IN_TURN = "--algorithm local_sgd --problem quadratic --num-workers 2 --num-seeds 2 --seed-strategy loop"
 NEWEST = ("demo", "hierarchical", "ia2", "malenia", "pipeline", "ringleader", "sparta")
 DIAGNOSTICS = (
     "grad_variance heterogeneity critical_batch_size consistency_constant consensus_distance_sq grad_second_moment "
@@ -77,6 +78,8 @@ COMMANDS = {
     "sweep of presets": f"sweep --algorithm ddp,fedavg {SMALL} --over step_size=0.01,0.1",
     "preset on two axes": f"train --algorithm diloco {SMALL.replace('dim=3', 'dim=4096')} --set period=4 {SHARED}",
     "own problem": "train --algorithm local_sgd --problem ./own_line.py --problem-set ridge=0.1 --num-workers 2",
+    "seeds in turn": f"train {IN_TURN}",
+    "points in turn": f"sweep {IN_TURN} --over step_size=0.01,0.1",
     "table": f"train --algorithm ddp {TABLE} --measure test_accuracy",
     "sweep of a table": (
         f"sweep --algorithm ddp,topk=ddp {TABLE} --set topk.compressor=top_k(0.5) --over topk.step_size=0.1 "

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
-import numpy as np
+import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import keys
@@ -40,7 +40,7 @@ class Tunable:
         if self._algorithm is None:
             self._algorithm = _with_points(self._build, concrete)._replace(init=self._init)
         dtype = jax.tree.leaves(params)[0].dtype
-        numbers = {name: np.asarray(value, dtype) for name, value in point.items()}
+        numbers = {name: jnp.asarray(value, dtype) for name, value in point.items()}
         options |= {"on_divergence": "continue", "config": point, "has_point_axis": False}
         return launch(self._algorithm, params, data, points=[(numbers, init_key)], described=concrete, **options)
 

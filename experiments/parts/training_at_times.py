@@ -81,13 +81,23 @@ def trainer(
     def update(carried: tuple[Array, ...], moment: metrics.Moment) -> tuple[Array, ...]:
         seconds, place, table, counts = carried
 
+        def is_due(due: PyTree) -> Array:
+            return due[0] > stretches[due[1]]
+
         def measure(due: PyTree) -> PyTree:
-            seconds, place, table = due
             values = problem.objective(moment.params, moment.data), problem.evaluate(moment.params)["test_accuracy"]
-            return seconds - stretches[place], place + 1, table.at[:, place].set(jnp.float32([*values, *counts]))
+            return lax.while_loop(
+                is_due, partial(write, jnp.float32([*values, *counts])), due
+            )  # a step may span several
+
+        def write(values: Array, due: PyTree) -> PyTree:
+            seconds, place, table = due
+            return seconds - stretches[place], place + 1, table.at[:, place].set(values)
 
         info = moment.info
-        due = lax.while_loop(lambda due: due[0] > stretches[due[1]], measure, (seconds + info.elapsed, place, table))
+        due = seconds + info.elapsed, place, table
+        # without the condition, XLA would move the evaluation out of the loop, and so into every step
+        due = lax.cond(is_due(due), measure, lambda due: due, due)
         return *due, counts + jnp.float32([info.workers.shape[0], jnp.any(info.weights > 0)])
 
     num_steps = expected_steps if dry_run.recorder() else INIT - 1

@@ -78,6 +78,8 @@ def test_a_course_is_what_steps_one_by_one_are():
     times = np.array([0.0, 1.3, 4.0, 4.1, 9.0])
     keys = jax.random.split(jax.random.key(0), 2)
     found = training_at_times.follow(algorithm, problem, jnp.ones(1), data, times=times, seed_keys=keys)
+    by_library = training_at_times.trainer(algorithm, problem, times, 1)(jnp.ones(1), keys[0])
+    np.testing.assert_allclose(by_library, np.array(found)[:, 0], rtol=1e-6)
     state, now, num_steps = algorithm.init(keys[0], jnp.ones(1)), 0.0, 0
     for place, time in enumerate(times):
         while True:
@@ -125,19 +127,14 @@ def test_adasync_begins_with_the_best_k(tmp_path, monkeypatch):
     (tmp_path / "pieces").mkdir()
     losses = {1: [2.0, 0.5], 2: [1.0, 0.9], 4: [1.5, 0.5]}
 
-    def build(config, problem, clock, waiting, k, *, start):
+    def trainer(config, problem, clock, waiting, k, start):
         assert k == 0
-        return start
+        return lambda _: {"losses": np.array(losses[start])}
 
-    def train(config, problem, start, seed_keys):
-        assert len(seed_keys) == 2
-        return {"losses": np.array([losses[start]] * 2)}
-
-    monkeypatch.setattr(adasync_against_fixed, "build", build)
-    monkeypatch.setattr(adasync_against_fixed, "train", train)
+    monkeypatch.setattr(adasync_against_fixed, "trainer", trainer)
     config = adasync_against_fixed.Config(starts=(1, 2, 4))
     assert adasync_against_fixed.best_start(config, None, "exponential", "k_sync", tmp_path) == 4
-    monkeypatch.setattr(adasync_against_fixed, "train", pytest.fail)
+    monkeypatch.setattr(adasync_against_fixed, "trainer", pytest.fail)
     assert adasync_against_fixed.best_start(config, None, "exponential", "k_sync", tmp_path) == 4
     alone = adasync_against_fixed.Config(starts=(2,))
     assert adasync_against_fixed.best_start(alone, None, "exponential", "k_sync", tmp_path) == 2

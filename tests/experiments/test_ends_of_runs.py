@@ -12,6 +12,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import base, oracles
 from elastic_jax.algorithms import outer_optimizer_sgd
+from elastic_jax.run._tunable import Tunable
 from experiments import corrections_at_equal_bits as corrections
 from experiments import error_against_time, how_many_to_wait_for, outer_error_memory
 from experiments.parts import (
@@ -152,17 +153,24 @@ def halving(*_):
 
 
 def test_losses_of_a_language_model_are_those_of_the_server():
-    given = None, jax.random.key(0), jnp.ones(1, jnp.float32), jnp.zeros((2, 1)), jnp.zeros(1), jnp.ones(5, bool)
-    losses, last, *_ = language_training._follow(*given, build=halving, objective=lambda x, _: x[0])
-    np.testing.assert_allclose([*losses, last], [1, 1, 1, 1 / 8, 1 / 8, 1 / 8])
+    trainer = object.__new__(language_training.Trainer)
+    problem = SimpleNamespace(init=lambda _: jnp.ones(1), data=jnp.zeros((2, 1)), objective=lambda x, _: x[0])
+    trainer.problem = lambda *_: problem
+    trainer.program = lambda *_: Tunable(lambda **_: halving())
+    trainer.measured_steps = lambda _: np.arange(6)
+    vars(trainer).update(seed=0, ways=language_training.WAYS, held_out=[jnp.zeros(1)], metrics=trainer._metrics)
+    trained = trainer.train(language_training.Setting("DiLoCo", 2, 3), language_training.Rates(0.5), 0)
+    np.testing.assert_allclose(trained.losses, [1, 1, 1, 1 / 8, 1 / 8, 1 / 8])
 
 
-def test_the_final_model_of_outer_steps_is_that_of_the_server(monkeypatch):
-    monkeypatch.setattr(outer_training, "build", halving)
+def test_the_final_model_of_outer_steps_is_that_of_the_server():
     trainer = object.__new__(outer_training.Trainer)
-    trainer.sizes, trainer.problem = outer_training.Sizes(num_steps=5), base.Problem(*[None] * 7)
-    model, *_ = trainer._program(None)(None, jnp.ones(1), jnp.zeros((2, 1)), jax.random.key(0))
-    np.testing.assert_allclose(model, 1 / 8)
+    trainer.problem = trainer.other = SimpleNamespace(
+        init=lambda _: jnp.ones(1), evaluate=lambda x: {"test_loss": x[0]}
+    )
+    trainer.program = lambda _: Tunable(lambda **_: halving())
+    vars(trainer).update(seed=0, sizes=outer_training.Sizes(num_steps=5), shards={1: [jnp.zeros((2, 1))]})
+    assert trainer.train(1, None, outer_training.Rates(0.5), 0).loss == pytest.approx(1 / 8)
 
 
 def test_the_gap_of_scaffold_changes_only_when_a_round_ends():

@@ -13,7 +13,7 @@ from elastic_jax import bands, base, run, stacked
 from elastic_jax.algorithms import data_parallel_sgd, synchronous_sgd
 from elastic_jax.problems import quadratic
 from experiments import outer_momentum, translation
-from experiments.parts import language_training, outer_training
+from experiments.parts import language_training, outer_training, record
 from experiments.parts.experiment import Results
 from experiments.parts.outer_training import (
     AVERAGING,
@@ -49,7 +49,9 @@ def trainer():
 def last_params(trainer, setting, rates):
     """Return the final parameters of seed 0, with `rates` as arguments of the compiled program."""
     params, key = trainer.problem.init(jax.random.key(0)), run.seed_key(jax.random.key(1), 0)
-    return ravel_pytree(trainer.program(setting)(rates, params, trainer.shards[IID][0], key)[0])[0]
+    options = {"num_steps": TINY.num_steps, "key": key, "init_key": key}
+    result = trainer.program(setting).run(rates._asdict(), params, trainer.shards[IID][0], **options)
+    return ravel_pytree(result.model_params)[0]
 
 
 class TestTraining:
@@ -234,7 +236,7 @@ class TestSearch:
             found = outer_momentum.sweeps.search(cost, start)
             return min(found, key=found.get)
 
-        return outer_momentum.all_rates(config, cost, search), tried
+        return {method: outer_momentum.best_rates(config, method, cost, search) for method in (*best, PUBLISHED)}, tried
 
     def test_every_method_finds_its_own(self):
         start = SMALL.step_size
@@ -264,11 +266,13 @@ class TestSearch:
         numbers: list[int] = []
         assert outer_momentum.cost(config, Fake(), IID, Setting(AVERAGING, 50), RATES) == 13.5
         assert numbers == [3, 4]
-        found = outer_momentum.train(config, Fake(), IID, Setting(AVERAGING, 50), RATES)
+        found = record.stack(
+            [outer_momentum.train(config, Fake(), IID, Setting(AVERAGING, 50), RATES, seed) for seed in range(3)]
+        )
         assert numbers[2:] == [0, 1, 2]
         assert found["last"].tolist() == [1.0, 2.0, 3.0]
         assert found["losses"].tolist() == [[0.5, 2.5]] * 3
-        assert (found["copies"], found["peak"]) == (0.75, 0.5)
+        assert (found["copies"][0], found["peak"][0]) == (0.75, 0.5)
 
 
 def test_sizes_fit_together():

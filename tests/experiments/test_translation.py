@@ -251,12 +251,16 @@ def test_each_way_has_its_own_best_step_size(tmp_path, monkeypatch):
 
     monkeypatch.setattr(translation, "build", build)
     monkeypatch.setattr(translation, "follow", follow)
-    found = translation.best_step_sizes(config, None, tmp_path)
+
+    def step_sizes(config):
+        return {name: translation.best_step_size(config, None, tmp_path, name) for name in config.ways}
+
+    found = step_sizes(config)
     assert found == {**best, translation.SWARM: 8.0}
     assert len(tried) == len(set(tried)) == 3 + 5
-    assert translation.best_step_sizes(config, None, tmp_path) == found
+    assert step_sizes(config) == found
     assert len(tried) == 8  # what was found is kept
-    assert set(translation.best_step_sizes(TINY, None, tmp_path).values()) == {TINY.step_size}
+    assert set(step_sizes(TINY).values()) == {TINY.step_size}
 
 
 def test_only_the_swarm_without_quantiser_has_more_gradients():
@@ -309,3 +313,15 @@ def test_a_run_is_kept_and_shows_what_it_translates(tmp_path, monkeypatch, users
 
 def test_a_cut_sentence_is_scored_as_it_is():
     assert translation.as_numbers(np.array([[5, 4, END, 0], [7, 8, 9, 3]])) == ["5 4", "7 8 9 3"]
+
+
+@pytest.mark.slow
+def test_weights_are_not_written_as_text_except_where_an_earlier_version_began_so(tmp_path, as_users_run):
+    problem = translation.build_problem(TINY, translation.load(TINY))
+    program = translation.build(TINY, problem, translation.PLAIN_SWARM)
+    earlier = {name: program.measured[name] for name in ("losses", "copies")}
+    earlier["worker"] = translation.metrics.metric(translation.first_view, program.num_steps)
+    translation.follow(TINY, problem, program, 0, run_dir=tmp_path / "old_0", metrics=earlier, num_steps=4)
+    old, new = (translation.train(TINY, problem, lambda: program, tmp_path / name, 0) for name in ("old", "new"))
+    np.testing.assert_equal(old, new)
+    assert set(translation.run.read(tmp_path / "new_0").history) == {"losses", "copies"}

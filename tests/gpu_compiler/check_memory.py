@@ -22,6 +22,8 @@ def texts(length, num_subwords):
 WINDOWS = {"dataset": texts(1024, 24_000), "batch_size": 8, **LAYERS}
 MODELS = {
     "CNN": (cnn, {**IMAGES, "channels": (16, 32, 64)}),
+    "CNN, wide": (cnn, {**IMAGES, "channels": (64, 128), "batch_size": 64}),
+    "ResNet-32, batch norm": (resnet, {**IMAGES, "depth": 32, "norm": "batch", "batch_size": 32}),
     "ResNet-20": (resnet, IMAGES),
     "ResNet-20, batch norm, bfloat16": (resnet, {**IMAGES, "norm": "batch", "is_bfloat16": True}),
     "ResNet-56": (resnet, {**IMAGES, "depth": 56}),

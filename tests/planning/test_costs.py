@@ -103,3 +103,13 @@ def test_a_program_costs_the_same_however_devices_share_it(devices_per_worker):
     spread = jax.shard_map(jnp.matmul, mesh=mesh, in_specs=own, out_specs=own, axis_names={devices.AXIS})
     shared, alone = cost(spread, rows, rows), cost(jnp.matmul, rows, rows)
     assert (shared.flops, shared.num_operations) == (alone.flops, alone.num_operations)
+
+
+def test_activations_take_memory_until_the_backward_pass():
+    def loss(x):
+        for _ in range(20):  # only fused operations read the results of the products
+            x = jnp.sin(x @ jnp.eye(8))
+        return x.sum()
+
+    x = jnp.ones((1000, 8))
+    assert 20 <= costs.of(jax.make_jaxpr(jax.grad(loss))(x)).memory / x.nbytes <= 24

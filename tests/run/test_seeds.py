@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from commands import exit_status
 from jax import lax
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, run
@@ -278,3 +279,23 @@ def test_a_stored_run_keeps_its_strategy(tmp_path, size, begun):
     resumed = start(algorithm, params, seeds=2, run_dir=tmp_path)
     assert resumed.seed_strategy == json.loads((tmp_path / "config.json").read_text())["run"]["seed_strategy"] == begun
     np.testing.assert_array_equal(resumed.params, start(algorithm, params, seeds=2, seed_strategy=begun).params)
+
+
+def test_seeds_form_a_batch_only_if_their_activations_fit(monkeypatch):
+    def loss(weights, inputs):
+        return jnp.mean(jnp.tanh(jnp.tile(inputs, (1000, 1)) @ weights))
+
+    algorithm = local_sgd.build(oracles.from_loss(loss), num_workers=2, period=1)
+    train = partial(run.run, algorithm, jnp.eye(4), jnp.ones((2, 4)), num_steps=1, key=jax.random.key(0))
+    monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(1e6, "a test"))  # one activation has 64 kB
+    assert train(seeds=2).seed_strategy == "vmap"
+    assert train(seeds=16).seed_strategy == "loop"
+    assert train(seeds=16, seed_strategy="vmap").seed_strategy == "vmap"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["train", "sweep --over step_size=0.01,0.1"])
+def test_a_flag_chooses_the_strategy(command, tmp_path):
+    flags = "--algorithm local_sgd --problem quadratic --num-steps 20 --num-seeds 2 --seed-strategy loop"
+    assert exit_status(*command.split(), *flags.split(), "--run-dir", tmp_path) == 0
+    assert {json.loads(path.read_bytes())["run"]["seed_strategy"] for path in tmp_path.rglob("config.json")} == {"loop"}
