@@ -13,9 +13,10 @@ import jax
 import pytest
 
 import experiments
+from elastic_jax import data
 from elastic_jax.data import checksums, stand_ins
 from elastic_jax.problems import resnet
-from experiments.parts import settings
+from experiments.parts import images, settings
 
 MAY_BE_CUT = {
     "steps": r"num_(\w+_)?steps|search_steps|(num_)?epochs|(num_)?(gradients|rounds)|horizon"
@@ -33,7 +34,7 @@ CUTS = {
     "asynchronous_methods_in_time": "num_examples=640 num_test=100 horizon=8 num_times=10",
     "asynchronous_outer_steps": "num_examples=1024 num_test=64 dim=8 width=16 num_rounds=8",
     "corrections_at_equal_bits": "num_steps=40 copies=4 fast_seconds=8 slow_seconds=80",
-    "different_data_in_time": "num_slow_grads=2 num_points=4",
+    "different_data_in_time": "batch_size=1 num_slow_grads=2 num_points=4",
     "ef21_against_classic": "num_steps=100",
     "elastic_constants_in_training": "channels=2,2,2 num_examples=256 batch_size=1 num_steps=20 num_points=4",
     "elastic_scheduler": f"{RESNET} num_validation=8 num_steps=8 num_points=4",
@@ -71,6 +72,12 @@ CUTS = {
 }
 
 
+def few_images(name, *given, load=data.load, **options):
+    """Cut the examples of experiments that have no field for their number."""
+    dataset = load(name, *given, **options)
+    return images.some(dataset, 2000, 200) if name in stand_ins.IMAGES else dataset
+
+
 def cut_down(name):
     config = experiments.experiment(name).SIZES["paper"]
     seeds = [field for field in settings.of(config) if re.search(MAY_BE_CUT["seeds"], field)]
@@ -93,6 +100,7 @@ def test_size_paper_runs_to_its_figure(name, tmp_path, as_users_run, monkeypatch
     script, config, build = experiments.experiment(name), cut_down(name), resnet.build
     jax.clear_caches()  # hundreds of programs would fill the memory
     monkeypatch.setattr(resnet, "build", lambda **options: build(**options | {"width": 2}))
+    monkeypatch.setattr(data, "load", few_images)
     monkeypatch.setitem(script.SIZES, "paper", config)  # with changes, a failure of the claims would only be a warning
     with stand_ins.allowed() as replaced:
         answer = script.main(config, size="paper", run_dir=tmp_path)
