@@ -111,17 +111,15 @@ class Reproduce(Engine, Distributed):
             from experiments.parts import drawing, status
 
             default = Path("runs") / f"{name}-{size}{settings.label(changes)}"
-            with (
-                self.shared(arguments.folder("--run-dir", self.run_dir or default)) as run_dir,
-                drawing.styled(self.style, self.font),
-                options,
-            ):
+            folder = arguments.folder("--run-dir", self.run_dir or default)
+            with self.shared(folder) as run_dir, drawing.styled(self.style, self.font), options:
                 try:
                     found = module.main(config, size=size, run_dir=run_dir)
                 except jobs.Pending as pending:
-                    pieces = status.show(run_dir, pending.left)
+                    left = [folder / "pieces" / path.name for path in pending.left]
                 else:
                     return found.as_json(), found.status
+            pieces = status.show(folder, left)
             for pattern in self.only:
                 if not fnmatch.filter((piece["name"] for piece in pieces), pattern):
                     raise ValueError(f"--only {pattern} matches none of these pieces; * stands for any text")

@@ -477,6 +477,8 @@ def _begin(
         lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
     held = stacked.num_bytes((layout.state, _carried(single.algorithm, options.metrics, params)))
     is_quick = held * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
+    if points and not is_batched:  # `init` must see traced numbers, like the step: a known 0 can give another state
+        is_quick = False
     start = partial(start_lane, axes=(0, axis) if points else axis, is_small=is_quick, is_resumed=is_resumed)
     lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
     path, writes = layout.folder and layout.folder / run_folder.METRICS, processes.writes(program.mesh)

@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import contract
+import jax
 import numpy as np
 import pytest
 import smoke_points
@@ -32,7 +33,9 @@ def smoke_run(as_users_run, tmp_path, monkeypatch):
         )
         return folder
 
-    return checked
+    jax.config.update("jax_enable_x64", False)  # for the threads of the demo, which `as_users_run` does not reach
+    yield checked
+    jax.config.update("jax_enable_x64", True)
 
 
 @pytest.mark.ci

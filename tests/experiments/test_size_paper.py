@@ -33,11 +33,11 @@ CUTS = {
     "adasync_against_fixed": f"{CNN} num_validation=32 horizon=70 num_times=4",
     "asynchronous_methods_in_time": "num_examples=640 num_test=100 horizon=8 num_times=10",
     "asynchronous_outer_steps": "num_examples=1024 num_test=64 dim=8 width=16 num_rounds=8",
-    "corrections_at_equal_bits": "num_steps=40 copies=4 fast_seconds=8 slow_seconds=80",
-    "different_data_in_time": "batch_size=1 num_slow_grads=2 num_points=4",
+    "corrections_at_equal_bits": "num_steps=1000 copies=100 fast_seconds=200 slow_seconds=2000",
+    "different_data_in_time": "batch_size=1 num_slow_grads=4",
     "ef21_against_classic": "num_steps=100",
     "elastic_constants_in_training": "channels=2,2,2 num_examples=256 batch_size=1 num_steps=20 num_points=4",
-    "elastic_scheduler": f"{RESNET} num_validation=8 num_steps=8 num_points=4",
+    "elastic_scheduler": f"{RESNET} width=2 num_validation=8 num_steps=8 num_points=4",
     "enough_bandwidth": "",
     "error_against_time": "horizon=2000 num_points=12",
     "error_feedback_in_shared_memory": f"{RESNET} num_validation=8 num_gradients=80 num_points=2",
@@ -94,7 +94,6 @@ def test_only_steps_widths_seeds_and_examples_are_cut(name):
 
 
 @pytest.mark.paper
-@pytest.mark.filterwarnings("ignore:the run never completes a period")
 @pytest.mark.parametrize("name", experiments.names())
 def test_size_paper_runs_to_its_figure(name, tmp_path, as_users_run, monkeypatch):
     script, config, build = experiments.experiment(name), cut_down(name), resnet.build

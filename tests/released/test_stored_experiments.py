@@ -130,3 +130,15 @@ def test_a_folder_of_size_smoke_keeps_its_set_up(name, tmp_path):
     with pytest.warns(UserWarning, match="continues with it"):
         config = record.open_folder(begun(tmp_path, stored), current, size="smoke")
     assert current != config == record.restored(current, stored)
+
+
+@pytest.mark.parametrize(
+    "name", ["adasync_against_fixed", "error_feedback_in_shared_memory", "outer_momentum", "pipeline_delay"]
+)
+def test_pieces_that_are_now_divided_are_read_without_training(name, tmp_path, as_users_run):
+    with tarfile.open(STORED / "experiments_d6c59cb.tar.xz") as archive:
+        archive.extractall(tmp_path, **AS_DATA)
+    script, folder = experiments.experiment(name), tmp_path / name
+    with record.only_reading():
+        script.measure(record.open_folder(folder, script.SIZES["smoke"], size="smoke"), folder).save(tmp_path / "new")
+    assert (tmp_path / "new").read_bytes() == (folder / "points.csv").read_bytes()

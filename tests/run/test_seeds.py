@@ -299,3 +299,10 @@ def test_a_flag_chooses_the_strategy(command, tmp_path):
     flags = "--algorithm local_sgd --problem quadratic --num-steps 20 --num-seeds 2 --seed-strategy loop"
     assert exit_status(*command.split(), *flags.split(), "--run-dir", tmp_path) == 0
     assert {json.loads(path.read_bytes())["run"]["seed_strategy"] for path in tmp_path.rglob("config.json")} == {"loop"}
+
+
+@pytest.mark.slow
+def test_a_swept_zero_that_would_leave_out_a_part_of_the_state_runs_in_a_loop_too():
+    options = {"over": {"prediction": [0.0, 1.0]}, "num_steps": 6, "key": jax.random.key(0)}
+    sweep = partial(run.sweep, partial(build, algorithms.pipeline_sgd, leaf_delays=2), PARAMS, CENTERS, **options)
+    np.testing.assert_allclose(sweep(seed_strategy="loop").params, sweep(seed_strategy="vmap").params, rtol=1e-5)
