@@ -55,7 +55,7 @@ CUTS = {
     "low_communication_training": f"{TEXT} num_steps=60 num_points=4",
     "outer_error_memory": f"{TEXT} num_steps=60 num_points=4",
     "outer_momentum": "channels=1,1,1 num_examples=256 num_test=16 batch_size=1 num_steps=100",
-    "pipeline_delay": f"{TEXT} num_steps=20",
+    "pipeline_delay": TEXT.replace("batch_size=1", "batch_size=8 num_steps=60"),  # its claims divide by what is learnt
     "proxskip_rounds": "num_steps=1000",
     "quantised_swarm": f"{RESNET} epochs=0.4 num_points=4",
     "run_time_by_period": "",
@@ -67,15 +67,17 @@ CUTS = {
     "swarm_time_per_batch": "warm_up=6 batches=24 gradients=600",
     "translation": "num_subwords=300 width=8 num_heads=1 hidden_width=8 batch_size=1 num_steps=8 warm_up=2 num_test=8 "
     "num_points=4 search_steps=4 num_validation=8",
-    "variable_step_size": "num_steps=100 batch_size=4",
+    "variable_step_size": "num_steps=200 batch_size=4",
     "who_computes_next": "num_steps=400",
 }
 
 
 def few_images(name, *given, load=data.load, **options):
-    """Cut the examples of experiments that have no field for their number."""
+    """Cut the examples, and the width of regressions on MNIST, for which experiments have no fields."""
     dataset = load(name, *given, **options)
-    return images.some(dataset, 2000, 200) if name in stand_ins.IMAGES else dataset
+    if name not in stand_ins.IMAGES:
+        return dataset
+    return images.reduced(images.some(dataset, 2000, 200), 7 if name == "mnist" else 1)
 
 
 def cut_down(name):
@@ -94,6 +96,7 @@ def test_only_steps_widths_seeds_and_examples_are_cut(name):
 
 
 @pytest.mark.paper
+@pytest.mark.filterwarnings("ignore:.* so the test part is empty")  # regressions need only the training file
 @pytest.mark.parametrize("name", experiments.names())
 def test_size_paper_runs_to_its_figure(name, tmp_path, as_users_run, monkeypatch):
     script, config, build = experiments.experiment(name), cut_down(name), resnet.build
