@@ -72,9 +72,11 @@ CUTS = {
 }
 
 
-def few_images(name, *given, load=data.load, **options):
+def few_examples(name, *given, load=data.load, **options):
     """Cut the examples, and the width of regressions on MNIST, for which experiments have no fields."""
     dataset = load(name, *given, **options)
+    if name in ("w8a", "phishing"):  # not the first ones, which may have one label
+        return dataset._replace(train_inputs=dataset.train_inputs[::17], train_targets=dataset.train_targets[::17])
     if name not in stand_ins.IMAGES:
         return dataset
     return images.reduced(images.some(dataset, 2000, 200), 7 if name == "mnist" else 1)
@@ -102,7 +104,7 @@ def test_size_paper_runs_to_its_figure(name, tmp_path, as_users_run, monkeypatch
     script, config, build = experiments.experiment(name), cut_down(name), resnet.build
     jax.clear_caches()  # hundreds of programs would fill the memory
     monkeypatch.setattr(resnet, "build", lambda **options: build(**options | {"width": 2}))
-    monkeypatch.setattr(data, "load", few_images)
+    monkeypatch.setattr(data, "load", few_examples)
     monkeypatch.setitem(script.SIZES, "paper", config)  # with changes, a failure of the claims would only be a warning
     with stand_ins.allowed() as replaced:
         answer = script.main(config, size="paper", run_dir=tmp_path)
