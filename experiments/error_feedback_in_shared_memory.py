@@ -403,7 +403,8 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw maps over k and τ of the gain and of B on the regression, and below them the gain of the network."""
     convex, own = results.where(problem=CONVEX), results.where(problem=CNN, fraction=config.sparse)
-    figure, axes = figures.panels(1 + bool(convex), 2, height=4.4 if convex else 2.6)
+    height = max(2.2 if convex else 2.6, 0.17 * len(names(own)))  # of a row, with room for each label
+    figure, axes = figures.panels(1 + bool(convex), 2, height=height * (1 + bool(convex)))
     if convex:
         kept = convex.where(memory=True)
         draw_map(axes[0, 0], kept, np.exp(advantage(convex).mean(axis=0)), "f − f* without / with error feedback")

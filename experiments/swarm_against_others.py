@@ -290,7 +290,13 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw the accuracy of the swarm minus that of each other method: a panel for each number of workers."""
-    figure, axes = figures.panels(1, len(config.num_workers), height=2.3, sharex=True, sharey=True)
+    figure, axes = figures.panels(
+        1,
+        len(config.num_workers),
+        height=max(2.3, 0.12 * len(config.ways) * len(config.multipliers)),
+        sharex=True,
+        sharey=True,
+    )
     for axis, (n, own) in zip(axes.flat, results.by("n").items(), strict=True):
         others, swarms = Results([row for row in own if row["way"] != SWARM]), own.where(way=SWARM)
         for place, row in enumerate(swarms):
@@ -298,7 +304,7 @@ def plot(results: Results, config: Config) -> Figure:
                 axis,
                 row["accuracy"][:, None] - others["accuracy"],
                 others["way"],
-                "test accuracy, SwarmSGD minus the other (points)",
+                "test accuracy, SwarmSGD\nminus the other (points)",
                 color=figures.COLORS[place],
                 marker=figures.MARKERS[place],
                 shift=0.2 * (place - (len(swarms) - 1) / 2),
