@@ -55,7 +55,7 @@ def download(
     task = progress.add_task(path.name, total=None)
     num_failed = 0
     is_repeated = False
-    furthest = _size(part)  # a server that cannot resume sends the same bytes again, which is no progress
+    furthest = _size(part)  # a server that cannot resume sends the same bytes again, which is not progress
     while True:
         was_continued = part.exists()
         try:

@@ -1,7 +1,7 @@
 """Let several jobs share the pieces of one experiment, without a scheduler.
 
 Every job runs the whole script. A piece that another job holds, or that `--only` leaves out, raises `Pending`. `each`
-then goes on to its next item, and comes back when that job has finished the piece or has died.
+then skips to its next item, and returns when that job has finished the piece or has died.
 
     rows = jobs.each(measure_one, config.methods, config.periods)
 
@@ -188,7 +188,7 @@ def exists(path: Path) -> bool:
 
 
 def run_options() -> dict[str, Any]:
-    """Return arguments of `run.run` for the next run of this piece, whose runs must always come in the same order."""
+    """Return arguments of `run.run` for the next run of this piece, whose runs must always have the same order."""
     work = _work.get()
     if work is None:
         return {}
