@@ -8,6 +8,7 @@ uncompressed messages, each with plain outer steps and with Nesterov momentum 0.
 method is tuned by doubling and halving, on a separate seed and other held-out windows.
 
 The text is LibreOffice's help in English and German. Workers have windows from the whole text, or different languages.
+Size paper trains on an English dictionary, and on different parts of it.
 """
 
 from __future__ import annotations
@@ -164,7 +165,12 @@ def saved(row: Result, full: Result) -> Band | str:
     return tables.unless_ended(ratios.geometric(np.array(factors)), row["loss"][:, -1] < full["loss"].min(axis=1))
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def titles(config: Config) -> dict[str, str]:
+    """Return the title of each split."""
+    return SPLITS if config.text == LANGUAGES else {**SPLITS, DIFFERENT: "different data"}
+
+
+def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that a memory helps with plain outer steps, and hurts with outer momentum."""
     level = bands.simultaneous(len(SPLITS) * len(EFFECTS))
     return [
@@ -173,7 +179,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
             effect(results, split, outer, memory, level=level),
             (below(1) if outer == PLAIN else above(1)).simultaneous,
         )
-        for split, title in SPLITS.items()
+        for split, title in titles(config).items()
         for outer, memory in EFFECTS
     ]
 
@@ -198,13 +204,12 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             f"{config.num_seeds} seeds, 95 % bands; saves: how many times as many bits plain outer steps need for this "
             "perplexity in 32 bits; ratio: to the perplexity without memory"
         )
-        found.append(tables.titled(lines, title=SPLITS[split], caption=caption))
+        found.append(tables.titled(lines, title=titles(config)[split], caption=caption))
     return found
 
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw the perplexity against the bits sent, and the effect of a memory with and without outer momentum."""
-    del config
     figure, axes = figures.panels(1, 3, height=2.8, width_ratios=(1, 1, 0.9))
     *curves, effects = axes[0]
     for number, (axis, (split, own)) in enumerate(zip(curves, results.by("split").items(), strict=True)):
@@ -213,10 +218,10 @@ def plot(results: Results, config: Config) -> Figure:
             look = {"color": figures.COLORS[place], "marker": figures.MARKERS[place], "label": row["memory"]}
             figures.draw(axis, row["bits"][0, is_sent], ratios.geometric(row["loss"][:, is_sent]), **look)
         panels.logarithmic(axis, xlabel="bits sent for each parameter")
-        axis.set_title(SPLITS[split])
+        axis.set_title(titles(config)[split])
         found = [effect(results, split, outer, memory) for outer, memory in EFFECTS]
         names = [f"{memory}, {outer}" for outer, memory in EFFECTS]
-        look = {"color": figures.COLORS[4 + number], "shift": 0.3 * number - 0.15, "label": SPLITS[split]}
+        look = {"color": figures.COLORS[4 + number], "shift": 0.3 * number - 0.15, "label": titles(config)[split]}
         panels.bars(effects, Band(*map(np.array, zip(*found, strict=True))), names, **look)
     effects.axvline(1, color=figures.GREY, linewidth=0.8)
     effects.set(xlabel="perplexity with / without\nerror feedback")
