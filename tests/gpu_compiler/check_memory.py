@@ -28,6 +28,8 @@ MODELS = {
     "ResNet-20, batch norm, bfloat16": (resnet, {**IMAGES, "norm": "batch", "is_bfloat16": True}),
     "ResNet-56": (resnet, {**IMAGES, "depth": 56}),
     "WRN-28-10": (wide_resnet, {**IMAGES, "depth": 28, "widen_factor": 10}),
+    "WRN-16-4, batch norm": (wide_resnet, {**IMAGES, "depth": 16, "widen_factor": 4, "norm": "batch"}),
+    "VGG-16, narrow, bfloat16": (vgg, {**IMAGES, "channels": (32, 64, 128, 256, 256), "is_bfloat16": True}),
     "VGG-16": (vgg, {**IMAGES, "channels": (64, 128, 256, 512, 512), "norm": "batch"}),
     "translation": (transformer, {"dataset": texts(64, 8000), "batch_size": 32, **LAYERS}),
     "language model": (language_model, WINDOWS),

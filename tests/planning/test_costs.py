@@ -37,6 +37,17 @@ def test_products_count_as_in_xla(program):
     assert own.num_operations == 1
 
 
+def test_a_reshaped_input_of_a_product_stays_in_memory_until_its_last_use():
+    def twice(column, row):
+        hidden = column * row
+        first = hidden.T @ column
+        other = (column * first.T) @ column
+        return hidden.reshape(512, 128) @ other[:128]
+
+    memory = cost(twice, jnp.ones((256, 1), "float32"), jnp.ones((1, 256), "float32")).memory
+    assert memory == pytest.approx(2 * 256**2 * 4, rel=0.01)
+
+
 def test_bfloat16_counts_separately():
     half = jnp.ones((8, 8), jnp.bfloat16)
     assert cost(jnp.matmul, half, half)[:2] == (0, 2 * 8**3)
