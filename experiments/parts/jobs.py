@@ -194,7 +194,12 @@ def run_options() -> dict[str, Any]:
         return {}
     work.num_runs += 1
     _, minutes, strategy = options.get()
-    return {"run_dir": Scratch(work.folder / str(work.num_runs), 60 * minutes), "seed_strategy": strategy}
+    folder = work.folder / str(work.num_runs)
+    if any(path.name.isdecimal() for path in folder.glob("checkpoints/*")):
+        strategy = "auto"  # that of the checkpoint
+    elif processes.writes(processes.get_default_mesh()):
+        shutil.rmtree(folder, ignore_errors=True)  # a start that ran out of memory must not bind the next one
+    return {"run_dir": Scratch(folder, 60 * minutes), "seed_strategy": strategy}
 
 
 @contextmanager

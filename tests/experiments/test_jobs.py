@@ -236,3 +236,25 @@ def test_the_command_computes_one_piece_and_names_a_pattern_without_any(tmp_path
     assert "--only rign* matches none" in capsys.readouterr().err
     with pytest.warns(UserWarning, match="--num-devices 4 had no effect"):
         pieces(tmp_path, "swarm_spread", "--only", others[0], "--num-devices", 4)
+
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_a_piece_continues_in_a_loop_after_its_batch_ran_out_of_memory(is_saved, tmp_path, monkeypatch):
+    def compute():
+        result = runs.train(ADAMW, jnp.zeros(3), CENTRES, num_steps=4, key=jax.random.key(0), seeds=2, watch=watch)
+        return {"strategy": result.seed_strategy}
+
+    def fail(*_):
+        raise MemoryError
+
+    watch = fail
+    with monkeypatch.context() as patch, with_options(seed_strategy="vmap"), pytest.raises(MemoryError):
+        if not is_saved:
+            patch.setattr("elastic_jax.run._launch.execute", fail)
+        record.kept(tmp_path, "piece", compute)
+    watch = None
+    with with_options(seed_strategy="loop"):
+        assert record.kept(tmp_path, "piece", compute)["strategy"] == ("vmap" if is_saved else "loop")
