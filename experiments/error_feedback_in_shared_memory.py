@@ -28,6 +28,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, compressors, data, figures, metrics, reads, run
+from elastic_jax._io import files
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import shared_memory_sgd, synchronous_sgd
 from elastic_jax.base import Algorithm
@@ -220,7 +221,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         for setting in settings(config)
         for size, loss in searches(setting).items()
     ]
-    Results(tried).save(run_dir / "searches.csv")
+    files.write_shared(run_dir / "searches.csv", Results(tried).save)
     return Results(rows)
 
 

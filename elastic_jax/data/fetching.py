@@ -96,10 +96,9 @@ def _try_sources(name: str, source: str, folder: Path, progress: bool) -> Path:
         except (ConnectionError, ValueError) as error:
             failures.append((way, error))
     reasons = ". ".join(f"{way}: {error}" for way, error in failures)
-    kind = ValueError if isinstance(failures[-1][1], ValueError) else ConnectionError
-    raise kind(f"{name} was not fetched. {reasons}. To continue, {fetch_hint(name, folder.parent)}") from failures[-1][
-        1
-    ]
+    _, last = failures[-1]
+    kind = ValueError if isinstance(last, ValueError) else ConnectionError
+    raise kind(f"{name} was not fetched. {reasons}. To continue, {fetch_hint(name, folder.parent)}") from last
 
 
 def fetched(name: str, root: str | os.PathLike[str] | None = None) -> Path | None:

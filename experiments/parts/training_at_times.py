@@ -86,9 +86,8 @@ def trainer(
 
         def measure(due: PyTree) -> PyTree:
             values = problem.objective(moment.params, moment.data), problem.evaluate(moment.params)["test_accuracy"]
-            return lax.while_loop(
-                is_due, partial(write, jnp.float32([*values, *counts])), due
-            )  # a step may span several
+            # a step may span several of the times
+            return lax.while_loop(is_due, partial(write, jnp.float32([*values, *counts])), due)
 
         def write(values: Array, due: PyTree) -> PyTree:
             seconds, place, table = due
