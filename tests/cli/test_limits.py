@@ -296,7 +296,8 @@ def test_products_of_sizes_name_their_factors(build, given, start):
 
     def train():
         algorithm = BUILDS[build](oracle, **settings)
-        run.run(algorithm, **RUN, seeds=given.get("seeds"), metrics=seconds_of(algorithm))
+        # "auto" would take a loop where only the batch is too large
+        run.run(algorithm, **RUN, seeds=given.get("seeds"), seed_strategy="vmap", metrics=seconds_of(algorithm))
 
     with pytest.raises(ValueError, match=r"not enough memory .*; the limit is 1 GB \(of this test\)$") as caught:
         train()
