@@ -238,7 +238,6 @@ def test_the_command_computes_one_piece_and_names_a_pattern_without_any(tmp_path
         pieces(tmp_path, "swarm_spread", "--only", others[0], "--num-devices", 4)
 
 
-
 @pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("is_saved", [False, True])
