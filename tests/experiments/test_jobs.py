@@ -250,10 +250,11 @@ def test_a_piece_continues_in_a_loop_after_its_batch_ran_out_of_memory(is_saved,
         raise MemoryError
 
     watch = fail
-    with monkeypatch.context() as patch, with_options(seed_strategy="vmap"), pytest.raises(MemoryError):
-        if not is_saved:
-            patch.setattr("elastic_jax.run._launch.execute", fail)
+    if not is_saved:
+        monkeypatch.setattr("elastic_jax.run._launch.execute", fail)
+    with with_options(seed_strategy="vmap"), pytest.raises(MemoryError):
         record.kept(tmp_path, "piece", compute)
+    monkeypatch.undo()
     watch = None
     with with_options(seed_strategy="loop"):
         assert record.kept(tmp_path, "piece", compute)["strategy"] == ("vmap" if is_saved else "loop")
