@@ -114,8 +114,9 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     start = time.perf_counter()
     console = page()
     files.check_local("run_dir", run_dir)
-    run_dir.mkdir(parents=True, exist_ok=True)
-    jobs.warn_of_weak_locks(run_dir)
+    if jobs.options.get().only:
+        run_dir.mkdir(parents=True, exist_ok=True)
+        jobs.warn_of_weak_locks(run_dir)
     at_start = jobs.answer_time(run_dir)
     described = json.dumps({"size": size, **asdict(config)}, indent=2) + "\n"
     problem = problems.problem("cnn").build(num_workers=config.num_workers, batch_size=config.batch_size)

@@ -416,7 +416,7 @@ def test_an_experiment_writes_all_from_its_results(tmp_path):
     assert answer.table.startswith("| method | n | loss |\n")
     assert "| local | 1 | 2 [" in answer.table
     names = {"answer.json", "config.json", "figure.pdf", "figure.png", "pieces", "points.csv", "table.md"}
-    assert {path.name for path in tmp_path.iterdir()} == names
+    assert {path.name for path in tmp_path.iterdir()} - {"lock"} == names
 
 
 def test_pieces_of_seeds_are_stacked_and_searches_are_kept(tmp_path):
@@ -426,7 +426,8 @@ def test_pieces_of_seeds_are_stacked_and_searches_are_kept(tmp_path):
     costs = sweeps.kept_search(tmp_path, "search", lambda size: abs(np.log(size / 0.2)), 0.1)
     assert sweeps.best(costs) == 0.2
     assert sweeps.kept_search(tmp_path, "search", pytest.fail, 0.1) == costs
-    assert {path.stem for path in (tmp_path / record.PIECES).iterdir()} == {"run_0", "run_1", "run_2", "search"}
+    names = {"run_0", "run_1", "run_2", "search", "search_at_0.1", "search_at_0.2", "search_at_0.4"}
+    assert {path.stem for path in (tmp_path / record.PIECES).iterdir()} == names
 
 
 # Step sizes as part of the data, the search for a step size, and the layers of a network in order.

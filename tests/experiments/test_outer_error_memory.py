@@ -25,7 +25,8 @@ def test_all_is_written_and_finished_pieces_are_kept(tmp_path, as_users_run):
     config = dataclasses.replace(experiment.SIZES["smoke"], num_steps=4, num_points=2, num_train=200, num_seeds=2)
     answer = contract.checked(experiment, config, tmp_path)
     assert len(answer.claims) > 0
-    assert len(list((tmp_path / "pieces").glob("*.npz"))) == 2 * 8 * (1 + 2)
+    without_trials = [path for path in tmp_path.glob("pieces/*.npz") if "_at_" not in path.name]
+    assert len(without_trials) == 2 * 8 * (1 + 2)
 
 
 def test_a_folder_from_before_the_mean_over_senders_continues_with_the_mean_over_workers(tmp_path, monkeypatch):
