@@ -416,7 +416,7 @@ def test_an_experiment_writes_all_from_its_results(tmp_path):
     assert answer.table.startswith("| method | n | loss |\n")
     assert "| local | 1 | 2 [" in answer.table
     names = {"answer.json", "config.json", "figure.pdf", "figure.png", "pieces", "points.csv", "table.md"}
-    assert {path.name for path in tmp_path.iterdir()} - {"lock"} == names
+    assert {path.name for path in tmp_path.iterdir()} == {*names, "lock"}
 
 
 def test_pieces_of_seeds_are_stacked_and_searches_are_kept(tmp_path):
