@@ -72,7 +72,8 @@ class Work:
 
 options = ContextVar("options", default=Options())  # noqa: B039  (it is immutable)
 _work: ContextVar[Work | None] = ContextVar("work", default=None)
-_is_in_loop = ContextVar("is_in_loop", default=False)
+_pass_number = ContextVar("pass_number", default=0)
+"""Counts the passes of the outermost `each` over its items; 0 outside of it."""
 
 
 @contextmanager
@@ -85,10 +86,11 @@ def assigned(variable: ContextVar[Any], value: Any) -> Iterator[None]:
         variable.reset(token)
 
 
-def each(function: Callable[..., Value], *axes: Iterable[Any]) -> list[Value]:
+def each(function: Callable[..., Value], *axes: Iterable[Any], has_one_program: bool = False) -> list[Value]:
     """Return `function(*item)` for each item of the product of the axes; an item is called again while it is pending.
 
-    Only the outermost call waits for other jobs, when nothing else is left to do.
+    Only the outermost call waits for other jobs, when nothing else is left to do. With `has_one_program`, all items
+    run the same compiled program. A second job would compile it again, so it joins in only after its other work.
 
     Raises:
         Pending: after all other items, with the missing pieces of all.
@@ -97,15 +99,20 @@ def each(function: Callable[..., Value], *axes: Iterable[Any]) -> list[Value]:
     values: dict[int, Value] = {}
     pending: dict[int, Pending] = {}
     ready: Sequence[int] = range(len(items))
-    while ready:
+    outer_pass = _pass_number.get()
+    for number in itertools.count(1):
         for place in ready:
             try:
-                with assigned(_is_in_loop, True):
+                with assigned(_pass_number, outer_pass or number):
                     values[place] = function(*items[place])
                 pending.pop(place, None)
             except Pending as error:
+                if has_one_program and outer_pass == 1 and error.taken:
+                    raise
                 pending[place] = Pending(error.taken, error.left)  # a traceback would keep the item's arrays alive
-        ready = [] if _is_in_loop.get() else _wait_for_any(pending)
+        ready = [place for place in pending if pending[place].taken] if number == 1 else _wait_for_any(pending)
+        if outer_pass or not ready:
+            break
     if pending:
         errors = pending.values()
         raise Pending((path for e in errors for path in e.taken), (path for e in errors for path in e.left))

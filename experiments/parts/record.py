@@ -258,7 +258,7 @@ def kept_seeds(run_dir: Path, name: str, num_seeds: int, compute: Callable[[int]
     def one(number: int) -> Arrays:
         return kept(run_dir, f"{name}_{number}", partial(compute, number), is_lasting=True)
 
-    return stack(jobs.each(one, range(num_seeds)))
+    return stack(jobs.each(one, range(num_seeds), has_one_program=True))
 
 
 def stack(pieces: Sequence[Mapping[str, Any]]) -> Arrays:

@@ -8,17 +8,20 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
+import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 from commands import exit_status
+from jax.flatten_util import ravel_pytree
 
 import experiments
-from elastic_jax import figures, metrics, oracles, run
+from elastic_jax import data, figures, metrics, oracles, run
 from elastic_jax._io import files
 from elastic_jax.algorithms import local_sgd
+from elastic_jax.problems import normalization, supervised
 from elastic_jax.run._storage.measurements import Binary
 from elastic_jax.run._storage.run_folder import held
 from elastic_jax.run._tunable import Tunable
@@ -82,6 +85,15 @@ def test_a_job_skips_a_taken_piece_and_takes_it_over_when_it_is_free(tmp_path, m
     assert computed == [*of_b, "waits", *of_a]
     assert results["method"].tolist() == ["a", "b"]
     assert {path.suffix for path in (tmp_path / "pieces").iterdir()} == {".npz"}
+
+
+def test_a_job_joins_the_seeds_of_a_taken_method_after_its_other_work(tmp_path, monkeypatch):
+    computed = []
+    with ExitStack() as other_job:
+        other_job.enter_context(held(tmp_path / "pieces" / "a_0.running"))
+        monkeypatch.setattr(jobs.time, "sleep", lambda _: (computed.append("waits"), other_job.close()))
+        measure(computed, Config(), tmp_path)
+    assert computed == [*[("b", "trial")] * 3, ("b", 0), ("b", 1), *[("a", "trial")] * 3, ("a", 1), "waits", ("a", 0)]
 
 
 def test_many_jobs_compute_each_piece_once_and_one_writes_the_result(tmp_path, monkeypatch):
@@ -181,6 +193,62 @@ def test_sigterm_saves_a_piece_which_resumes_bit_for_bit(train, stop, tmp_path, 
     assert not any(",x," in path.read_text() for path in tmp_path.rglob("metrics.csv"))
     monkeypatch.chdir(tmp_path / "pieces")
     np.testing.assert_equal(resumed, compute())
+
+
+class Regularised(nn.Module):
+    @nn.compact
+    def __call__(self, x, train):
+        x = nn.BatchNorm(use_running_average=not train)(nn.Dense(8)(x.reshape(len(x), -1)))
+        return nn.Dense(10)(nn.Dropout(0.2, deterministic=not train)(nn.relu(x)))
+
+
+def regularised_problem():
+    digits, model, key = data.load("digits"), Regularised(), jax.random.key(0)
+    init = partial(model.init, x=digits.train_inputs[:1], train=False)
+    initial, losses = init(key)["batch_stats"], optax.softmax_cross_entropy_with_integer_labels
+
+    def in_training(params, statistics, x, key):
+        variables = {"params": params, "batch_stats": statistics}
+        return model.apply(variables, x, train=True, rngs={"dropout": key}, mutable="batch_stats")
+
+    def prepare(params, x):
+        statistics = normalization.of_batch(lambda old: in_training(params, old, x, key)[1]["batch_stats"], initial)
+        return {"params": params, "batch_stats": statistics}
+
+    return supervised.build(
+        init=lambda key: init(key)["params"],
+        loss=lambda params, batch, key: losses(in_training(params, initial, batch[0], key)[0], batch[1]).mean(),
+        takes_key=True,
+        prepare=prepare,
+        calibration=digits.train_inputs[:64],
+        measure=lambda variables, batch: {"loss": losses(model.apply(variables, batch[0], train=False), batch[1])},
+        dataset=digits,
+        num_workers=2,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_another_job_continues_a_model_with_dropout_and_batch_normalisation_bit_for_bit(tmp_path):
+    seen = []
+
+    def compute(number, stop=None):
+        def watch(done, _):
+            seen.append(done)
+            if done == stop:
+                signal.raise_signal(signal.SIGTERM)
+
+        problem = regularised_problem()
+        optimizer = optax.adamw(optax.cosine_decay_schedule(0.01, 12))
+        algorithm = local_sgd.build(problem.oracle, num_workers=2, period=3, optimizer=optimizer)
+        end = runs.of_one(algorithm, problem, number, seed=0, num_steps=12, metrics={}, chunk=4, watch=watch)
+        return {"params": ravel_pytree(end.params)[0]}
+
+    with pytest.raises(run.Interrupted):
+        record.kept_seeds(tmp_path, "model", 1, partial(compute, stop=4))
+    resumed = record.kept_seeds(tmp_path, "model", 1, compute)
+    assert seen == [4, 8, 12]
+    np.testing.assert_array_equal(resumed["params"][0], compute(0)["params"])
 
 
 @pytest.mark.parametrize(("minutes", "saved"), [(1e-9, ["12", "8"]), (1e3, [])])
