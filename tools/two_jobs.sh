@@ -15,9 +15,12 @@ job() {
 for round in $(seq "${1:-3}"); do
   for jobs in 1 2; do
     SECONDS=0
-    for core in $(seq 0 $((jobs - 1))); do job "$core" "$round-$jobs" & done
-    wait
-    echo "round $round, $jobs at a time: $SECONDS s"
+    # more processor time with two jobs is repeated work or slower cores; less than twice the elapsed time is waiting
+    TIMEFORMAT="round $round, $jobs at a time: %0R s; processor time: %0U s user, %0S s system"
+    time {
+      for core in $(seq 0 $((jobs - 1))); do job "$core" "$round-$jobs" & done
+      wait
+    }
     echo "$SECONDS" >>"seconds-$jobs"
   done
   cmp "$round-1/points.csv" "$round-2/points.csv"
