@@ -63,7 +63,7 @@ class Config:
     methods: tuple[str, ...] = tuple(METHODS)
     num_workers: int = 4
     batch_size: int = 32
-    epochs: float = 20.0
+    epochs: float = 15.0
     step_size: float = 0.1
     """α, the highest step size, for the mean of n gradients."""
     depth: int = CIFAR["depth"]
@@ -79,7 +79,7 @@ class Config:
     pilot_epochs: float = 1.0
     """Epochs of a pilot, with a schedule of that length."""
     num_validation: int = 5000
-    num_points: int = 20
+    num_points: int = 15
     """Points of a curve."""
     seed: int = 0
 
