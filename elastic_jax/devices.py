@@ -18,41 +18,6 @@ once. If the state does not fit on one device, create it in place:
 
 With several processes, each must call all of this with the same values, after `jax.distributed.initialize`. On CPUs,
 first call `jax.config.update("jax_cpu_collectives_implementation", "gloo")`. `gather` reads the results.
-
-# How arrays are split
-
-------------------------------------------------------  ----------------------------------------------------------------
-array                                                   split over the devices of a worker
-------------------------------------------------------  ----------------------------------------------------------------
-a leaf that flax's `with_partitioning` has boxed, in    along the axis named `"model"`, also by logical rules; else
-  linen or nnx                                          along the longest axis with any name; not at all if it names
-                                                        none
-any other leaf with at least 4,096 entries              along its longest axis
-gradients, moments, memories and rings                  like their parameters
-a batch                                                 along its first axis
-the data set, keys and indices                          not at all
-
-Only an axis whose size is a multiple of `devices_per_worker` is split; if the declared one is not, the library chooses
-another. So let that number divide your widths and the size of a batch or micro-batch. `devices.shardings(state, mesh)`
-shows the result.
-
-A loss may be any function of its batch; batch normalisation, for example, sees all of a worker's examples. XLA chooses
-how activations are split, and may need more memory than necessary: 16 % more for the 1b model on 8 devices, by the
-CPU's compiler. To keep them split by example, as `language_model` does, call
-`jax.lax.with_sharding_constraint(hidden, PartitionSpec("model"))` in the loss, and run under `jax.set_mesh(mesh)` if
-metrics call it, too.
-
-# One active worker
-
-In asynchronous variants such as `parameter_server_sgd`, a step is one worker's gradient. All devices compute it
-together, each on its part of the batch, if the model has at least 4,096 parameters and the devices divide the batch.
-Give `devices_per_worker` the number of all devices, so that the parameters are split, too.
-
-# Start, checkpoints and results
-
-The state is created on the devices where it lives, and a checkpoint is read straight into them. A run resumes on any
-other mesh, with any number of processes. `result.params` and `result.state` stay on the devices; `devices.gather`
-brings them to the host.
 """
 
 from __future__ import annotations

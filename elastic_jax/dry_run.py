@@ -9,69 +9,10 @@ and needs only the shapes of the parameters, `jax.eval_shape(problem.init, key)`
 virtual devices, its loop is compiled, and its memory and traffic are those of one device, see `run.footprint`. If
 XLA's GPU compiler is installed, it compiles the loops of all runs for a GPU.
 
-# Example: DiLoCo with 10.2 billion parameters and 8 workers
-
--------------------------------------------------------------------------------------------  --------
-one of the 64 devices
--------------------------------------------------------------------------------------------  --------
-holds in all                                                                                 35.2 GB
-of which its share of the state                                                              25.5 GB
-receives from other workers, in every step                                                   35 bytes
-in a step with averages and all measurements                                                 26.8 GB
-receives within its worker, in every step                                                    107 GB
-in a step with averages and all measurements, among them the objective on all training data  1.26 TB
-
-These figures come from XLA's GPU compiler (JAX 0.10.2), which takes half a minute for them. They include the command's
-metrics. `run.footprint` says how bytes are counted.
-
------------------------------------------  -----------------------------------------------------------------------------
-flags                                      what the dry run plans for
------------------------------------------  -----------------------------------------------------------------------------
-without `--num-devices`                    one device
-`--distributed --num-processes 8           8 × 8 devices; it does not connect to other processes
-  --num-devices 8`
-`sweep`                                    the given grid, without `--widen`; for several variants also their final
-                                           runs, at the first point
-
-# The recorded programs
-
-`memory` is that of one device, and a run with a mesh has the details in `on_mesh`; add its `start_bytes` if you keep
+A program's `memory` is that of one device. A run with a mesh has details in `on_mesh`; add `start_bytes` if you keep
 the initial parameters on the devices, as `sweep` and `--prove` do. Results above 1 GiB, such as those of
 `problem.init`, are not allocated, and `run.run` also accepts shapes as parameters. Only runs are compiled; the memory
 of other programs on a mesh is their traced estimate, divided by the devices of a worker.
-
-The output of a dry run says where the memory of its runs comes from:
-
-------------------  ----------------------------------------------  ----------------------------------------------------
-source              when                                            what it cannot know
-------------------  ----------------------------------------------  ----------------------------------------------------
-the GPU's compiler  it is installed, and `--accelerator` is a GPU.  cuDNN's workspace, so convolutional networks need
-                    One that you give by its figures is compiled    more; NCCL's buffers; the kernels that tuning would
-                    as an A100. Each loop takes about ten seconds   choose
-the CPU's compiler  otherwise, with `--num-devices`                 the temporary arrays and collectives of an
-                                                                    accelerator
-the traced program  otherwise                                       what a compiler fuses or copies
-
-# What a step does on an H100
-
-These are counts, not times. They are read from the compiled loop of `train`, for a step without averaging or
-measurements, with 8 workers and an MLP of 4.35 million parameters. `make test-gpu-compiler` holds all variants and
-presets to them.
-
---------------------------------  -------  -----------------------------------------------------------------------------
-in a step                         at most  exceptions
---------------------------------  -------  -----------------------------------------------------------------------------
-kernels; local SGD by hand has    105      250 with top-k or random-k, as in `sparta_sgd`; 150 in `demo_sgd`
-  35
-waits of the host                 1        2 in `adasync_sgd` and `rennala_sgd`, which loop over workers or arrivals,
-                                           and in SparseLoCo; 3 on a mesh
-share of the state that is        0.6      1 in the presets EASGD and D-PSGD, which mix in every step. Other models can
-  copied                                   differ: local SGD copies ResNet-20 once
-entries that are sorted           65,536   top-k of chunks, as in `demo_sgd`, sorts each chunk
-
-For this, some parts take another form on a GPU, which the tests execute on the CPU and compare with the reference loop.
-The library sets no option of the GPU's compiler for a run. In your own variant, write `stacked.if_due` for a `lax.cond`
-that leaves the state unchanged in most steps; otherwise a GPU copies it in each.
 """
 
 from __future__ import annotations

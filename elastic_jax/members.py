@@ -16,27 +16,6 @@ Records are repeated after their last step. At least one worker must be present 
 A step of `fedbuff_sgd` is an update of the server, whose duration depends on the clock. To replay a log in seconds,
 first measure `metrics.total_seconds` in a run with all workers, and pass the mean seconds per step as `step_seconds`.
 This is approximate: updates take longer while workers are absent.
-
-# Rounds without some workers
-
-A round ends with the mean of the workers that were present from its start to its end.
-
-- If these are fewer than `min_members`, the round is lost, and all start again from the last result.
-- A worker that returns during a round computes at once, but this round does not count its steps. torchft counts it
-  immediately, with a copy of another worker's parameters, so that the other worker counts twice.
-- `opt_states_at_return` sets the state of its optimiser: `"kept"`, `"reset"`, or `"copied"` from a worker that was
-  present. Step size schedules always follow the steps of the run.
-- The global parameters are the mean over the workers that are present. `Info.shift` is their change when workers leave
-  or return.
-
-Nothing of an absent worker is read, so its data may be NaN: it counts in no mean, metric or check, and its loss does
-not end the run. The exception is `metrics.objective` and its relatives, which use all training data.
-`result.stored_params` are those of the outer optimiser, or else of the first worker that is present. The same holds
-after a crash in `crash_sgd`.
-
-With `members`, `outer_optimizer_sgd` sends all parameters at once: `num_fragments`, `fragments`, `overlap` and `merge`
-keep their defaults. So do `warmup_steps` and `group_size` of `local_sgd`. For workers that crash and never return, see
-also `crash_sgd`.
 """
 
 from __future__ import annotations

@@ -11,44 +11,7 @@ so far and its step.
 Row t is of x_t, before step t. `objective`, `grad_norm_sq`, `curvature` and `evaluate` are measured once more after the
 last step, at the server's model if there is one: see `run.Result.final`.
 
-# Noise and heterogeneity
-
-Where a metric is not valid, it is NaN, and tables show –. σ² and ζ² come from gradients that the run computes anyway,
-in steps in which all workers have the same parameters. Each has three entries: the estimate, and the ends of a 95 %
-confidence interval, which needs 11 such steps.
-
-- A large step size makes ζ² too small and σ² too large, since the differences between workers then change between the
-  steps that are compared. So do long rounds of local steps.
-- Batch normalisation, and batches drawn without replacement from few examples, bias both.
-- Each of the two stores one more gradient per worker. They compute no additional gradients.
-
-# Batch size and agreement of the workers
-
-    elastic-jax train --algorithm outer_optimizer_sgd --problem cnn --data digits --measure update_cosine noise_cosine
-
------------------------  -----------------------------------------  ----------------------------------------------------
-metric                   what it measures                           use it to
------------------------  -----------------------------------------  ----------------------------------------------------
-`critical_batch_size`    the gradient noise scale b σ²/‖∇f‖² in     choose the number of workers and their batch size b:
-                         examples                                   beyond this total, more examples hardly save steps
-`update_cosine`          the cosine between two workers' updates    see how well workers agree: averaging orthogonal
-                                                                    updates makes them √n times shorter
-`noise_cosine`           the cosine that noise alone would give     find the reason: if `update_cosine` is lower,
-                                                                    workers have different data
-`update_rank`            the effective number of directions of the  the same for all workers at once
-                         workers' updates, from 1 to n
-`matrix_rank`            the effective rank of the change of each   compare optimisers, such as Adam and Muon
-                         matrix
-`momentum_alignment`     the cosine between the mean                choose an outer momentum: near 0 or below, it
-                         pseudo-gradient and the outer momentum     carries x away from where the workers go
-
-All except `matrix_rank` are averages over the run so far. The critical batch size divides the average noise by the
-average signal, since the signal of a single step is often negative.
-
-The updates of a local method are those of a whole round. The first four metrics need steps in which all workers have
-the same parameters, so they do not exist for gossip, for DiLoCo with `num_fragments` above 1, nor for servers that
-apply one worker at a time. With `demo_sgd`, all workers take the same update, so its cosine is 1. `momentum_alignment`
-needs an `outer_optimizer` with momentum.
+docs/results.md says where the estimates of noise, heterogeneity and agreement are valid.
 """
 
 from __future__ import annotations

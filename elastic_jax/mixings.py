@@ -9,8 +9,6 @@ mixing declares how fast it contracts: E‖W_{k+b-1} ... W_k X - X̄‖² <= (1 
 Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read); Koloskova, Loizou, Boreiri, Jaggi, Stich, A
 Unified Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422 (recalled), for p.
 
-# Cost of mixing
-
 With n workers and d parameters, one mixing costs:
 
 -------------------------------------------------------------------------  ----------------------------------  ---------

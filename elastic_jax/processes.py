@@ -7,21 +7,7 @@
 Every process runs the same program with the same values. They are connected by JAX's own runtime. A process without
 devices in the mesh of a run does not take part in it.
 
-The run folder may be on NFS with its default options. A process lists the parent folders before it reads a file of
-process 0, and waits up to 65 s for the file to appear. Orbax may also pause a checkpoint until NFS shows a new folder;
-the mount option `lookupcache=positive` avoids that. The tests imitate NFS; a real server has not been tried.
-
-- Every process must call `run.run` with the same arguments. Each gets the same `result.params` and `result.history`.
-  `result.state` stays on the devices; read it with `devices.gather`. So does `result.params` if it exceeds 1 MiB and
-  several devices share a worker.
-- If `data` is an iterator, each process passes only the rows of its own workers: with 16 workers and 4 processes,
-  leaves of shape `[4, ...]`. `devices.own_workers(num_workers, mesh)` lists them. Processes that share a worker each
-  pass all of its rows; the run compares them in the first batch.
-- `params` may be on the host, or already split over the mesh with `devices.place`.
-- Without `mesh`, each process trains separately on its first device, for example with its own seed. Give each process
-  its own `run_dir`.
-- In your own training loop, place state, data and key with `devices` before the first step; its reference has an
-  example.
+docs/devices.md has the rules for loaders, results and NFS.
 """
 
 from __future__ import annotations

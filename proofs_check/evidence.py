@@ -13,22 +13,7 @@
 is a nonnegative supermartingale, so it ever exceeds K with a probability of at most 1/K (Ville's inequality). A mean
 cannot be tested without such a limit on one side: a run that is too rare to be sampled can move it anywhere.
 
-A ratio is also called exact if it matches an upper bound, to three digits. "Not refuted" then means that the claim is
-true for what the result covers. The limit comes from a semidefinite program, for which you need CVXPY:
-`pip install "elastic-jax[worst-case]"`. `tighten` lists all of these conditions that a method fails:
-
-- The traced program reads no random key and is linear in the gradients. Its sides are quadratic in parameters and
-  gradients, and linear in values of f. One of them is a sum of squares and values of f, so that the bound is never
-  negative. These facts are read from the program, since a test could miss a branch that no run takes.
-- `grad_variance` and `grad_second_moment` are not given. `heterogeneity` is 0, or is not given and f is convex. The run
-  has at most 48 gradients, and the sides 16 entries.
-- The solver reports success on the problem in units with L = 1. Its multipliers are then added up again in float64, and
-  any shortfall is charged to the limit, for problems up to 100 times as large as the worst case. So this is a numerical
-  certificate, not a formal proof. With fast contractions the solver is too inaccurate to give a limit.
-
-If a step is tiny compared with the parameters, x_1 − x_0 is wrong in all its digits. So a problem that exceeds the
-claim runs eight more times, with every operand changed by up to 256 times its rounding error. An excess counts only if
-it is larger than what this moves, and than 10⁻⁶ of the sides. A claim that is false by less is not refuted.
+docs/own_statement.md has the conditions for an upper limit, and docs/verdicts.md the allowance for rounding.
 """
 
 from __future__ import annotations

@@ -43,21 +43,7 @@ TOPICS: dict[str, tuple[str, ...]] = {
 }
 """{topic: modules}, without the prefix `elastic_jax.`."""
 DETAILS = {
-    "elastic_jax._core.compilation_cache": "The compilation cache",
-    "elastic_jax._engine": "The engine",
     "elastic_jax._engine.packing": "Shards without padding",
-    "elastic_jax._io.csv_tables": "Reading tables",
-    "elastic_jax._io.texts": "Text in the output",
-    "elastic_jax._methods.layers": "The order of layers",
-    "elastic_jax.cli": "Commands and their JSON",
-    "elastic_jax.cli.sweep": "Folders of sweeps",
-    "elastic_jax.laws.cost": "The law of cost",
-    "elastic_jax.laws.dependence": "The law of dependence",
-    "elastic_jax.laws.traffic": "The law of traffic",
-    "elastic_jax.run._footprint": "Memory and traffic",
-    "elastic_jax.run._seeds": "Seeds",
-    "elastic_jax.run._storage.changes": "Changes in a resumed run",
-    "elastic_jax.run._storage.run_records": "Records of runs",
     "proofs_check.evidence": "Evidence for verdicts",
     "proofs_check.own": "Your own statements",
     "proofs_check.recorded": "Recorded runs",

@@ -5,23 +5,7 @@
 prepares the folder for this machine's processor in FOLDER, and prints its path for JAX_COMPILATION_CACHE_DIR.
 
 JAX executes what it finds in the cache, so the folder is created with mode 0700, and a folder that others could only
-read is closed to them. The checks below apply to the default folder, not to one that you choose with
-`JAX_COMPILATION_CACHE_DIR`.
-
-----------------------------------------------------  ------------------------------------------------------------------
-situation                                             what happens
-----------------------------------------------------  ------------------------------------------------------------------
-the folder belongs to another user, or its group or   no cache, with a warning. Delete the folder, since it may hold
-  others can write to it                              their programs
-another user could replace it, through a folder       no cache, with a warning. Folders of root, sticky ones such as
-  above it or a symbolic link                         `/tmp`, and write access for your private group are accepted
-the folder is read-only, or cannot be created         no cache
-`XDG_CACHE_HOME` is a relative path                   it is ignored
-the command runs in several processes, with           no cache. Only process 0 would write to it, and GPU jobs are
-  `--distributed` or `--coordinator`                  reported to hang when only some of their processes find a program
-the command is `bench`                                no cache, since it measures compilation
-a run uses several CPU devices                        its program is not cached, also in your own scripts: loaded from
-                                                      the cache, it can deadlock in JAX 0.10.2
+read is closed to them. It is not used if another user could write to it or replace it.
 """
 
 from __future__ import annotations

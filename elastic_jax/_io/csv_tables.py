@@ -3,39 +3,7 @@
 A file is read in blocks, so that only its numbers take memory. An error names the file and the line, and so does a
 table that can be read in two ways.
 
-All tables follow the same rules:
-
-- Columns are separated by commas, semicolons, tabs or blanks. Headings may be in capitals, and `rank` may stand for
-  `worker`. In place of `seconds`, a heading may name its unit: `time_ms`, `Time (s)`.
-- Titles above the headings, repeated headings, empty lines, lines that begin with `#`, and other columns are ignored. A
-  spreadsheet's `#DIV/0!` in a column that is read is an error.
-- Decimal commas and separators of thousands (`1,250.5`, `1.250,5`, `1 250`, `1'250`) work if the columns are separated
-  by another character, or if the numbers are quoted.
-- In a table with a column per worker, other columns are those with text, those with a name such as `step`, `time` or
-  `loss`, and all next to `w0`, `w1`, ... Numbered workers are taken in the order of their numbers.
-- A table may have 1 GiB, unpacked. Reading 500 MB of step times or arrivals takes at most three times that much memory,
-  with lines of at least 6 bytes (13 for arrivals).
-
-Where a table can be read in two ways, an error names the line:
-
---------------------------------------------------------------------------------  --------------------------------------
-the table has                                                                     remedy
---------------------------------------------------------------------------------  --------------------------------------
-`"1,250"` or `1.250` next to `980`, and no other number that shows the decimal    save it without separators of
-  sign                                                                            thousands
-decimal commas and decimal points                                                 use one of them
-a heading twice, a time without a unit, or several times such as `iter_time_s`    rename the columns
-  and `batch_time_ms`
-step times of a worker that are not in the order of `step`, which does not        sort the lines, or remove `step`
-  repeat
-delays or presences whose `step` does not count up by one                         give each step one line
-delays whose first line is 0, 1, 2, ..., or whose first column counts the lines   add the headings `step`, `w0`, `w1`,
-                                                                                  ...
-dates that could have the day or the month first                                  write 2025-01-31
-
-If all numbers of a column look like `1,250` or `1.250`, they are read as decimals. A warning says so for points between
-semicolons and for commas between other separators, unless all are above 100. It also says which column is read if a
-table has both `seconds` and a time with a unit, such as `step_time_s`, or both `rank` and `global_rank`.
+docs/input.md has the rules that all tables follow.
 """
 
 from __future__ import annotations

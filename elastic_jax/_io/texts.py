@@ -1,20 +1,4 @@
-r"""Text files as saved by editors, Windows and spreadsheets, in any common encoding and compression; and JSON.
-
-# Labels and paths in the output
-
-Labels and paths are shown as you typed them: `[ours]`, `*best`, `_low`, `:smile:` and `$\tau$` are never read as
-markup. Control characters are shown as escapes, such as `\x1b`, except in CSV and JSON files, which keep them.
-
----------  -------------------------------------------------------------------------------------------------------------
-output     what to know
----------  -------------------------------------------------------------------------------------------------------------
-figures    a character that is missing from the font comes from another installed font. If no font has it, it is shown
-           by its number, `[U+65E5]`, with a warning
-LaTeX      tables need only `booktabs`. Latin and Greek letters, common symbols, superscripts and subscripts (`10⁻³`,
-           `β₂`) work with pdfLaTeX. Other characters cause a warning, and are shown by their numbers unless the
-           document's fonts have them
-CSV        text that a spreadsheet would run as a formula, such as `=1+1`, begins with an apostrophe
-"""
+r"""Text files as saved by editors, Windows and spreadsheets, in any common encoding and compression; and JSON."""
 
 from __future__ import annotations
 

@@ -2,28 +2,6 @@
 
 "forward" is the order in which the loss uses them, where an oracle of `oracles.from_loss` shows it. "names" is the
 order of the tree, in which dicts are sorted by key. Lists and tuples of arrays are in the user's order either way.
-
-Keys of `leaf_stages` and `leaf_delays` are parts of paths, of which the first match counts. Both can also be functions
-of a path. `"layer_1"` is a part of `"layer_10/kernel"`, too, and gives a warning there: write `"layer_1/"`.
-
-Without `leaf_stages`, the layers are cut into stages of about equal size in the order of the forward pass.
-`layerwise_straggler_sgd`, and `elastic_scheduling_sgd` with layers that arrive from the last to the first, need that
-order, too. It is read from the traced loss: a leaf's place is where it first meets the batch, so a tied embedding is
-the first layer.
-
----------------------------------------------  -------------------------------------------------------------------------
-parameters and oracle                          order
----------------------------------------------  -------------------------------------------------------------------------
-lists or tuples of arrays                      as listed
-the library's models, and all of               that of the forward pass
-  `supervised.build`
-`oracles.from_loss`                            that of the forward pass; but a guess in `pipeline_sgd`, whose `init`
-                                               does not see a batch
-other oracles                                  a guess from the names, which a warning shows
-any, with `leaf_order="names"`                 by the names, without a warning: in `pipeline_sgd` by the first number in
-                                               a path, otherwise as in `jax.tree.leaves`
-
-A run folder that does not record `leaf_order` continues with `"names"`, and warns if that makes a difference.
 """
 
 from __future__ import annotations

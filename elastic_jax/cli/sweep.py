@@ -1,28 +1,4 @@
-"""`elastic-jax sweep`: the best settings of a variant, or of several, which are then compared at their best.
-
-The run folder, by default `runs/sweep-PROBLEM-DATA-SEED`, contains:
-
-------------------------------  ----------------------------------------------------------------------------------------
-file                            content
-------------------------------  ----------------------------------------------------------------------------------------
-`comparison.png`, `.pdf`        one curve per method at its best, with 95 % confidence intervals
-`comparison.tex`, `.md`,        its table: the chosen arguments, gradients, bits, simulated seconds, and the value with
-  `.csv`                        its interval
-`sweep.csv`                     all points of all methods
-`METHOD/`                       the sweep of one method, with its figure
-`best/METHOD/`                  the run at the method's best point. `elastic-jax compare RUN/best` compares these runs
-                                again, with any of its options
-
-Every call of the oracle counts, so MARINA takes half as many steps. The steps are chosen as if every worker took part
-in each, and as if each took its cheapest branch. If a method has then used over 1 % fewer gradients than another, a
-warning says so, and names the command that compares them at equal budgets. Simulated seconds charge one time of the
-clock for a step, however many calls it has.
-
-If a run of a method's best point diverges with the other seeds, the method is left out of the comparison, and the exit
-status is 1.
-
-To add a method, start the command again with a longer list. Methods that were tuned before are not run again.
-"""
+"""`elastic-jax sweep`: the best settings of a variant, or of several, which are then compared at their best."""
 
 from __future__ import annotations
 

@@ -12,8 +12,6 @@ its values, which must be close to the message; see `Compressor.nearness`.
 
 All factors are functions of the message, because they depend on its shapes. `bits` is an exact integer formula.
 
-# Models with many leaves
-
 The library's compressors, and your own function in `scoped`, are traced and compiled once for each shape of a leaf. So
 the time to compile depends mostly on the number of different shapes. Twelve or more leaves of one shape with at most
 16,384 numbers each may be stacked and share a loop; larger leaves are not copied. A leaf's random numbers depend only
@@ -21,38 +19,6 @@ on the key and on its place in the tree.
 
 A `Compressor` that you put together by hand gets the whole message. If it draws numbers for each leaf, let `scoped`
 apply it instead: with `jax.random.fold_in(key, place)` in a Python loop, XLA compiles each draw separately.
-
-# On a mesh
-
-Each device compresses the messages of its own workers. If several devices share a worker, the leaves of a message are
-split over them, and `compressor.gathers` says what a device must then hold whole:
-
--------------  ---------------------------------------------------  ----------------------------------------------------
-`gathers`      compressors                                          what the devices of a worker exchange
--------------  ---------------------------------------------------  ----------------------------------------------------
-`"nothing"`    `chunk_top_k`, `scope="chunk"`, DeMo's transform     parts of the leaf, by all-to-alls, so that each has
-                                                                    whole chunks
-the same       `scope="leaf"`, the default                          norms and counts; `top_k` and `random_k` find their
-                                                                    threshold by bisection
-the same       `power`, `power_sgd`                                 parts of the leaf, and the thin factors
-the same       `float16`, `bfloat16`, `lattice`                     nothing, or a norm
-`"leaves"`     your own function in `scoped("leaf", ...)`           each leaf in turn
-`"message"`    `scope="model"`, `lattice(is_rotated=True)`, your    the whole message
-               own `Compressor` by default
-
-If a compressor gathers more than 50,000 numbers, `run.run` warns when it starts, and names the memory that this takes
-on each device. To avoid it with your own, build it by `compressor.scoped("chunk", ...)`. If it uses only entrywise
-operations and reductions, and never reshapes a leaf, declare `Compressor(..., gathers="nothing")`.
-
-In your own variant, call `compressors.compress_rows`: under a `vmap` of `compress`, XLA may gather all workers'
-messages.
-
-- The result is that of one device up to the order of sums, random draws included. Keys of the kind `rbg` draw other
-  numbers on a mesh.
-- With `values=`, as in SparseLoCo, each device holds all the numbers that its worker sends, 1/64 of a matrix for the
-  preset.
-- A leaf with three or more axes is split along its last axis on the way to its chunks or factors. If that axis is
-  shorter than the number of devices of a worker, a device holds one whole column.
 """
 
 from __future__ import annotations

@@ -9,32 +9,7 @@
 Each law is a function that raises `AssertionError` if a case breaks it, and `DoesNotApply` if the variant does not
 promise what the law asks for. All laws read the same run on small quadratics, which is compiled once per case.
 
-# What the laws check
-
-- The state keeps its shapes, dtypes and tree. `step` traces once, and works under `jit`, `vmap` over seeds, with a tree
-  or a bare array of parameters, in float32 and float64.
-- The same key gives the same result, and another sample key the same schedule. Resuming continues bit for bit. In half
-  precision, rounding errors do not add up: sums over steps start from `stacked.zeros`.
-- At `SGD_LIMIT` the variant equals synchronous SGD step for step. With the arguments in `COOPERATIVE` it equals
-  `cooperative_sgd` row by row.
-- x_{t+1} = x_t + Σ weights · updates + shift. With plain SGD and no losses, updates = −α · grads; with `BY_LAYERS`,
-  they are that times a factor for each layer, which is 0 up to some layer and 1 on average.
-- Mass: everything that a worker generated is in x, applied or in flight; with `BY_LAYERS`, on average.
-- The measured E‖x − v‖² stays below `consistency_bound`, also if the gradients of some workers or entries are 0, or
-  10³ or 10⁶ times smaller than the others.
-- Views are as old as `Info.staleness` says, in integers, and differ from x_t as the annotations of `State` say.
-- The trajectory is the same on one device, over a mesh of one or two axes, and however the oracle evaluates its
-  workers: vmapped, unrolled, in a loop, in groups, under `pmap`.
-- `bits_sent` is the compressor's integer formula, plus `BITS_BESIDE` per message; with `BY_LAYERS`, the bits of the
-  layers that are sent. A step in which one worker's state begins to depend on another's has sent bits, and enough of
-  them.
-- The state takes no more bytes than its formula.
-- On a mesh, devices exchange what the method sends, or one dense average, and nothing large in a step in which it sends
-  nothing; see traffic.
-
-The library's variants keep three more, in `tests/laws/test_ingredient_laws.py`: frozen weights stay as they are, for
-which a variant that averages or compresses has `@frozen.kept_in(fields)` above its `step`; nothing of an absent worker
-is read; and a hyper-parameter may be written `0` or `0.0`.
+docs/variants.md lists the laws.
 """
 
 from __future__ import annotations

@@ -4,60 +4,11 @@ The loop is compiled for one CPU device, with the fusions that users get, and ne
 pass moves the bytes of one set of parameters, or takes one operation for each of them. Beside this model a few scalars
 do not count, so the passes that a further worker adds are the term of n times the size of the model.
 
-# What the law asks
-
-It compiles the loop of `run.run` for one CPU device and 65,536 parameters, with a loss that works entry by entry, and
-adds up the bytes and operations of the compiled kernels.
-
--------------------------------------------------  ---------------------------------------------------------------------
-compared                                           allowed
--------------------------------------------------  ---------------------------------------------------------------------
-1,024 workers with 64                              0.1 passes for each further worker and gradient; copying a worker's
-                                                   row takes 2. If all workers are active, work may also grow with the
-                                                   number of their messages, as with a dense mixing
-a longest delay of 256 with 8, if `build` takes    0.1 passes for each further step of delay and gradient
-  `delays`, `reads`, `leaf_delays` or `delay`
-1,024 workers, most of them idle, and a model of   in every step, 512 operations for each worker, enough for a few
-  6 parameters                                     random numbers, but no sorting of all workers
-4 seeds with 4 runs, if `seed_strategy="auto"`     1.5 times the work of every step
-  computes them together
-
-The first two hold for what every step does, for the step in which every condition takes its most expensive branch, and
-for what is done once in a chunk of steps. For a variant's defaults, and wherever few workers are active, they are also
-checked with `consistency_distance_sq(1)` and `consistency_constant`, and with the metrics of `elastic-jax train`; a
-step in which a rare metric is due may then cost what that metric needs. With the annotations `Unmixed`, `Undelivered`
-and `Pushed`, a variant declares that x is a sum over all workers, or over all messages in flight. A metric that reads x
-may cost that sum. So with hundreds of workers in a swarm, in asynchronous gossip or in asynchronous EASGD, measure it
-every n steps or so, as `--prove` does; in `asynchronous_sgd` and push-sum, once in the longest delay.
+docs/variants.md has the limits, and what to do if a variant exceeds them.
 
 A loop whose length is only known when it runs counts as one pass through its body. Compilers for accelerators may fuse
 and copy differently. The law does not cover `build`. That of `adasync_sgd` integrates n order statistics if workers
 have different speeds, which takes minutes or more for 1,000 workers.
-
-# In a loop of your own
-
-`stacked.take_rows` reads a few rows of a large table once, before anything uses them, so that XLA can write the table
-in place; `stacked.swap_row` does so for a row that is replaced. On a CPU, `run.run` also lets XLA order writes after
-reads, which removes the copies that remain. Your own `lax.scan` or `jax.jit` of `step` gets only the first of these,
-and needs `donate_argnums` for the state. On accelerators, neither has been measured.
-
-# If your variant breaks it
-
-The message names the most expensive kernel, with its shape.
-
---------------------------  -----------------------------------------  -------------------------------------------------
-kernel                      usual cause                                remedy
---------------------------  -----------------------------------------  -------------------------------------------------
-`copy f32[1024,...]`        a table with a row for each worker passes  pass only the rows of the active workers, from
-                            through a `lax.cond`                       `stacked.take_rows`, and write them back outside
-                                                                       with `stacked.put_rows`
-a fusion `f32[1024,...]`    `jnp.where` changes one row of a table     `stacked.put_row`, or `stacked.fill_rows` for the
-  of `select_n`                                                        rows of a mask
-`dot_general` or            a step, or `global_params`, adds up all    keep their sum in the state, and add the change
-  `reduce_sum`              rows or slots                              of a row to it
-`dot_general` with n rows   a sparse mixing is applied as a matrix     `topologies.mix`, or a mixing of `mixings`
-`sort` of 1,024 numbers     every step draws a sample that only some   draw it inside a `lax.cond`
-                            steps use
 """
 
 from __future__ import annotations

@@ -10,12 +10,6 @@ The state itself is never changed, since a row may be a copy that others hold, t
   the worker's gradients. It is a function of the worker's messages, so its rank is at most their number of entries.
 
 The copies take the places of the settings and seeds of `runs.run`, so nothing is compiled for them.
-
-The law "dependence" changes the gradients of one worker, and watches the views of the others and their rows of
-`Stacked` fields. Nothing there may change before bits are sent, and no more numbers may arrive than the bits have room
-for, apart from two per message, such as a norm. It watches the first 30 steps, and those around each integer argument
-up to 2,048. It can miss a field that goes uncounted in steps that have bits to spare: if a worker sends a whole
-gradient in every step, counts one message for each neighbour, or takes turns with others.
 """
 
 from __future__ import annotations

@@ -3,15 +3,7 @@
 The loop is compiled for virtual CPU devices, however many devices JAX has, and never run. Traffic is what a device
 receives from those of other workers, in units of its share of one set of parameters.
 
-# What the law asks, with P a device's share of one set of parameters
-
-- If the method has steps in which it sends nothing, no traffic between workers is in every step. This is not asked if
-  the active workers change from step to step, since their parameters must travel to where gradients are computed.
-- Traffic grows with the number of workers no faster than an all-reduce does, or than the number of messages that a
-  worker sends.
-- A step costs at most one dense average, 2 P, for each message of a worker. Control variates, a warm-up and absent
-  workers may each cost one more. If only some workers are active, a step may cost one average for each of their
-  messages, but at least two, times the sets of parameters that the state holds for each worker.
+docs/variants.md has the limits.
 """
 
 from __future__ import annotations

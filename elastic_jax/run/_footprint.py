@@ -1,46 +1,6 @@
 """The memory and traffic of a run, read from its loop, which is compiled from shapes alone.
 
-# Large states
-
-A checkpoint does not depend on the mesh. A run that four processes saved on 2 × 2 devices resumes on 4 × 1, on 1 × 4 or
-on one device, and its checksums are verified there. No array is gathered for this: each process computes the CRC-32 of
-its pieces, and these combine to that of the whole array.
-
---------------------  --------------------------------------------------------------------------------------------------
-when                  memory besides the state
---------------------  --------------------------------------------------------------------------------------------------
-start                 the device's share of `params`. With a mesh, or above 4 MiB, one compiled program creates the
-                      state where it belongs
-saving, on an         a copy of the process's share on the host, which is written while the run continues
-  accelerator
-saving, on the CPU    no copy above 16 MiB: the run waits until the checkpoint is written
-compressing and       buffers on the host for an eighth of the state at a time, or for its largest array if that is more
-  unpacking
-resuming              no first state is created; each device reads its share. Without a mesh, arrays pass through the
-                      host one at a time
-end                   `result.params`, if the variant computes it from the state. With `seed_strategy="loop"`, one array
-                      for all seeds at a time, while their states are stacked
-
-`check="chunks"` keeps a second copy of the state; by default only states of up to 64 KiB use it. A sweep holds the
-states of one program at a time, and its final parameters on the host.
-
-# Traffic
-
---------------------------  --------------------------------------------------------------------------------------------
-field                       bytes of one device
---------------------------  --------------------------------------------------------------------------------------------
-`state`                     its share of the algorithm's state
-`memory`                    all buffers of the loop: state, data, measurements, gradients and activations
-`between_workers`           received from the devices of other workers in the busiest step, in which all averages and
-                            measurements are due
-`between_workers_always`    the part of this that is received in every step
-`within_worker`             received in the busiest step from the devices with which it shares a worker
-`within_worker_always`      the part of this that is received in every step
-
-Among g devices, an all-reduce of S bytes counts 2 S (g − 1) / g, and an all-gather with a result of S bytes S (g − 1) /
-g. Pass `metrics=` to include their cost: one that reads x, such as `consistency_distance_sq`, adds an average to the
-steps in which it is due. The figures are those of the compiler for the devices of the mesh. The CPU compiler averages
-bfloat16 as float32, and accelerators may choose other collectives and temporaries.
+docs/devices.md says how bytes are counted. P is a device's share of one set of parameters.
 
 For random partners, dense mixing matrices and lost messages, devices exchange parts of their rows, so that each
 combines some entries of all workers: less than 2 P for each worker of a device. `stacked.weighted_sum`, `take_rows`,

@@ -1,32 +1,11 @@
 """The strategy for the lanes of a run, its seeds or the points of a sweep: one batch or a loop.
 
-# How seeds are computed
-
-The seeds of a run, and the points of a sweep that share a program, are computed in one batch (`seed_strategy="vmap"`)
-or one by one with the same program (`"loop"`). The results are equal up to rounding. `result.seed_strategy` says which
-was used, and a stored run keeps the one with which it began.
-
 In a batch, a `lax.cond` whose condition differs between seeds runs both branches. So what is equal in all seeds is
 found from the traced `init` and `step`, also of your own variant, and computed once: step counters, the counters of a
 shared optimiser, and the schedule if you pass `share_schedule=True` or sweep with one seed. DiLoCo then compresses once
 in a period, as a single run does. Whatever depends on the parameters or on a swept number counts as different.
 
-The default, `"auto"`, chooses the loop in these cases:
-
-----------------------------------------------  ---------------------------------------  -------------------------------
-case                                            on a CPU                                 on an accelerator
-----------------------------------------------  ---------------------------------------  -------------------------------
-a mesh, or keys of `rbg`                        always                                   always
-a batch that is estimated to need more than     always                                   always
-  80 % of the memory
-conditions or lengths of loops that depend on   if they guard more than S bytes of       above 64 MiB; this limit is
-  the seed, as in AdaSync and Scaffnew          reads and writes                         estimated, not measured
-a large state                                   if that of one run has more than S       never
-                                                bytes
-convolutions                                    always                                   never
-
-S is 64 KiB, or 8 KiB times the number of seeds and points if that is more. So a thousand seeds of a small problem run
-in one batch.
+docs/devices.md says when "auto" chooses the loop.
 """
 
 from __future__ import annotations

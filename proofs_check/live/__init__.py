@@ -18,8 +18,6 @@ Where few workers are active, checks read only a few rows of a large table; `tab
 
 Cost: a few passes over the active rows, less than one additional gradient of a CNN.
 
-# Many workers or long delays
-
 A table of the state, such as a server's snapshots or a ring of past parameters, is "large" if it has more than 8 rows
 and more than two for each active worker. Small tables are compared whole in every step. Of a large one with r rows, a
 step with k active workers reads only a few, so that the checks do not cost more as it grows:

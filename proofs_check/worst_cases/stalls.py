@@ -16,38 +16,6 @@ and a search that finds nothing proves nothing.
 
 The search only proposes a cycle. It is a stall if the method is not random, a longer run closes it up to rounding, and
 it continues at the later steps that `lasting` tries. Otherwise the result is undecided.
-
-# What a stall needs
-
-A method that converges can repeat a cycle for a long time. The search only proposes cycles, and each has to pass these
-tests:
-
-----------------------------------  ------------------------------------------------------------------------------------
-the run may only seem to stall      test
-  because of
-----------------------------------  ------------------------------------------------------------------------------------
-a rare draw                         the traced program of the method and its oracle must not depend on a random key. A
-                                    cycle of a random method is undecided
-slow convergence, such as a zigzag  a run of up to ten times the length must close the cycle to 10⁻¹² of the size of x.
-  with α just below 2/L             A run that starts in a cycle from the class must close it to 10⁻⁶ of its extent
-steps that x is too large to        a step along ∇f must be at least 10⁻⁹ of the largest parameter; otherwise the run
-  register                          counts as not settled
-a schedule, a long period, or a     counters, and other parts of the state that change steadily, are set to the values
-  memory that fills up              that they would have at later steps: 2, 4, 8, ... up to 10⁹, and each integer
-                                    argument of the method. The cycle must continue from each
-
-# Limits
-
-- Given the class, methods must be linear in their gradients, with all workers active in every step and a fixed
-  schedule. Cycles span at most three dimensions, f − f* is at most 1, gradients are exact, and workers have f + h and f
-  − h. The time grows quickly with the length of a round: up to a minute for H = 8. For methods without rounds, cycles
-  of 2 to 4 steps are tried.
-- The conditions of the class are solved to 10⁻⁸, so a step size that close to one with a stall can be reported with it.
-- Given the function, a strip of starts with the same end on both sides is found only if a random start hits it. Cycles
-  have up to 10,000 steps.
-- ∇f counts as zero where ‖∇f‖² is below 10⁻¹⁰ of its largest value at the starts; given the class, below 10⁻³ L (f −
-  f*).
-- A step size that changes only for a while, between the steps that are tried, goes unnoticed.
 """
 
 from __future__ import annotations

@@ -86,6 +86,14 @@ def test_every_linked_file_exists():
             assert (folder / target).exists(), target
 
 
+def test_pages_answer_in_place():
+    """The manual links to Python files only to show a variant or an example."""
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("docs/notebooks/*.md")]
+    text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
+    sources = re.findall(r"\]\(([^):]+\.py)\)", text)
+    assert [path for path in sources if not re.search(r"examples/|algorithms/\w+/\w+_sgd\.py", path)] == []
+
+
 def test_the_recommended_first_settings_can_be_built():
     """The settings are parsed as by the command line."""
     problem = log_cosh.build(num_workers=8)

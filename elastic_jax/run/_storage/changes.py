@@ -2,28 +2,6 @@
 
 Those of a function cover the operations that JAX traces, with all constants, so a changed number is noticed wherever it
 is used. They also change if the same mathematics is written differently, or traced by another version of JAX.
-
-# Changes inside functions and loaders
-
-The record cannot show what a function of yours reads from outside, nor the data of a loader. So `checksums` has those
-of the traced operations, with all their constants, and of the data:
-
-----------------------------------------------------------------------------------------  ------------------------------
-if this has changed since the run began                                                   resuming gives
-----------------------------------------------------------------------------------------  ------------------------------
-the loss, `init`, the step with its oracle and parts, or a metric; also through a         a warning that names it, since
-  closure, a global variable or a file that one of them has read                          the same mathematics can be
-                                                                                          written in other operations
-the examples, split, batch size or seed of `data.batches`; of an array above 1 GiB, rows  `ConfigMismatch`
-  at equal distances are compared
-the first batch of any other loader, if it starts in the same position; and any batch     a warning
-  that the run has taken from a loader without `get_state`, which is read again if steps
-  are left
-
-Not noticed are changes behind a callback, and in the later batches of a loader that has `get_state` or feeds several
-processes. After a change of the mesh only the loss is compared, and after one of JAX no function; both give their own
-warning. The variant and its arguments are fields of the `Algorithm`, so they are compared even if you wrap its
-functions, as in `algorithm._replace(step=jax.jit(algorithm.step))`.
 """
 
 from __future__ import annotations

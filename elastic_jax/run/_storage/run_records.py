@@ -1,29 +1,6 @@
 """The record of a run: what the user asked for, as plain data.
 
-# What identifies a run
-
-A run is identified by what you asked for, so that changes inside the library cannot lock you out of it. These entries
-of `run` are compared when it is resumed:
-
------------------------  -----------------------------------------------------------------------------------------------
-entry                    content
------------------------  -----------------------------------------------------------------------------------------------
-`asked.arguments`        the variant, and its arguments under their names in `build`. Parts, oracles and problems are
-                         recorded as the call that created them, such as `{"part": "delays.uniform", "max_delay": 4,
-                         "min_delay": 0}`. Of a variant of your own, all that it gives to `base.bind`
-`asked.measures`         each metric with its name, interval and arguments; for `--prove`, the names of the checks
-`params`, `data`,        checksums of the starting point and the data, the seeds, and the settings of JAX that affect
-  `key`, `seeds`, ...    results
-`config`                 the flags of the command, or your `config=`
-
-`algorithm`, `arguments`, `measures`, `metrics` and `optimizers` show what is bound inside the algorithm and the
-metrics. They are there for you to read.
-
-If the rule of a variant was corrected after a run began, the run continues by its old rule, with a warning, and
-`old_rules` records it. This is so for `demo_sgd`, which divided by n instead of the number of senders.
-
-A run with `--prove` continues with the checks that it began with. If a later version has added or withdrawn one, it is
-reported as skipped.
+docs/run_folders.md lists what is compared when a run is resumed.
 
 The hyper-parameters of an optax optimiser or schedule cannot be read back from it. Instead, `program` is a checksum of
 its operations with all their constants. It is compared if the versions of JAX, optax and this library are unchanged.
