@@ -256,7 +256,8 @@ def split_key(key: Array) -> Keys:
     return Keys(schedule, samples, jax.random.fold_in(samples, MESSAGES))
 
 
-SCHEDULE, MESSAGES = 1 << 30, (1 << 30) + 1
+SCHEDULE = 1 << 30
+MESSAGES = (1 << 30) + 1
 
 
 def step_key(key: Array, step: Array | int) -> Array:
@@ -503,7 +504,8 @@ def unchecked(oracle: Oracle | None) -> Oracle | None:
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:
     result = oracle(keys, views, data, workers)
     losses, grads = arguments.pair("oracle(keys, views, data, workers)", result, "(losses, grads)")
-    losses, grads = arguments.floats("losses", losses, workers.shape), arguments.like("grads", grads, views, "views")
+    losses = arguments.floats("losses", losses, workers.shape)
+    grads = arguments.like("grads", grads, views, "views")
     return losses, stacked.only_rows(_engine.oracle_calls.marker(grads), grads) if counting.value else grads
 
 

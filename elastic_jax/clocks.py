@@ -384,7 +384,10 @@ class _Distribution:
 
     def __init__(self, name: str, *shapes: float, loc: float = 0.0, scale: float = 1.0) -> None:
         """Create the equivalent of `scipy.stats.<name>(*shapes, loc=loc, scale=scale)`."""
-        self._standard, self._shapes, self._loc, self._scale = _SURVIVAL[name], shapes, loc, scale
+        self._standard = _SURVIVAL[name]
+        self._shapes = shapes
+        self._loc = loc
+        self._scale = scale
         # the name of scipy's class: run folders record it, and it must be the same when a run is resumed
         self.__qualname__ = "rv_continuous_frozen"
 
@@ -428,7 +431,8 @@ def _alike(
     **others: Any,
 ) -> Clock:
     """Return a clock with this mean, seconds, and this distribution for all workers; `others` are fields of `Clock`."""
-    means, survival = partial(_alike_means, mean=mean), partial(_alike_survival, distribution=distribution)
+    means = partial(_alike_means, mean=mean)
+    survival = partial(_alike_survival, distribution=distribution)
     return Clock(draw, means, survival, known, order, **others)
 
 
@@ -613,10 +617,15 @@ def _integral(survives: partial[float]) -> float:
     end = 1.0
     while survives(end) < 0.5 and end > 1e-300:
         end /= 2
-    total, start, before, number = 0.0, 0.0, 0.0, 0
+    total = 0.0
+    start = 0.0
+    before = 0.0
+    number = 0
     while math.isfinite(end):
         piece = integrate.quad(survives, start, end, limit=200, epsabs=0.0, epsrel=PRECISION)[0]
-        total, start, end = total + piece, end, 2 * end
+        total = total + piece
+        start = end
+        end = 2 * end
         is_beyond = survives(start) < 0.5
         if is_beyond and piece <= PRECISION * total:
             return total

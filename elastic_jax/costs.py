@@ -100,7 +100,9 @@ def accelerator(text: str) -> Accelerator:
             f"accelerator = {text!r} is not known; it must be one of {', '.join(ACCELERATORS)}, or a memory and a rate "
             "above 0, such as 24GB,80TFLOPS, which a bandwidth and a kind may follow: 24GB,80TFLOPS,1000GB/s,tpu"
         )
-    memory, rate, like = figures["B"], figures["FLO"], ACCELERATORS["a100"]
+    memory = figures["B"]
+    rate = figures["FLO"]
+    like = ACCELERATORS["a100"]
     bandwidth = figures.get("B/S", rate * like.bandwidth / like.flops)
     kind, platform = ("TPU", "tpu") if "tpu" in kinds else ("GPU", "cuda")
     name = f"{kind} with {memory / 1e9:.3g} GB, {rate / 1e12:.4g} TFLOPS, {bandwidth / 1e9:.0f} GB/s"

@@ -183,7 +183,8 @@ def check_mesh(name: str, mesh: Any) -> Mesh:
 
 def check_divisible(name: str, num_workers: int, mesh: Mesh) -> None:
     """Raise `ValueError` unless the workers can be split evenly over the devices of the mesh, or their groups."""
-    size, fitting = layouts.num_groups(mesh), np.gcd(num_workers, mesh.size)
+    size = layouts.num_groups(mesh)
+    fitting = np.gcd(num_workers, mesh.size)
     if num_workers % size:
         what = "devices" if size == mesh.size else f"groups of {layouts.devices_per_worker(mesh)} devices"
         raise ValueError(
@@ -262,7 +263,8 @@ def place_own(data: PyTree, mesh: Mesh) -> PyTree:
         TypeError, ValueError: a leaf is not an array of numbers, or its rows cannot be split evenly over the devices.
     """
     num_groups = layouts.num_groups(check_mesh("mesh", mesh))
-    groups, by_worker = own_workers(num_groups, mesh), NamedSharding(mesh, PartitionSpec(AXIS))
+    groups = own_workers(num_groups, mesh)
+    by_worker = NamedSharding(mesh, PartitionSpec(AXIS))
 
     def of_leaf(path: Any, leaf: Any) -> Array:
         rows = np.asarray(leaf)

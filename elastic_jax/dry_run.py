@@ -357,7 +357,8 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
     program_needs = needs(programs, chosen)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)
     hours = sum(need.hours for need in program_needs)
-    is_complete, fits = all(need.is_complete for need in program_needs), memory <= usable
+    is_complete = all(need.is_complete for need in program_needs)
+    fits = memory <= usable
     spread = {need.name: need.on_mesh for need in program_needs if need.on_mesh}
     num_devices = max((each.num_devices for each in spread.values()), default=1)
     title = f"{name}, on {'one' if num_devices == 1 else f'{num_devices} of'} {chosen.name}"
@@ -388,7 +389,9 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
 @contextmanager
 def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
     """Show what has been recorded so far: in one line of a terminal, or in a new line of a log now and then."""
-    console, start, is_over = Console(stderr=True), time.perf_counter(), threading.Event()
+    console = Console(stderr=True)
+    start = time.perf_counter()
+    is_over = threading.Event()
 
     def tell(show: Callable[[Text], None], seconds: float) -> None:
         while not is_over.wait(seconds):
@@ -407,7 +410,9 @@ def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
 
 
 def _show_fit(memory: float, chosen: Accelerator) -> None:
-    whole, usable, needed = f"{chosen.memory / 1e9:.0f} GB", chosen.usable_memory, units.as_bytes(memory)
+    whole = f"{chosen.memory / 1e9:.0f} GB"
+    usable = chosen.usable_memory
+    needed = units.as_bytes(memory)
     taken = f" JAX takes {usable / chosen.memory:.0%} of them, {units.as_bytes(usable)}." * (usable < chosen.memory)
     less = "A run needs less with more --devices-per-worker, smaller batches, or --seed-strategy loop."
     if memory <= usable:

@@ -93,8 +93,10 @@ class Link(NamedTuple):
         """
         xp = _numpy_of(num_workers)
         if self.inner is not None:
-            members, groups = xp.minimum(num_workers, self.group_size), xp.ceil(num_workers / self.group_size)
-            inner, outer = self.inner, self._replace(inner=None)
+            members = xp.minimum(num_workers, self.group_size)
+            groups = xp.ceil(num_workers / self.group_size)
+            inner = self.inner
+            outer = self._replace(inner=None)
             return inner.all_reduce_seconds(bits, members, num_rounds) + outer.all_reduce_seconds(
                 bits, groups, num_rounds
             )
@@ -221,10 +223,12 @@ def calibrate(
     if is_of_nccl := nccl_tests.is_output(text):
         num_bytes, seconds, n, num_hosts = nccl_tests.read(file, text, n)
     else:
-        (num_bytes, seconds), num_hosts = _timed(file), None
+        num_bytes, seconds = _timed(file)
+        num_hosts = None
     if n is None:
         raise ValueError(f"num_workers is missing; {path} does not say between how many workers it was measured")
-    hops, sent = 2 * (n - 1), 2 * (n - 1) / n * 8 * num_bytes
+    hops = 2 * (n - 1)
+    sent = 2 * (n - 1) / n * 8 * num_bytes
     if is_latency_fitted := given is None and len(set(num_bytes.tolist())) > 1:
         from scipy import optimize  # slow to import and rarely needed
 
@@ -263,7 +267,8 @@ def _doubt(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: floa
             f"even the largest message, of {largest}, takes less time than the latency, so the bandwidth is uncertain; "
             "measure messages as large as the model"
         )
-    at_largest, typical = abs(np.median(errors[num_bytes == num_bytes.max()])), np.median(abs(errors))
+    at_largest = abs(np.median(errors[num_bytes == num_bytes.max()]))
+    typical = np.median(abs(errors))
     if max(at_largest, typical) >= POOR_FIT:
         return (
             f"a latency and a bandwidth fit these times poorly, with errors of {typical:.0%} in the median and "

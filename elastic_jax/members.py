@@ -166,7 +166,8 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
     origin = starts.min()
     for times in (starts, ends):  # in place, since a log may be large
         np.ceil(np.divide(np.subtract(times, origin, out=times), seconds, out=times), out=times)
-    firsts, lasts = starts, ends
+    firsts = starts
+    lasts = ends
     num_steps = int(max(1, np.max(lasts, where=np.isfinite(lasts), initial=firsts.max() + 1)))
     if num_steps * n > LONGEST:
         raise ValueError(
@@ -221,10 +222,13 @@ def _flag(cell: str) -> float:
 
 def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray]:
     """Return the worker, start and end of each session; the end is infinite if the cell is empty."""
-    table, valid = csv_tables.Table(path, f"the columns {COLUMNS}"), "a number, or a time such as 2025-01-31 12:00:00"
+    table = csv_tables.Table(path, f"the columns {COLUMNS}")
+    valid = "a number, or a time such as 2025-01-31 12:00:00"
     start, end = (csv_tables.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
     worker, start, end = table.find(csv_tables.workers(num_workers), start, end._replace(high=math.inf))
-    readings, errors, slashed = [], [], set[str]()
+    readings = []
+    errors = []
+    slashed = set[str]()
     for left_out in ("%d/", "%m/"):
         time = partial(_seconds, dates=[each for each in DATES if not each.startswith(left_out)], slashed=slashed)
         try:
@@ -235,7 +239,8 @@ def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray
             break
     if not readings:
         raise max(errors, key=lambda error: [int(line) for line in re.findall(r", line (\d+):", str(error))])
-    (workers, starts, ends), (_, *others) = readings[0], readings[-1]
+    workers, starts, ends = readings[0]
+    _, *others = readings[-1]
     if (differs := (starts != others[0]) | (ends != others[1])).any():
         raise table.error(differs.argmax(), "a date could have the day or the month first; write it as 2025-01-31")
     if (ends < starts).any():

@@ -528,7 +528,8 @@ def _consensus_distance_sq(moment: Moment) -> Array:
 
 def _mean_over_active(info: Info, values: Array) -> Array:
     """Average over the non-empty slots of a step: [k] -> []."""
-    is_active, wide = info.workers >= 0, stacked.wide(values)
+    is_active = info.workers >= 0
+    wide = stacked.wide(values)
     return (jnp.sum(jnp.where(is_active, wide, 0)) / jnp.sum(is_active).astype(wide.dtype)).astype(values.dtype)
 
 
@@ -647,7 +648,8 @@ def _duration(times: timing.Times, moment: Moment, *, clock: Clock | None, link:
 
 def _is_active(moment: Moment) -> Array:
     """Return float32[k]: the number of gradients of each slot."""
-    is_active, algorithm = (moment.info.workers >= 0).astype(jnp.float32), moment.algorithm
+    is_active = (moment.info.workers >= 0).astype(jnp.float32)
+    algorithm = moment.algorithm
     # the library's variants have a slot for each gradient, which a test checks; that saves tracing the model again
     if algorithm is None or moment.key is None or descriptions.is_ours(algorithm.step):
         return is_active

@@ -235,7 +235,8 @@ def heavy_ball_spread(matrix: np.ndarray, momentum: float) -> float | None:
 def _summed(first: np.ndarray, second: np.ndarray, one_back: np.ndarray, two_back: np.ndarray) -> float | None:
     """Return max_i Σ_k Σ_j |(R_k (I - J))_ij| for R_{k+1} = A R_k - B R_{k-1}; None if the sum does not converge."""
     apart = np.eye(len(first)) - 1.0 / len(first)
-    old, new = first @ apart, second @ apart
+    old = first @ apart
+    new = second @ apart
     totals = np.abs(old).sum(axis=1)
     for _ in range(MOST_TERMS):
         totals += np.abs(new).sum(axis=1)
@@ -271,14 +272,18 @@ def pairwise_momentum_spread(num_workers: int, step_size: float, momentum: float
     met = 0.5 if num_workers % 2 else num_workers / (2 * (num_workers - 1))
     if step_size >= 2 * (1 - momentum**2) / (1 + momentum - 2 * momentum * met):
         return None
-    apart, both, moving, total = 1.0, 1.0, 1.0, 0.0
+    apart = 1.0
+    both = 1.0
+    moving = 1.0
+    total = 0.0
     for _ in range(MOST_TERMS):
         total += apart**0.5
         if max(apart, moving) <= NEGLIGIBLE**2:
             return float(num_workers**0.5 * total)
         pull = momentum * both - step_size * met * apart
         moving = step_size**2 * met * apart - 2 * momentum * step_size * met * both + momentum**2 * moving
-        apart, both = apart + 2 * pull + moving, pull + moving
+        apart = apart + 2 * pull + moving
+        both = pull + moving
     return None
 
 

@@ -124,7 +124,8 @@ def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
     Yields:
         the numbers of workers of the runs that have used the mesh so far.
     """
-    token, other = layouts.default_mesh.set(mesh), _spread.set(set())
+    token = layouts.default_mesh.set(mesh)
+    other = _spread.set(set())
     try:
         yield _spread.get()
     finally:

@@ -154,7 +154,8 @@ def _with_flights(matrix: np.ndarray, delay: int) -> np.ndarray:
     n = len(matrix)
     own = np.diag(matrix.diagonal())
     extended = np.zeros((n * (1 + delay),) * 2)
-    extended[:n, :n], extended[-n:, :n] = own, matrix - own
+    extended[:n, :n] = own
+    extended[-n:, :n] = matrix - own
     # messages of the first n rows arrive, and all others move one round nearer
     extended[: n * delay, n:] += np.eye(n * delay)
     return extended
@@ -173,11 +174,14 @@ def _limit(before: np.ndarray) -> np.ndarray | None:
 
 def _of_phase(before: np.ndarray, limit: np.ndarray, num_workers: int, phase: int) -> float | None:
     """Return the largest sum over all t of one phase; None if they do not converge within `MOST_ROUNDS`."""
-    n, limit = num_workers, limit[:num_workers, None]
+    n = num_workers
+    limit = limit[:num_workers, None]
     # step 2: upper bounds of the sums
-    total, upper_bounds = np.zeros(n), {}
+    total = np.zeros(n)
+    upper_bounds = {}
     for t, product in enumerate(_products(before, n, MOST_ROUNDS), start=1):
-        term, weights = np.abs(limit - product).sum(axis=1), product.sum(axis=1)
+        term = np.abs(limit - product).sum(axis=1)
+        weights = product.sum(axis=1)
         total += term
         off = np.abs(weights - n * limit[:, 0])
         if t % len(before) == phase:
@@ -197,7 +201,8 @@ def _of_phase(before: np.ndarray, limit: np.ndarray, num_workers: int, phase: in
 
 def _exactly(before: np.ndarray, num_workers: int, t: int) -> float:
     """Return max_i (1/w_t^i) Σ_{m <= t} Σ_j |w_t^i/n - (R_m)_ij|."""
-    n, totals = num_workers, np.zeros(num_workers)
+    n = num_workers
+    totals = np.zeros(num_workers)
     weights = np.ones(n)
     for product in _products(before, n, t):
         weights = product.sum(axis=1)

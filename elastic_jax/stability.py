@@ -76,7 +76,8 @@ def largest_step_size(
                 f"{UNDEFINED}: the schedule is random; give a fixed one, such as delays.constant(8) or "
                 "clocks.constant(1.0)"
             )
-        low, high = LOWEST, HIGHEST
+        low = LOWEST
+        high = HIGHEST
         for _ in range(3):
             tried = np.geomspace(low, high, NUM_TRIED)
             is_stable = _converges(np.asarray(trajectories(jax.random.key(0), np.outer(tried, own))))
@@ -86,7 +87,8 @@ def largest_step_size(
                     f"{UNDEFINED}: the method converges with {which} step size in [{LOWEST:g}, {HIGHEST:g}]"
                 )
             first = int(np.argmin(is_stable))
-            low, high = tried[first - 1], tried[first]
+            low = tried[first - 1]
+            high = tried[first]
     return math.sqrt(low * high)
 
 

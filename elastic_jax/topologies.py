@@ -151,7 +151,8 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
         made = from_networkx(made)
     if not isinstance(made, Topology):
         arguments.instance("topology", topology, Topology, "e.g. topologies.ring(8)")
-    matrix, adjacency = np.asarray(made.mixing_matrix), np.asarray(made.adjacency)
+    matrix = np.asarray(made.mixing_matrix)
+    adjacency = np.asarray(made.adjacency)
     what = f"topology = {made.name}"
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.shape != adjacency.shape:
         raise ValueError(
@@ -175,7 +176,8 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
     is_edge = adjacency[weights.rows, weights.columns].astype(bool) | (weights.rows == weights.columns)
     outside = np.flatnonzero((np.abs(weights.values) > ROUNDING) & ~is_edge)
     if outside.size:
-        i, j = weights.rows[outside[0]], weights.columns[outside[0]]
+        i = weights.rows[outside[0]]
+        j = weights.columns[outside[0]]
         raise ValueError(f"{what} mixes workers {i} and {j}, which are not neighbours")
     edges = sparse_matrices.entries(adjacency)
     _check_connected(edges, len(matrix), what)
@@ -221,7 +223,8 @@ def lazy(topology: Topology, share: float = 0.5) -> Topology:
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
     """
-    topology, share = check(topology), arguments.fraction("share", share)
+    topology = check(topology)
+    share = arguments.fraction("share", share)
     matrix = share * np.asarray(topology.mixing_matrix)
     np.fill_diagonal(matrix, (1 - share) + matrix.diagonal())
     return topology._replace(mixing_matrix=matrix)
@@ -266,7 +269,8 @@ def _why_not(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
 
 def _metropolis(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max(d_i, d_j)), d the degrees: workers need to know only the degrees of their neighbours."""
-    degrees, edges = adjacency.sum(axis=1), sparse_matrices.entries(adjacency)
+    degrees = adjacency.sum(axis=1)
+    edges = sparse_matrices.entries(adjacency)
     return _with_weights(edges, len(adjacency), 1.0 / (1.0 + np.maximum(degrees[edges.rows], degrees[edges.columns])))
 
 
@@ -302,7 +306,8 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
     if not len(smaller):
         return np.ones((1, 1))
     incidence = np.zeros((n, len(smaller)))
-    incidence[smaller, np.arange(len(smaller))], incidence[larger, np.arange(len(smaller))] = 1.0, -1.0
+    incidence[smaller, np.arange(len(smaller))] = 1.0
+    incidence[larger, np.arange(len(smaller))] = -1.0
     of_edges = cvxpy.Variable(len(smaller))
     deviations = np.eye(n) - incidence @ cvxpy.diag(of_edges) @ incidence.T - np.full((n, n), 1.0 / n)
     cvxpy.Problem(cvxpy.Minimize(cvxpy.norm(deviations, 2))).solve()

@@ -248,11 +248,10 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
     judged = []
     for (clock, waiting), own in results.by("clock", "waiting").items():
-        name, adasync = f"{WAITING[waiting]}, {TITLES[clock]}", own.only(K=ADASYNC)
-        text, compared = (
-            f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times",
-            own.where(K=COMPARED)["K"],
-        )
+        name = f"{WAITING[waiting]}, {TITLES[clock]}"
+        adasync = own.only(K=ADASYNC)
+        text = f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times"
+        compared = own.where(K=COMPARED)["K"]
         among = f"{text}; the best of {', '.join(map(str, compared))}"
         judged.append(claim(among, gains(own, COMPARED, config), between(0, None), compared, source=PAPER))
         judged.append(
@@ -293,7 +292,8 @@ def plot(results: Results, config: Config) -> Figure:
     for (left, right), ((clock, waiting), own) in zip(axes, groups.items(), strict=True):
         draw(left, own)
         left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="test accuracy (%)")
-        names, colors = map(label, own.rows[:-1]), [look["color"] for look in figures.CURVES[: len(config.fixed)]]
+        names = map(label, own.rows[:-1])
+        colors = [look["color"] for look in figures.CURVES[: len(config.fixed)]]
         text = "mean accuracy, AdaSync minus fixed K (points)"
         panels.differences(right, gains(own, config.fixed, config), names, text, color=colors)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)

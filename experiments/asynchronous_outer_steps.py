@@ -47,7 +47,9 @@ SECONDS = (0.58, 0.75, 1.51, 3.33)
 """Time of a gradient on each worker, in the published code."""
 WEIGHT_DECAY = 0.01
 
-SYNCHRONOUS, ASYNCHRONOUS, NEVER_STALE = "synchronous", "asynchronous", "one after the other"
+SYNCHRONOUS = "synchronous"
+ASYNCHRONOUS = "asynchronous"
+NEVER_STALE = "one after the other"
 
 
 class Setting(NamedTuple):
@@ -137,7 +139,8 @@ def problem(config: Config) -> Problem:
 
 def algorithm(config: Config, oracle: Oracle, setting: Setting) -> tuple[Algorithm, int]:
     """Return the algorithm and its number of steps, which all use equally many gradients."""
-    n, period = len(SECONDS), config.period
+    n = len(SECONDS)
+    period = config.period
     num_gradients = config.num_rounds * n * period
     clock = clocks.per_worker(clocks.constant(), tuple(1 / seconds for seconds in SECONDS))
     own_steps = clocks.steps_by_speed(clock, num_workers=n, most=period) if setting.by_speed else (period,) * n

@@ -69,7 +69,9 @@ PAIRS = (
     ("EF21, momentum", "error feedback"),
 )
 """(method with a correction, the same method without it)."""
-BITS, FAST, SLOW = "bits", "fast", "slow"
+BITS = "bits"
+FAST = "fast"
+SLOW = "slow"
 BUDGETS = {BITS: "equal bits", FAST: "equal time, fast network", SLOW: "equal time, slow network"}
 COPY_SECONDS = {FAST: 0.1, SLOW: 10.0}
 
@@ -229,7 +231,8 @@ def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> dic
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge whether each correction pays off on the most heterogeneous split."""
     pairs = [pair for pair in PAIRS if set(pair) <= set(config.ways)]
-    batch_size, alpha = config.batch_sizes[-1], config.alphas[0]
+    batch_size = config.batch_sizes[-1]
+    alpha = config.alphas[0]
     judged = []
     for budget, title in BUDGETS.items():
         own = results.where(examples=batch_size, alpha=alpha, budget=budget)

@@ -43,7 +43,11 @@ ANSWER = (
     "do not depend on its speed."
 )
 
-RINGLEADER, MALENIA, IA2, SYNCHRONOUS, PLAIN = "Ringleader", "Malenia", "IA²SGD", "synchronous", "asynchronous"
+RINGLEADER = "Ringleader"
+MALENIA = "Malenia"
+IA2 = "IA²SGD"
+SYNCHRONOUS = "synchronous"
+PLAIN = "asynchronous"
 METHODS: Mapping[str, tuple[str, Any]] = {
     RINGLEADER: ("ringleader_sgd", lambda _: {}),
     MALENIA: ("malenia_sgd", lambda _: {}),
@@ -132,7 +136,8 @@ def measure(config: Config, run_dir: Path) -> Results:
         batch_size=config.batch_size,
     )
     own = split(config)
-    reported, tuned = range(config.num_splits), range(config.num_splits, len(own))
+    reported = range(config.num_splits)
+    tuned = range(config.num_splits, len(own))
     traced = cache(partial(tracer, config, problem))
 
     def least(contrast: float) -> np.ndarray:
@@ -201,7 +206,8 @@ Tracer = Callable[[base.Shards, Array, int], tuple[Array, ...]]
 def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) -> Tracer:
     """Return a program for one method on one split: f(x), the test error and the seconds, [A, m] for A step sizes."""
     variant, arguments = METHODS[method]
-    times, n = clock(config.num_workers, slowdown), config.num_workers
+    times = clock(config.num_workers, slowdown)
+    n = config.num_workers
     algorithm = algorithms.variant(variant).build(
         sweeps.sweepable(problem).oracle, num_workers=n, step_size=1.0, clock=times, **arguments(n)
     )
@@ -248,8 +254,10 @@ def judged(
 ) -> list[Result]:
     """Return gaps at the best step size, and at the one that is best if the slow worker is the least slow."""
     slowdown = labels["slowdown"]
-    gaps, end = last_gaps(config, kept, least, slowdown), is_last(config, kept, slowdown)
-    error, rounds = kept["errors"][:, 0][:, end].mean(axis=1), kept["seconds"][None] / slowdown
+    gaps = last_gaps(config, kept, least, slowdown)
+    end = is_last(config, kept, slowdown)
+    error = kept["errors"][:, 0][:, end].mean(axis=1)
+    rounds = kept["seconds"][None] / slowdown
     return [
         {"what": GAP, **labels, "gap": gaps[:, 0], "first_gap": gaps[:, 1], "error": error},
         {"what": CURVE, **labels, "rounds": rounds, "gap": kept["losses"][:, 0] - least[:, None]},
@@ -265,7 +273,8 @@ def typical(values: np.ndarray, level: float | None = None) -> bands.Band:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge how the best step size depends on the slow worker, and which method ends closest to the optimum."""
     judged = []
-    first, last = config.slowdowns[0], config.slowdowns[-1]
+    first = config.slowdowns[0]
+    last = config.slowdowns[-1]
     for method, own in results.where(what=STABLE).by("method").items():
         ratio = own.only(slowdown=last)["step_size"] / own.only(slowdown=first)["step_size"]
         text = f"quadratics, {method}: largest stable step size, {last:g} / {first:g} times slower"
@@ -275,7 +284,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
     slowest = results.where(what=GAP, slowdown=config.trained[-1])
     for contrast, own in slowest.by("contrast").items():
         where = f"digits, contrast {contrast:g}, {config.trained[-1]:g} times slower: gap of"
-        plain, closest, steady = own.where(method=PLAIN), own.where(method=IA2), own.where(method=STEADY)
+        plain = own.where(method=PLAIN)
+        closest = own.where(method=IA2)
+        steady = own.where(method=STEADY)
         ratio = typical(plain["gap"] / own.where(method=RINGLEADER)["gap"])
         judged += claim_each(f"{where} {{}} / {RINGLEADER}", ratio, above(1), plain["method"])
         ratio = typical(steady["gap"] / closest["gap"])

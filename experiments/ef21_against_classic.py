@@ -75,11 +75,14 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 def train(config: Config) -> dict[str, np.ndarray]:
     """Return {method: ‖∇f(x_t)‖² [S, T + 1]} at the stored parameters; all starts are one program."""
-    examples, n, key = regressions.examples(config.dataset), config.num_workers, jax.random.key(config.seed)
+    examples = regressions.examples(config.dataset)
+    n = config.num_workers
+    key = jax.random.key(config.seed)
     problem = nonconvex_logistic.build(
         num_workers=n, dataset=examples, reg=config.reg, split="in_order", batch_size=None
     )
-    dim, parts = examples[0].shape[1], [examples[0], *finite_sum.shard_features(problem.data)]
+    dim = examples[0].shape[1]
+    parts = [examples[0], *finite_sum.shard_features(problem.data)]
     share = arguments.integer("num_kept", config.num_kept, low=1, high=dim) / dim
     whole, *own = (finite_sum.gram_eigenvalue(rows) / 4 + 2 * config.reg for rows in parts)
     size = config.multiple / (
@@ -105,7 +108,8 @@ def train(config: Config) -> dict[str, np.ndarray]:
 
 def compared(results: Results, config: Config) -> list[tuple[str, float, np.ndarray]]:
     """Return (what, published or NaN, ours [S]); the bits of a run that does not reach `GOAL` are NaN."""
-    is_there, late = results.only(method="EF21")["grad_norm_sq"] < GOAL, results.only(method="EF")["grad_norm_sq"]
+    is_there = results.only(method="EF21")["grad_norm_sq"] < GOAL
+    late = results.only(method="EF")["grad_norm_sq"]
     bits = np.where(is_there.any(axis=1), results["bits"][0, 0, is_there.argmax(axis=1)], np.nan)
     floors = np.exp(np.log(late[:, 3 * late.shape[1] // 4 :]).mean(axis=1))
     new, old = (regressions.points("ef21", config.dataset, name) for name in METHODS)

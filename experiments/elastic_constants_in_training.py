@@ -158,7 +158,8 @@ def result(
     moments = kept["second_moments"].astype(np.float64)
     of_others = np.array([declared(largest_mean(np.delete(moments, seed, 0))) for seed in range(len(moments))])
     noise = base.Constants(grad_variance=variance)
-    bound, by_variance = declared(largest_mean(moments)), relaxation.bound_by_variance(noise, algorithm)
+    bound = declared(largest_mean(moments))
+    by_variance = relaxation.bound_by_variance(noise, algorithm)
     squares = curves.in_stretches(kept["distances_sq"].mean(axis=2) / step_size**2, config.num_points)
     return {
         "relaxation": relaxation.title,
@@ -215,10 +216,12 @@ def least_growth(means: np.ndarray) -> float:
 
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that bounded relaxations keep their bounds and grow at most with M, and that the others grow."""
-    judged, relaxed = [], results.rows[1:]
+    judged = []
+    relaxed = results.rows[1:]
     level = bands.simultaneous(sum(row["B_sq"].shape[1] for row in relaxed if row["declared"] is not None))
     for row in relaxed:
-        name, band = row["relaxation"], bands.of_positive(least_growth, quarters(row))
+        name = row["relaxation"]
+        band = bands.of_positive(least_growth, quarters(row))
         rule = above(GROWTH) if row["grows"] else at_most(GROWTH, "low")
         judged.append(claim(f"{name}: growth of B or of B / M, the smaller", band, rule))
         if row["declared"] is not None and not row["grows"]:
@@ -262,7 +265,8 @@ def plot(results: Results, _: Config) -> Figure:
     figure, axes = figures.panels(2, 2, height=2.9 + low, height_ratios=(2.4, low))
     below = figures.merged(figure, axes[-1])
     for number, row in enumerate(relaxed):
-        color, style = figures.COLORS[number % len(figures.COLORS)], "-" if number < len(figures.COLORS) else ":"
+        color = figures.COLORS[number % len(figures.COLORS)]
+        style = "-" if number < len(figures.COLORS) else ":"
         share = row["B_sq"] / quarters(row)[:, 0, 0].mean()
         for axis, squares, label in ((axes[0, 0], row["ratio_sq"], ""), (axes[0, 1], share, row["relaxation"])):
             if np.isfinite(squares).all():

@@ -57,7 +57,8 @@ ANSWER = (
 )
 
 KINDS = ("norm-bounded", "variance-bounded")
-PLAIN, CROSSED = "plain", "cross-barrier, needed first"
+PLAIN = "plain"
+CROSSED = "cross-barrier, needed first"
 OTHERS: Mapping[str, Callable[[Layers], float]] = {
     PLAIN: layered_time.plain,
     "cross-barrier, in the order computed": partial(layered_time.cross_barrier, needed_first=False),
@@ -239,7 +240,8 @@ def build(config: Config, num_validation: int = 0) -> tuple[layers.Costs, base.P
 
 def seconds(costs: layers.Costs, ratio: float) -> Layers:
     """Return the input of the time model: forward, backward and link, in units of an iteration's compute time."""
-    computing, sending = costs.operations / costs.operations.sum(), costs.elements / costs.elements.sum()
+    computing = costs.operations / costs.operations.sum()
+    sending = costs.elements / costs.elements.sum()
     return Layers(forward=computing / 3, backward=computing * 2 / 3, link=ratio * sending)
 
 
@@ -298,8 +300,10 @@ def elastic(results: Results) -> tuple[Results, list[str], np.ndarray]:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that each scheduler is as accurate as the control, and faster at the ρ that is closest to 1."""
     own, names, gains = elastic(results)
-    rho, level = min(config.ratios, key=lambda ratio: abs(np.log(ratio))), bands.simultaneous(len(own))
-    time, text = f"time_{rho:g}", "{}: test accuracy minus that of the control"
+    rho = min(config.ratios, key=lambda ratio: abs(np.log(ratio)))
+    level = bands.simultaneous(len(own))
+    time = f"time_{rho:g}"
+    text = "{}: test accuracy minus that of the control"
     judged = claim_each(text, bands.of_mean(gains, level), between(-POINT, POINT), names, source=PAPER)
     for kind, source in ((PLAIN, PAPER), (CROSSED, OURS)):
         text = f"{{}}: time of an iteration at ρ = {rho:g} / that of {kind}"

@@ -48,7 +48,8 @@ class Method(NamedTuple):
     bits: int = 16
 
 
-STREAMING, SCALING = "Streaming DiLoCo, table 4", "Scaling Laws for DiLoCo, table 6"
+STREAMING = "Streaming DiLoCo, table 4"
+SCALING = "Scaling Laws for DiLoCo, table 6"
 MODELS = {
     "1B": Model(24, 1e9, 0.1),
     "10B": Model(48, 10e9, 0.8),

@@ -41,7 +41,10 @@ from experiments.parts.training_in_time import Path, Softmax
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "At first the one that waits for no worker, later one that waits for some."
-SYNC, K_ASYNC, K_BATCH, ASYNC = "sync", "K-async", "K-batch-async", "async"
+SYNC = "sync"
+K_ASYNC = "K-async"
+K_BATCH = "K-batch-async"
+ASYNC = "async"
 WAYS = (SYNC, K_ASYNC, K_BATCH, ASYNC)
 COLORS = dict(zip(WAYS, (figures.COLORS[0], figures.COLORS[3], figures.COLORS[2], figures.COLORS[1]), strict=True))
 ENDS = {8: 1350.0, 10: 105.0}
@@ -124,7 +127,8 @@ def awaited(config: Config, way: str) -> int:
 
 def expected_seconds(config: Config, way: str) -> float:
     """Return the mean seconds of an update over a long run."""
-    n, k = config.num_workers, awaited(config, way)
+    n = config.num_workers
+    k = awaited(config, way)
     if way in (SYNC, K_ASYNC):  # exponential times are memoryless: the rest of a computation takes as long as a new one
         return clocks.mean_of_kth(clocks.exponential(config.mean_seconds), k, n)
     return config.mean_seconds * k / n
@@ -188,7 +192,9 @@ def at(results: Results, ways: tuple[str, ...], name: str, times: np.ndarray) ->
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that waiting for less is better early and worse late, and that K-batch-async is a faster K-async."""
-    early, late, judged = np.array([config.early]), late_times(results, config), []
+    early = np.array([config.early])
+    late = late_times(results, config)
+    judged = []
     is_short = late[0] > late[-1]
     for pair in ORDERED:
         faster, slower = at(results, pair, "excess", early)[:, :, 0]
@@ -214,14 +220,16 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 def published_claim(results: Results, number: int, way: str) -> Claim:
     """Judge the paper's curve by seconds, figure 8, or by updates, figure 10."""
-    row, text = results.only(way=way), f"figure {number}, {way}: ln f, ours minus published"
+    row = results.only(way=way)
+    text = f"figure {number}, {way}: ln f, ours minus published"
     positions = row["seconds" if number == 8 else "updates"]
     return published.claim_curves(text, positions, np.log(row["loss"]), published.curve(number, way))
 
 
 def time_claim(results: Results, config: Config, slower: str, faster: str) -> Claim:
     """Judge that early updates of both make equal progress, so that only the time per update matters."""
-    times, goals = grid(results), np.array(config.goals) - results["minimum"][0]
+    times = grid(results)
+    goals = np.array(config.goals) - results["minimum"][0]
     statistic: Callable[[np.ndarray], float] = partial(training_in_time.reaching, times=times, goals=goals)
     excess = at(results, (slower, faster), "excess", times)
     band = bands.of_time(statistic, np.moveaxis(excess, 0, 1))
@@ -256,7 +264,8 @@ def _mean_ratio(means: np.ndarray) -> float:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each server, with f - f* at decades from `early` on."""
     times = config.early * 10.0 ** np.arange(1 + int(np.log10(config.late * config.horizon / 10)))
-    late, lines = late_times(results, config), []
+    late = late_times(results, config)
+    lines = []
     for row in results:
         seconds = row["seconds"]
         line = {"": row["way"], "seconds per update": seconds[:, -1] / row["updates"][0, -1]}
@@ -296,7 +305,8 @@ def plot(results: Results, config: Config) -> Figure:
 
 def draw_log(axis: Axes, row: Result, config: Config, number: int) -> None:
     """Draw the logarithm of f on the axes of one of the paper's figures."""
-    way, where = row["way"], np.linspace(0, ENDS[number], 200)
+    way = row["way"]
+    where = np.linspace(0, ENDS[number], 200)
     logs = curves.at(row["seconds" if number == 8 else "updates"], np.log(row["loss"]), where)
     figures.draw(axis, where, bands.of_mean(logs), label=way, color=COLORS[way])
     if config.dataset == "mnist":

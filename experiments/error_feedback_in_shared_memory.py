@@ -57,7 +57,8 @@ ANSWER = (
     "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %. Whether it gains less than a point at top "
     "30 % is undecided, which would take about one more processor hour."
 )
-CNN, CONVEX = "CNN", "softmax regression"
+CNN = "CNN"
+CONVEX = "softmax regression"
 
 
 @dataclass(frozen=True)
@@ -233,7 +234,8 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 def regression(config: Config, setting: Setting) -> dict[str, np.ndarray]:
     """Return the best step size of the convex problem, and for each seed B and the final f - f*, as `loss`."""
-    digits, n = data.load("digits"), config.num_workers
+    digits = data.load("digits")
+    n = config.num_workers
     batch_size = min(config.batch_size, len(digits.train_inputs) // n)
     problem = logistic.build(num_workers=n, dataset=digits, batch_size=batch_size)
     own = runner(replace(config, momentum=0.0), problem, setting)
@@ -372,7 +374,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
     least = int(gains.high.argmin())
     text = f"CNN: smallest advantage of error feedback in points of accuracy, at {names(late)[least]}"
     judged = [claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER)]
-    own, text = own.where(fraction=min(config.sparse)), "CNN, {}: advantage of error feedback in points of accuracy"
+    own = own.where(fraction=min(config.sparse))
+    text = "CNN, {}: advantage of error feedback in points of accuracy"
     judged += claim_each(text, 100 * advantage(own, "test_accuracy"), between(POINT, None), names(own))
     if convex := results.where(problem=CONVEX):
         factors = ratios.geometric(advantage(convex), bands.simultaneous(len(convex) // 2))
@@ -407,14 +410,16 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw maps over k and τ of the gain and of B on the regression, and below them the gain of the network."""
-    convex, own = results.where(problem=CONVEX), results.where(problem=CNN, fraction=config.sparse)
+    convex = results.where(problem=CONVEX)
+    own = results.where(problem=CNN, fraction=config.sparse)
     height = max(2.2 if convex else 2.6, 0.17 * len(names(own)))  # of a row, with room for each label
     figure, axes = figures.panels(1 + bool(convex), 2, height=height * (1 + bool(convex)))
     if convex:
         kept = convex.where(memory=True)
         draw_map(axes[0, 0], kept, np.exp(advantage(convex).mean(axis=0)), "f − f* without / with error feedback")
         draw_map(axes[0, 1], kept, np.sqrt((kept["B"] ** 2).mean(axis=0)), "B with error feedback")
-    axis, text = figures.merged(figure, axes[-1]), "CNN: test accuracy with minus without error feedback (points)"
+    axis = figures.merged(figure, axes[-1])
+    text = "CNN: test accuracy with minus without error feedback (points)"
     panels.differences(axis, 100 * advantage(own, "test_accuracy"), names(own), text, color=figures.COLORS[0])
     figures.legend(figure, axis, columns=1)
     return figure
@@ -422,7 +427,8 @@ def plot(results: Results, config: Config) -> Figure:
 
 def draw_map(axis: Axes, own: Results, values: np.ndarray, title: str) -> None:
     """Draw a cell with its value for each k and τ."""
-    rows, columns = own.by("fraction"), own.by("delay")
+    rows = own.by("fraction")
+    columns = own.by("delay")
     cells = values.reshape(len(rows), len(columns))
     axis.imshow(cells, cmap="Blues", norm="log", alpha=0.55, aspect="auto")
     for (row, column), value in np.ndenumerate(cells):

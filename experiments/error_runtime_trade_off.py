@@ -262,7 +262,8 @@ def crossings(results: Results, config: Config) -> Results:
     `seconds` is the time after which the shorter period stays ahead, ∞ if there is none. Its bands hold
     for all pairs of one column together. `expected` is the same, exactly, on the quadratic; NaN on the network.
     """
-    level, rows = bands.simultaneous(len(config.periods)), []
+    level = bands.simultaneous(len(config.periods))
+    rows = []
     for (problem, family, rho), own in results.where(problem=PROBLEMS).by("problem", "family", "ρ").items():
         pairs = list(pairwise(own)) + ([(own.rows[0], own.rows[-1])] if len(own) > 2 else [])
         for place in PLACES:
@@ -298,7 +299,8 @@ band_of_time = bands.of_time
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that losses and crossings are as expected, and that on the network long periods lead only early."""
-    judged, crossed = [], crossings(results, config)
+    judged = []
+    crossed = crossings(results, config)
     for family in config.families:
         exact = results.where(problem="quadratic", family=family, ρ=config.ratios[0])
         for place, name in PLACES.items():
@@ -323,7 +325,8 @@ def _factor(ratios: np.ndarray) -> np.ndarray:
 
 def network_claims(own: Results) -> list[Claim]:
     """Judge that longer periods lead early and lose after equally many steps, at the largest ρ."""
-    first, last = own.rows[0], own.rows[-1]
+    first = own.rows[0]
+    last = own.rows[-1]
     name = f"{first['family']}, network"
     band = bands.of_time(partial(gain, times=own["seconds"][0]), own["mean"])
     text = f"{name}, ρ = {first['ρ']:g}: time of τ = {first['period']} to its loss at x half-way / fastest other period"
@@ -358,7 +361,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def in_words(row: Result) -> str:
     """Format the time after which the shorter period stays ahead, with the expected time in parentheses."""
-    time, expected = float(row["seconds"].middle), row["expected"]
+    time = float(row["seconds"].middle)
+    expected = row["expected"]
     measured = "never" if time == np.inf else "always" if time == 0 else bands.as_text(row["seconds"])
     if np.isnan(expected):
         return measured

@@ -238,7 +238,8 @@ def claims(rows: list[Row], config: Config) -> tuple[Claim, ...]:
     """Judge that every row reaches the accuracy and stays within its declared bound at every step."""
     judged = []
     for row in rows:
-        accuracy, goal = row.accuracies.mean(), config.accuracy_goal
+        accuracy = row.accuracies.mean()
+        goal = config.accuracy_goal
         ends = (accuracy, row.accuracies.min(), row.accuracies.max())
         judged.append(
             Claim.of_band(
@@ -300,10 +301,12 @@ def plot(rows: list[Row], config: Config, path: Path, size: str = "small") -> No
 
 def draw_folder(config: Config, run_dir: Path) -> Figure:
     """Draw the figure from the files of `save_metrics`."""
-    rows, (curves, gaps) = [], (_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
+    rows = []
+    curves, gaps = (_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
     for label, points in curves.items():
         _, steps, gradients, bits, losses = points.reshape(len(points), config.num_seeds, -1)
-        active, (at, distances, bounds) = round(gradients.max() / max(1, steps.max())), gaps[label]
+        active = round(gradients.max() / max(1, steps.max()))
+        at, distances, bounds = gaps[label]
         size = STEP_LENGTHS.get(label, config.step_size) * active / config.num_workers
         known = None if np.isnan(bounds).all() else bounds
         rows.append(Row(label, active, size, steps[0], losses, bits, 0, at, distances, known, np.empty(0), 0, 0))

@@ -75,7 +75,8 @@ def measure(config: Config, run_dir: Path) -> Results:
     examples = np.column_stack([features, np.ones(len(labels))]), labels  # not `intercept`: the l2 term includes it
     with platforms.float64_on_cpu():
         build = partial(logistic.build, dataset=examples, reg=1 / len(labels), split="in_order", batch_size=None)
-        problem, whole = build(num_workers=config.num_workers), build(num_workers=1)
+        problem = build(num_workers=config.num_workers)
+        whole = build(num_workers=1)
 
         def one(steps: int) -> Result:
             report(f"H = {steps}")
@@ -121,7 +122,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
     ]
     few, many = (results.only(H=choose(config.local_steps)) for choose in (min, max))
     for when, place, first, second in (("early", few["gap"].shape[1] // 20, few, many), ("at the end", -1, many, few)):
-        text, ratio = f"f − f* {when}, H = {first['H']} / H = {second['H']}", first["gap"] / second["gap"]
+        text = f"f − f* {when}, H = {first['H']} / H = {second['H']}"
+        ratio = first["gap"] / second["gap"]
         judged.append(claim(text, bands.of_positive(np.mean, ratio[:, place]), above(1), source=PAPER))
     return judged
 
@@ -139,7 +141,8 @@ def plot(results: Results, config: Config) -> Figure:
     """Draw f − f* against the updates of the server for each number of local steps, with the published points."""
     figure, axes = figures.panels(1, 1, height=3.6)
     for number, row in enumerate(results):
-        band, color = bands.of_mean(row["gap"]), regressions.color(number)
+        band = bands.of_mean(row["gap"])
+        color = regressions.color(number)
         figures.draw(axes[0, 0], row["updates"][0], band, color=color, label=f"H = {row['H']}")
     regressions.draw(axes[0, 0], [points(config.dataset, f"H={h}", until=config.num_updates) for h in results["H"]])
     axes[0, 0].set(yscale="log", xlabel="updates of the server", ylabel="f − f*", title=Path(config.dataset).name)

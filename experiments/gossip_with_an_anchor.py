@@ -27,7 +27,9 @@ from experiments.parts.judging import PAPER, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "It gains 0.2 points at the same period, but is 0.5 points behind a plain ring with the same traffic."
-ANCHORED, SAME_PERIOD, SAME_TRAFFIC = "ring with an anchor", "ring, same period", "ring, same traffic"
+ANCHORED = "ring with an anchor"
+SAME_PERIOD = "ring, same period"
+SAME_TRAFFIC = "ring, same traffic"
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,8 @@ SIZES: Mapping[str, Config] = {
 
 def with_anchor(graph: topologies.Topology) -> topologies.Topology:
     """Return the graph with the anchor as its last row."""
-    n, zeta = topologies.num_workers(graph), topologies.zeta(graph)
+    n = topologies.num_workers(graph)
+    zeta = topologies.zeta(graph)
     a = (1 + zeta) / (n + 1 + zeta)
     matrix = np.full((n + 1, n + 1), a)
     matrix[:n, :n], matrix[n, n] = (1 - a) * graph.mixing_matrix, 1 - n * a
@@ -57,7 +60,8 @@ def with_anchor(graph: topologies.Topology) -> topologies.Topology:
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train with and without the anchor."""
-    n, period = config.num_workers, config.period
+    n = config.num_workers
+    period = config.period
     if period % 2:
         raise ValueError(f"period = {period} is odd; it must be even, since the ring also runs with half of it")
     ring = topologies.ring(n)
@@ -82,7 +86,8 @@ def gains(results: Results) -> np.ndarray:
 def claims(results: Results, config: Config | None) -> list[Claim]:
     """Judge that the anchor gains accuracy at the same period, as in the paper, and at the same traffic."""
     period, traffic = (bands.of_mean(each, bands.simultaneous(2)) for each in gains(results).T)
-    text, is_better = "accuracy with the anchor minus that without", between(0, None).simultaneous
+    text = "accuracy with the anchor minus that without"
+    is_better = between(0, None).simultaneous
     published = config.network.published_accuracy if config else None
     return [
         claim(f"same period: {text}", period, is_better, source=PAPER),

@@ -175,7 +175,9 @@ def result(
 
 def methods(config: Config) -> list[Method]:
     """Return synchronous SGD, then all methods within the budget, then those with more or fewer bits."""
-    n, H, T = config.num_workers, config.budget, config.num_steps
+    n = config.num_workers
+    H = config.budget
+    T = config.num_steps
     periods = {
         "federated": H * _num_sampled(n) // n,
         "ring": ways_at_equal_bits.period("ring", H, n),
@@ -197,7 +199,9 @@ def _num_sampled(num_workers: int) -> int:
 
 def build(config: Config, method: Method, oracle: base.Oracle) -> base.Algorithm:
     """Build the algorithm, whose x moves by the effective step size times the mean gradient."""
-    n, size, period = config.num_workers, config.step_size, {"period": method.period}
+    n = config.num_workers
+    size = config.step_size
+    period = {"period": method.period}
     ways: dict[str, tuple[str, float, dict[str, Any]]] = {
         "synchronous": ("synchronous_sgd", size, {}),
         "local": ("local_sgd", size, period),
@@ -240,7 +244,8 @@ def _dissimilarity(
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that splits differ and bits do not, which methods lose, and which method is best within the budget."""
-    low, high = config.alphas[0], config.alphas[-1]
+    low = config.alphas[0]
+    high = config.alphas[-1]
     pairs = list(pairwise(config.alphas))
     squares = results.where(num_steps=config.num_steps, kind="synchronous")["zeta_sq"]
     ratio = ratios.of_means(squares[:, :-1], squares[:, 1:], bands.simultaneous(len(pairs)))
@@ -251,7 +256,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
     # methods that mix in every step are too close to synchronous SGD for ten splits to separate them
     seldom = Results([row for row in results if row["period"] > 1])
-    unlike, alike = seldom.where(alpha=low), seldom.where(alpha=high)
+    unlike = seldom.where(alpha=low)
+    alike = seldom.where(alpha=high)
     names = unlike["method"]
     text = f"{{}}: loss above synchronous SGD, at α = {low:g} minus at α = {high:g}"
     judged += claim_each(text, unlike["above"] - alike["above"], above(0), names)
@@ -277,7 +283,8 @@ def budget_claims(unlike: Results, alike: Results) -> list[Claim]:
         text = f"α = {unlike['alpha'][0]:g}, equal bits: loss above {local['method'][0]}, smallest for {{}}"
         judged.append(claim(text, more, at_least(0, "high"), rivals["method"]))
     for own in (unlike, alike):
-        few, others = own.rows[0], Results(own.rows[1:])
+        few = own.rows[0]
+        others = Results(own.rows[1:])
         more = few["loss"][:, None] - others["loss"]
         text = f"α = {few['alpha']:g}, equal bits: loss of {few['num_steps']} synchronous steps above {{}}, smallest"
         judged.append(claim(text, more, above(0), others["method"]))

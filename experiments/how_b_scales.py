@@ -137,7 +137,8 @@ def distances(
     """Return one point: {problem: mean_t ‖x - v‖² float[S], "problem declared": its bound}, parameter units squared."""
     problem = identical_workers.side_by_side(built)
     algorithm = sweep.build(problem.oracle, value, problem.num_workers, step_size)
-    params, measured = problem.init(jax.random.key(config.seed)), {"distances_sq": metrics.metric(distances_of_each, 1)}
+    params = problem.init(jax.random.key(config.seed))
+    measured = {"distances_sq": metrics.metric(distances_of_each, 1)}
     result = runs.of_seeds(algorithm, problem, config, num_steps=num_steps, metrics=measured, **runs.CHEAP)
     found = {}
     for name, values in result.history["distances_sq"][1].items():
@@ -186,7 +187,8 @@ def claims(results: Results, _: Config) -> list[Claim]:
             text = f"{name}: largest B measured / declared"
             whose = OURS if relaxation in scaling_laws.OURS else PAPER
             judged.append(claim(text, ratio(known, level), at_most(1 + ROUNDING, "low"), source=whose))
-        expected, band = {"equal gradients": 1.0, "noise": 0.5}.get(problem), exponent(own)
+        expected = {"equal gradients": 1.0, "noise": 0.5}.get(problem)
+        band = exponent(own)
         if sweeps[relaxation].is_linear and expected is not None and band is not None:
             text = f"{name}: exponent of B in {sweeps[relaxation].law}"
             judged.append(claim(text, band, near_by_share(expected, 0.05)))
@@ -208,7 +210,8 @@ def ratio(own: Results, level: float = bands.LEVEL) -> Band:
 
 def exponent(own: Results) -> Band | None:
     """Return the slope of log B against the logarithm of the law; None if either is constant."""
-    squares, declared = own["B_over_M_sq"], own["declared"]
+    squares = own["B_over_M_sq"]
+    declared = own["declared"]
     if squares.mean(axis=0).min() <= 0 or np.ptp(declared) <= 1e-9 or len(own) < 2:
         return None
     return bands.of_slope(declared**2, squares)

@@ -51,7 +51,9 @@ ANSWER = (
 
 PAPER_CORPUS = {"text": "c4.txt"}
 """The field and the name of the file by which `--set` gives the paper's own corpus."""
-PRUNED, LOST, PRETRAINED = "pruned", "lost", "pretrained"
+PRUNED = "pruned"
+LOST = "lost"
+PRETRAINED = "pretrained"
 ALONE = "one worker"
 PARALLEL = "data-parallel"
 AVERAGING = "plain averaging"

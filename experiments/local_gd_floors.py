@@ -80,7 +80,9 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.ndarray) -> dict[str, np.ndarray]:
     """Return {gaps [periods, m]} after `steps` [m]; all periods are one program, which reads the examples once."""
-    smoothness, n, key = float(finite_sum.row_norms_sq(examples[0]).mean()) / 4, config.num_workers, jax.random.key(0)
+    smoothness = float(finite_sum.row_norms_sq(examples[0]).mean()) / 4
+    n = config.num_workers
+    key = jax.random.key(0)
     reg = smoothness / len(examples[0])
     problem = logistic.build(num_workers=n, dataset=examples, reg=reg, split="in_order", batch_size=None)
     sparse = sparse_gradients.of(problem, reg=reg)
@@ -90,7 +92,8 @@ def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.n
         return period, build(period=lambda _: period).init(key, problem.init(key))._replace(next_averaging=period)
 
     def advance(run: PyTree, given: tuple[sparse_gradients.Blocks, Shards]) -> tuple[PyTree, jax.Array]:
-        (period, state), (blocks, shards) = run, given
+        period, state = run
+        blocks, shards = given
         algorithm = build(period=lambda _: period)
         state = jax.lax.fori_loop(0, int(steps[0]), lambda _, old: algorithm.step(key, old, blocks)[0], state)
         return (period, state), problem.objective(algorithm.global_params(state), shards)
@@ -104,7 +107,8 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
     """Return (where, published, ours): the floors, and for H = 1 the values at `ROUNDS`."""
     lines = []
     for row in results:
-        name, rounds = f"{row['dataset']}, H = {row['H']}", row["rounds"][0]
+        name = f"{row['dataset']}, H = {row['H']}"
+        rounds = row["rounds"][0]
         theirs = regressions.points(SOURCE, row["dataset"], f"H={row['H']}")
         if row["H"] == 1:
             theirs = published.at(theirs, [each for each in ROUNDS if each <= rounds[-1]])

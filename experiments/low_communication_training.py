@@ -60,7 +60,8 @@ PAPER_CORPUS = {"text": "c4.txt"}
 LAWS = ("alike", "unequal", "heavy tails")
 SPREAD = 4.0
 """Ratio of the fastest to the slowest speed of unequal workers."""
-TOKENS, BITS = "tokens", "bits"
+TOKENS = "tokens"
+BITS = "bits"
 Budget = str | tuple[str, float]
 """`TOKENS`, `BITS`, or for seconds a distribution of compute times and a bandwidth."""
 ALLOWED = 1.05
@@ -147,7 +148,8 @@ def result(config: Config, own: Setting, split: str, runs: Trained) -> Result:
     `spread` is B in parameter units over the whole training, `update` the root mean square norm of an update.
     """
     spent: dict[Budget, np.ndarray] = {TOKENS: np.cumsum(runs.gradients, axis=1), BITS: np.cumsum(runs.copies, axis=1)}
-    spent, steps = spent | timed(config, own, runs), runs.steps[0]
+    spent = spent | timed(config, own, runs)
+    steps = runs.steps[0]
     return {
         "way": own.way,
         "workers": own.num_workers,
@@ -178,7 +180,8 @@ def losses(results: Results, config: Config, way: str, budget: Budget, within: t
 
     They are NaN for a seed that ends before.
     """
-    row, name = of(results, config, way, budget), in_words(budget)
+    row = of(results, config, way, budget)
+    name = in_words(budget)
     limits = np.min([of(results, config, each, budget)[name][:, -1] for each in (DILOCO, *within)], axis=0)
     return np.array([language_training.at(*seed) for seed in zip(row[name], row["loss"], limits, strict=True)])
 
@@ -217,10 +220,12 @@ def keys(config: Config) -> list[Key]:
 
 def published(config: Config) -> dict[str, tuple[Key, Key, float, Rule]]:
     """Return {comparison: (two settings, the published ratio of their perplexities, the rule for our ratio)}."""
-    diloco, parallel = setting(config, DILOCO), setting(config, DATA_PARALLEL)
+    diloco = setting(config, DILOCO)
+    parallel = setting(config, DATA_PARALLEL)
     (low, few), (high, many) = ((number, diloco._replace(num_workers=number)) for number in config.other_workers)
     longer = diloco._replace(period=config.other_period)
-    alone, n = parallel._replace(num_workers=1), config.num_workers
+    alone = parallel._replace(num_workers=1)
+    n = config.num_workers
     return {
         "DiLoCo / data-parallel AdamW, equal steps": ((diloco, ALIKE), (parallel, ALIKE), 15.02 / 15.30, below(1)),
         f"DiLoCo, {n} workers / a single worker": ((diloco, ALIKE), (alone, ALIKE), 15.08 / 16.23, below(1)),
@@ -244,7 +249,8 @@ def train(trainer: Trainer, own: Setting, rates: Rates, split: str, number: int)
 
 def best_rates(config: Config, trainer: Trainer, way: str, run_dir: Path) -> Rates:
     """Search for the inner rate at the published outer rate, then for the outer rate, if there is one."""
-    own, start = setting(config, way), Rates(config.inner_rate, WAYS[way].outer_rate)
+    own = setting(config, way)
+    start = Rates(config.inner_rate, WAYS[way].outer_rate)
     for name in ("inner", "outer") if start.outer is not None else ("inner",):
 
         def cost(rate: float, name: str = name, start: Rates = start) -> float:
@@ -282,7 +288,8 @@ def timed(config: Config, own: Setting, runs: Trained) -> dict[Budget, np.ndarra
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge DiLoCo's tables, what each budget buys, whether delayed momentum helps, and whether B predicts losses."""
-    judged, compared = [], published(config)
+    judged = []
+    compared = published(config)
     for title, (first, second, theirs, rule) in compared.items():
         less = of_key(results, first)["loss"][:, -1] - of_key(results, second)["loss"][:, -1]
         text = f"{title}: perplexity (published: {theirs:.3f})"

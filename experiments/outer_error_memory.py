@@ -36,10 +36,14 @@ ANSWER = (
     "first rounds, it can hurt."
 )
 
-FULL, NONE, DECAYING, KEPT = "32 bits", "no memory", "β = 0.95", "β = 1"
+FULL = "32 bits"
+NONE = "no memory"
+DECAYING = "β = 0.95"
+KEPT = "β = 1"
 MEMORIES: Mapping[str, bool | float] = {NONE: False, DECAYING: 0.95, KEPT: True}
 """{name: `error_feedback`} of the compressed methods."""
-PLAIN, NESTEROV = "plain", "Nesterov"
+PLAIN = "plain"
+NESTEROV = "Nesterov"
 SPLITS = {ALIKE: "alike data", DIFFERENT: "different languages"}
 MOMENTA: Mapping[str, float | None] = {PLAIN: None, NESTEROV: 0.9}
 """{outer optimiser: its momentum}."""

@@ -234,17 +234,20 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that there is a gap, that it grows with H, that momentum closes it, and that sending less costs little."""
     judged = []
     for alpha, own in results.by("alpha").items():
-        where, plain = split(alpha), own.where(variant="")
+        where = split(alpha)
+        plain = own.where(variant="")
         text = f"{where}: loss of averaging with H = {config.period} minus that of synchronous training, the gap"
         judged.append(claim(text, gap(own, config), above(0)))
-        longest, shortest = max(config.periods), min(config.periods)
+        longest = max(config.periods)
+        shortest = min(config.periods)
         ends = [plain.only(method=AVERAGING, period=period)["loss"] for period in (longest, shortest)]
         text = f"{where}: loss of averaging with H = {longest} minus that with H = {shortest}"
         judged.append(claim(text, ends[0] - ends[1], above(0)))
         averaging = plain.only(method=AVERAGING, period=config.period)["loss"]
         for method in config.outer:
             less = averaging - plain.only(method=method, period=config.period)["loss"]
-            text, whose = f"{where}, {method}: loss of averaging minus its own", PAPER if method == NESTEROV else OURS
+            text = f"{where}, {method}: loss of averaging minus its own"
+            whose = PAPER if method == NESTEROV else OURS
             band = bands.of_mean(less, bands.simultaneous(len(config.outer)))
             judged.append(claim(text, band, above(0).simultaneous, source=whose))
         rest = own.only(method=SYNCHRONOUS)["loss"] - plain.only(method=NESTEROV, period=config.period)["loss"]
@@ -256,12 +259,14 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 def streaming_claims(own: Results, where: str, averaging: float, config: Config) -> list[Claim]:
     """Judge that fragments make messages smaller, that four bits send an eighth, and that neither costs much."""
-    whole, streamed = own.only(variant=""), own.where(variant=STREAMING)
+    whole = own.only(variant="")
+    streamed = own.where(variant=STREAMING)
     change = streamed["loss"] - whole["loss"][:, None]
     text = f"{where}, {{}}: loss minus that without fragments"
     judged = claim_each(text, change, at_most(ALLOWED * averaging, "middle"), streamed["variant"])
     split_up, four_bits = (own.only(variant=variant) for variant in (FRAGMENTS, FOUR_BITS))
-    total, peak = split_up["copies"] / whole["copies"], split_up["peak"] / whole["peak"]
+    total = split_up["copies"] / whole["copies"]
+    peak = split_up["peak"] / whole["peak"]
     text = f"{where}, {FRAGMENTS}: largest message / that without fragments, at equal total bits"
     holds = abs(total - 1) < EXACT and 1 / config.num_fragments <= peak < 1
     judged.append(Claim.exact(text, f"from 1/{config.num_fragments} to 1", peak, holds=holds))

@@ -49,7 +49,9 @@ ANSWER = (
     "and 25 % at 8."
 )
 
-MUON, ADAMW, SGD = "Muon", "AdamW", "SGD"
+MUON = "Muon"
+ADAMW = "AdamW"
+SGD = "SGD"
 STAGES = "stages"
 Delay = int | str
 """τ of all layers, or `STAGES`."""
@@ -263,7 +265,8 @@ def train_seed(
 
 def build(config: Config, problem: Problem, name: str, delay: Delay, *, rate: Any, prediction: Any) -> base.Algorithm:
     """Build the pipeline with an optimiser, its highest learning rate, and a strength of prediction."""
-    rising, num_steps = WARM_UP * config.num_steps, config.num_steps
+    rising = WARM_UP * config.num_steps
+    num_steps = config.num_steps
 
     def schedule(count: Array) -> Array:
         left = (num_steps - count) / (num_steps - rising)

@@ -73,7 +73,9 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
     """Return {gap [1 + S, R + 1], gradient_descent [1, R + 1]}: f - f* at the start and after R rounds."""
-    order, n, key = np.argsort(examples[1], kind="stable"), config.num_workers, jax.random.key(config.seed)
+    order = np.argsort(examples[1], kind="stable")
+    n = config.num_workers
+    key = jax.random.key(config.seed)
     smoothness = finite_sum.gram_eigenvalue(examples[0]) / 4
     reg = smoothness / arguments.positive_real("condition_number", config.condition_number)
     dataset = examples[0][order], examples[1][order]
@@ -89,7 +91,8 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
         return number, sgd.init(key, problem.init(key)), jnp.int32(0), jnp.tile(problem.init(key), (most + 1, 1))
 
     def advance(run: PyTree, given: tuple[jax.Array, sparse_gradients.Blocks]) -> tuple[PyTree, None]:
-        (number, state, rounds, averages), (keys, blocks) = run, given
+        number, state, rounds, averages = run
+        keys, blocks = given
         state, info = sgd.step(keys[number, state.num_steps], state, blocks)
         is_round = info.bits_sent.sum() > 0
         rounds += is_round.astype(jnp.int32)
@@ -112,14 +115,17 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
 
 def compared(results: Results, config: Config) -> list[tuple[int, float, float, np.ndarray]]:
     """Return (round, published, ours with their coins, ours with our coins [S])."""
-    same, gap = results.only()["their_coins"][0], results.only()["gap"]
+    same = results.only()["their_coins"][0]
+    gap = results.only()["gap"]
     theirs = published.at(regressions.points("proxskip", config.dataset, "Scaffnew", until=len(same) - 1), COMPARED)
     return [(x, y, same[x], gap[:, x]) for x, y in zip(map(int, theirs.x), theirs.y, strict=True)]
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that f - f* does not stall, that their coins give their values, and that their run could be one of ours."""
-    gap, lines, rule = results.only()["gap"], compared(results, config), regressions.within(0.11)
+    gap = results.only()["gap"]
+    lines = compared(results, config)
+    rule = regressions.within(0.11)
     fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
     judged = [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)]
     for x, y, same, _ in lines:
@@ -143,7 +149,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw f − f* against the rounds, with their seed and with ours, and the published points."""
     figure, axes = figures.panels(1, 1, height=3.6)
-    row, rounds = results.only(), results.only()["rounds"][0]
+    row = results.only()
+    rounds = results.only()["rounds"][0]
     axes[0, 0].plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="ProxSkip, our seeds")
     axes[0, 0].plot(rounds, row["their_coins"][0], color=regressions.color(0), label="ProxSkip, their seed")
     for gaps in row.get("gradient_descent", ()):  # missing in older folders

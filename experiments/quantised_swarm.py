@@ -158,7 +158,8 @@ def build(config: Config, problem: base.Problem, kind: str) -> Program:
 def train(config: Config, problem: base.Problem, program: Program, number: int) -> dict[str, np.ndarray]:
     """Train one seed."""
     run = swarm_training.train(problem, program, seed=config.seed, number=number)
-    times, num_meetings = clocked(config, run["bits"]), int(meetings(run["bits"])[-1])
+    times = clocked(config, run["bits"])
+    num_meetings = int(meetings(run["bits"])[-1])
     num_numbers = swarm_training.bits_of_copy(problem) / WHOLE
     return {
         "losses": swarm_training.over_blocks(run["losses"], config.num_points),
@@ -189,10 +190,12 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that a lattice costs nothing, decodes correctly and saves seconds, and that QSGD loses."""
     exact, *quantised = results
     near = [row for row in quantised if KINDS[row["kind"]].is_near]
-    level, level_of_lost = bands.simultaneous(len(near)), bands.simultaneous(len(quantised) - len(near))
+    level = bands.simultaneous(len(near))
+    level_of_lost = bands.simultaneous(len(quantised) - len(near))
     judged = [baselines.claim_learnt(EXACT, exact["accuracy"], config.network.published_accuracy)]
     for row in near:
-        kind, failures = row["kind"], row["failures"]
+        kind = row["kind"]
+        failures = row["failures"]
         for name, place in zip(("accuracy", "accuracy_of_node"), PLACES, strict=True):
             band = bands.of_mean(row[name] - exact[name], level)
             text = f"{kind}: accuracy of {place} minus that of {place} with exact messages"
@@ -205,7 +208,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
         text = f"{kind}: seconds to the loss that exact messages reach half-way / seconds with exact messages"
         judged.append(claim(text, time_band(row, exact, level), below(1).simultaneous))
     for row in quantised:
-        wanted, share = KINDS[row["kind"]].num_bits, float(row["bits_of_number"].mean())
+        wanted = KINDS[row["kind"]].num_bits
+        share = float(row["bits_of_number"].mean())
         text = f"{row['kind']}: bits of a message for each of its numbers"
         expected = f"{wanted}, and at most {100 * BESIDE:g} % more"
         judged.append(Claim.exact(text, expected, share, holds=wanted <= share <= wanted * (1 + BESIDE)))

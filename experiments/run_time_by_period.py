@@ -34,7 +34,8 @@ FIGURES = {0.04: "5e", 0.4: "5f"}
 PERIODS = (1, 4, 24)
 FITTED = ((0.04, 1), (0.04, 24))
 """Step size and period of the runs that determine clock and link."""
-NUM_WORKERS, NUM_STEPS = 8, 9800
+NUM_WORKERS = 8
+NUM_STEPS = 9800
 BITS = 32 * 14_724_042
 """Size of the parameters of `problems.vgg` for CIFAR-10."""
 TOLERANCE = 0.1
@@ -70,7 +71,8 @@ def fit() -> tuple[float, float]:
 
 def simulate(config: Config, period: int) -> dict[str, np.ndarray]:
     """Return {minutes: float[]}. One parameter of 32 bits stands for all, on a link that is slower by their number."""
-    n, (computing, bandwidth) = arguments.positive_integer("num_workers", config.num_workers), fit()
+    n = arguments.positive_integer("num_workers", config.num_workers)
+    computing, bandwidth = fit()
     algorithm = local_sgd.build(oracles.from_loss(lambda x, _: jnp.sum(x**2)), num_workers=n, period=period)
     times: dict[str, Any] = {"clock": clocks.constant(computing), "link": links.link(bandwidth=bandwidth * 32 / BITS)}
     given: dict[str, Any] = {"num_steps": config.num_steps, "key": jax.random.key(0)}

@@ -47,11 +47,16 @@ from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "More than a factor of P, the number of workers."
-EXPONENTIAL, SHIFTED, PARETO = "exp(1)", "1 + exp(1)", "Pareto(2,1)"
+EXPONENTIAL = "exp(1)"
+SHIFTED = "1 + exp(1)"
+PARETO = "Pareto(2,1)"
 TIMES = (EXPONENTIAL, SHIFTED, PARETO)
-K_SYNC, K_ASYNC, K_BATCH = "K-sync", "K-async", "K-batch-async"
+K_SYNC = "K-sync"
+K_ASYNC = "K-async"
+K_BATCH = "K-batch-async"
 WAYS = (K_SYNC, K_ASYNC, K_BATCH)
-SYNC, ASYNC = "sync", "async"
+SYNC = "sync"
+ASYNC = "async"
 TOLERANCE = 0.02
 """Tolerance of mean times, beyond their bands, because closed forms hold only for long runs."""
 ROUNDING = 1e-6
@@ -204,7 +209,8 @@ def seed_keys(config: Config, *numbers: int) -> Array:
 
 def speed_up_seconds(config: Config, times: str, num_workers: int) -> dict[str, np.ndarray]:
     """Return {seconds: [S, 2]} per update of synchronous and asynchronous SGD."""
-    own, number = clock(times), TIMES.index(times)
+    own = clock(times)
+    number = TIMES.index(times)
     waiting = schedules.k_sync(num_workers, num_workers, clock=own)
     sync = elapsed(waiting, seed_keys(config, 0, number, num_workers), config.rounds)
     going_on = schedules.k_batch_async(num_workers, 1, clock=own)  # K = 1 is asynchronous SGD
@@ -240,7 +246,8 @@ def bounds(config: Config) -> list[Result]:
     Raises:
         ValueError: if the step size is larger than the theorem's proof allows.
     """
-    n, own = config.bound_workers, clock(EXPONENTIAL)
+    n = config.bound_workers
+    own = clock(EXPONENTIAL)
     seconds = np.linspace(0.0, config.horizon, 2001)
     fresh = 1 - config.staleness + 1 / (2 * n)  # p_0 = 1/P for exponential times
     rows: list[Result] = []
@@ -268,7 +275,8 @@ def bound(config: Config, seconds: np.ndarray, *, k: int, fresh: float, update: 
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that times match their closed forms, that gains grow with P, and that waiting for less is not slower."""
-    speed_ups, waited = results.where(figure=5).by("times"), results.where(figure=6)
+    speed_ups = results.where(figure=5).by("times")
+    waited = results.where(figure=6)
     judged = [speed_up_claim(times, own) for times, own in speed_ups.items()]
     if len(config.num_workers) > 2:
         judged += [growth_claim(times, own) for times, own in speed_ups.items()]
@@ -361,10 +369,12 @@ def order_claim(times: str, ways: Results, config: Config, slower: str, faster: 
 def bound_claims(bounds: Results, config: Config) -> list[Claim]:
     """Judge that the bound of asynchronous SGD is lower at first and higher at the end."""
     sync, asynchronous = bounds
-    when, ratio = crossing(sync, asynchronous), asynchronous["floor"] / sync["floor"]
+    when = crossing(sync, asynchronous)
+    ratio = asynchronous["floor"] / sync["floor"]
     known = config.bound_workers / (1 - config.staleness + 1 / (2 * config.bound_workers))
     is_crossed = 0 < when < config.horizon and asynchronous["bound"][0, 1] < sync["bound"][0, 1]
-    until, between = "figure 7: seconds until the bound of sync stays lower", "figure 7: floors, async / sync"
+    until = "figure 7: seconds until the bound of sync stays lower"
+    between = "figure 7: floors, async / sync"
     is_known = abs(ratio / known - 1) <= ROUNDING
     return [
         Claim.exact(until, f"> 0 and < {config.horizon:g}", when, holds=is_crossed, source=PAPER),
@@ -437,7 +447,8 @@ def draw_total(axis: Axes, results: Results, config: Config) -> None:
     """Draw figure 6 of one distribution."""
     positions = np.arange(1, config.pool + 1)
     for number, (way, own) in enumerate(results.by("line").items(), start=3):
-        times, color = own["times"][0], figures.COLORS[number]
+        times = own["times"][0]
+        color = figures.COLORS[number]
         known = [expected_total(config, times, way, int(k)) for k in positions]
         axis.plot(positions, known, color=color, linestyle="--" if way == K_ASYNC else "-")
         marks(axis, own["x"], bands.of_mean(own["seconds"]), number, way)
@@ -450,7 +461,8 @@ def draw_total(axis: Axes, results: Results, config: Config) -> None:
 
 def marks(axis: Axes, positions: np.ndarray, band: Band, number: int, label: str) -> None:
     """Draw measured points with their bands."""
-    color, marker = figures.COLORS[number], figures.MARKERS[number]
+    color = figures.COLORS[number]
+    marker = figures.MARKERS[number]
     spread = [np.maximum(band.middle - band.low, 0), np.maximum(band.high - band.middle, 0)]
     axis.errorbar(positions, band.middle, spread, color=color, marker=marker, linestyle="", elinewidth=0.8, label=label)
 

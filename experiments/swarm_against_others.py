@@ -40,7 +40,8 @@ ANSWER = (
     "large batches; at equal epochs, its gap to AD-PSGD and SGP is undecided."
 )
 
-LARGE_BATCH, SWARM = "large batch", "swarm"
+LARGE_BATCH = "large batch"
+SWARM = "swarm"
 ALLOWED = 1.0
 """Points of accuracy by which two equally good methods may differ."""
 ALIKE = 1.15
@@ -253,7 +254,8 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that all learn, that the swarm is as good at equal or at more epochs, and that one node matches x."""
     level = bands.simultaneous(len(config.num_workers))
-    judged, no_worse = [], between(-ALLOWED, None).simultaneous
+    judged = []
+    no_worse = between(-ALLOWED, None).simultaneous
     for n, own in results.by("n").items():
         large, swarm = (own.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         published = config.network.published_accuracy
@@ -311,7 +313,8 @@ def plot(results: Results, config: Config) -> Figure:
         sharey=True,
     )
     for axis, (n, own) in zip(axes.flat, results.by("n").items(), strict=True):
-        others, swarms = Results([row for row in own if row["way"] != SWARM]), own.where(way=SWARM)
+        others = Results([row for row in own if row["way"] != SWARM])
+        swarms = own.where(way=SWARM)
         for place, row in enumerate(swarms):
             panels.differences(
                 axis,

@@ -32,7 +32,9 @@ ANSWER = (
     "Its error floor falls with the step size: like α^0.83 on the complete graph, and like α^0.74 on a ring, where we"
     " expected at least α^0.8. A CNN ends 2 points behind large batches."
 )
-ALL, CONTROL, LARGE_BATCH = "all four", "blocking, exact", "large batch"
+ALL = "all four"
+CONTROL = "blocking, exact"
+LARGE_BATCH = "large batch"
 METHODS: Mapping[str, Mapping[str, Any]] = {
     CONTROL: {},
     ALL: {"mode": "non_blocking", "quantizer": compressors.lattice(256)},
@@ -97,9 +99,11 @@ def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that the floor falls with α, and that the network is as accurate as with the two other methods."""
-    judged, level = [], bands.simultaneous(len(config.graphs))
+    judged = []
+    level = bands.simultaneous(len(config.graphs))
     for row in results.where(method=ALL):
-        name, exponent = f"{row['graph']} graph, {ALL}", bands.of_slope(row["alpha"][0], row["floor"], level)
+        name = f"{row['graph']} graph, {ALL}"
+        exponent = bands.of_slope(row["alpha"][0], row["floor"], level)
         judged.append(
             claim(f"{name}: exponent of α in the floor", exponent, between(LEAST_EXPONENT, None), source=PAPER)
         )

@@ -45,8 +45,14 @@ from experiments.parts.meeting_times import Compute, Span, Timed
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Not at all in a swarm; with all-reduce a batch takes up to twice as long with 256 workers as with 8."
-ALL_REDUCE, LOCAL, RING, ONE_PEER, SGP = "all-reduce", "local SGD", "D-PSGD, ring", "D-PSGD, one peer", "SGP, one peer"
-AD_PSGD, BLOCKING, NON_BLOCKING = "AD-PSGD", "SwarmSGD, blocking", "SwarmSGD, non-blocking"
+ALL_REDUCE = "all-reduce"
+LOCAL = "local SGD"
+RING = "D-PSGD, ring"
+ONE_PEER = "D-PSGD, one peer"
+SGP = "SGP, one peer"
+AD_PSGD = "AD-PSGD"
+BLOCKING = "SwarmSGD, blocking"
+NON_BLOCKING = "SwarmSGD, non-blocking"
 FAMILIES = (ALL_REDUCE, LOCAL, RING, ONE_PEER, SGP, AD_PSGD, BLOCKING, NON_BLOCKING)
 SWARMS = (BLOCKING, NON_BLOCKING)
 LIBRARY = "the library's methods"
@@ -213,7 +219,9 @@ def simulate(
     config: Config, setting: Setting, method: Method, num_workers: int, entropy: np.random.SeedSequence
 ) -> np.ndarray:
     """Return the seconds per batch of one method: float[S]."""
-    own, sent, span = compute(config, setting), link(config, setting, method), measured(config, num_workers)
+    own = compute(config, setting)
+    sent = link(config, setting, method)
+    span = measured(config, num_workers)
     if method.family in (AD_PSGD, *SWARMS):
         turn: Callable[..., Timed] = {
             AD_PSGD: partial(meeting_times.asking, num_steps=1),
@@ -240,7 +248,8 @@ def library(config: Config) -> dict[str, np.ndarray]:
     {meetings_library, meetings_blocking, meetings_non_blocking: of a swarm in a batch; seconds_library, seconds: of a
     batch of AD-PSGD}.
     """
-    n, own = config.reference, Compute(config.compute_seconds, 1.0)
+    n = config.reference
+    own = Compute(config.compute_seconds, 1.0)
     problem = quadratic.build(num_workers=n, dim=2)
     build = {name: algorithms.variant(name).build for name in ("swarm_sgd", "asynchronous_gossip_sgd")}
     swarm = build["swarm_sgd"](problem.oracle, num_workers=n, local_steps=config.local_steps, mode="non_blocking")
@@ -297,7 +306,8 @@ def expected(config: Config, setting: Setting, method: Method, num_workers: int)
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge how times grow with the workers, the order of methods, and what quantisation saves."""
-    most, judged = max(config.num_workers), []
+    most = max(config.num_workers)
+    judged = []
     for family in (ALL_REDUCE, LOCAL):
         own = results.where(method=family)
         ratio = own["seconds"] / own["expected"]
@@ -387,7 +397,8 @@ def library_claims(known: Result) -> list[Claim]:
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method and link."""
-    most, lines = max(config.num_workers), []
+    most = max(config.num_workers)
+    lines = []
     for (bandwidth, family, bits), own in results.where(method=FAMILIES).by("bandwidth", "method", "bits").items():
         line = {"": Method(family, bits).name, "Gbit/s": bandwidth / 1e9}
         for share, some in own.by("randomness").items():

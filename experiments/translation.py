@@ -366,7 +366,8 @@ def build(
 
     Its highest step size is `step_size`, by default the configured one. It uses `multiplier` times as many gradients.
     """
-    way, gradients = WAYS[name], round(config.num_steps * multiplier)
+    way = WAYS[name]
+    gradients = round(config.num_steps * multiplier)
     highest = config.step_size if step_size is None else step_size
     schedule = optax.warmup_cosine_decay_schedule(0.0, highest, config.warm_up, gradients)
     adam = optax.adam(schedule, b2=0.98, eps=1e-9)
@@ -391,12 +392,14 @@ def train(
 ) -> dict[str, np.ndarray]:
     """Train one seed; return its losses, the bits sent, and the translations by x and by one worker as tokens."""
     folder = folder.with_name(f"{folder.name}_{number}")
-    built, view = program(), "view"
+    built = program()
+    view = "view"
     stored = run_folder.read_config(folder / run_folder.CONFIG)
     if stored and view not in stored["run"]["metrics"]:  # an earlier version has begun to write the view as text
         measured = {**built.measured, "worker": metrics.metric(first_view, built.num_steps)}
         del measured[view]
-        built, view = built._replace(measured=measured), "worker"
+        built = built._replace(measured=measured)
+        view = "worker"
     result = follow(config, problem, built, number, run_dir=folder, checkpoint_every=config.checkpoint_every)
     worker = ravel_pytree(result.params)[1](result.history[view][1][-1])
     return {
@@ -433,16 +436,20 @@ def claims(results: Results, _: Config) -> list[Claim]:
     judged by the swarm with the most gradients.
     """
     *trained, source = results
-    reference, judged = results.only(way=LARGE_BATCH), []
-    most, level = max(row["multiplier"] for row in trained), bands.simultaneous(len(trained))
+    reference = results.only(way=LARGE_BATCH)
+    judged = []
+    most = max(row["multiplier"] for row in trained)
+    level = bands.simultaneous(len(trained))
     for row in trained:
-        name, scores = row["way"], row["bleu"]
+        name = row["way"]
+        scores = row["bleu"]
         text = f"{name}: BLEU of x minus that of the source itself"
         judged.append(claim(text, bands.of_mean(scores - source["bleu"], level), at_least(MARGIN)))
         if row is not reference:
             text = f"{name}: BLEU of one worker minus that of x"
             judged.append(claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED)))
-            text, whose = f"{name}: BLEU of x minus that of {LARGE_BATCH}", PAPER if row["multiplier"] == most else OURS
+            text = f"{name}: BLEU of x minus that of {LARGE_BATCH}"
+            whose = PAPER if row["multiplier"] == most else OURS
             band = bands.of_mean(scores - reference["bleu"], bands.simultaneous(len(trained) - 1))
             judged.append(claim(text, band, between(-ALLOWED, None), source=whose))
             share = float((row["copies"] / reference["copies"]).mean())
@@ -475,12 +482,14 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw training losses, and the final BLEU relative to large-batch Adam."""
     *trained, _source = results
-    own, colors = Results(trained), figures.COLORS[: len(trained)]
+    own = Results(trained)
+    colors = figures.COLORS[: len(trained)]
     figure, (axes,) = figures.panels(1, 2, height=2.4)
     for row, color in zip(trained, colors, strict=True):
         figures.draw(axes[0], row["gradients"][0], bands.of_mean(row["loss"]), color=color, label=row["way"])
     axes[0].set(xlabel="gradients of a worker", ylabel="training loss (nats per token)")
-    gains, text = own["bleu"][:, 1:] - own["bleu"][:, :1], f"BLEU minus that of {own['way'][0]}"
+    gains = own["bleu"][:, 1:] - own["bleu"][:, :1]
+    text = f"BLEU minus that of {own['way'][0]}"
     panels.differences(axes[1], gains, [way.replace(", ", ",\n") for way in own["way"][1:]], text, color=colors[1:])
     figures.legend(figure, axes, columns=4)
     return figure
@@ -488,7 +497,8 @@ def plot(results: Results, _: Config) -> Figure:
 
 def samples(config: Config, run_dir: Path) -> tuple[Sample, ...]:
     """Return the first test sentences with their translations by x of each method's first seed."""
-    corpus, outputs = load(config), {}
+    corpus = load(config)
+    outputs = {}
     for name, multiplier in settings(config):
         kept = record.kept(run_dir, f"{piece(name, multiplier)}_0", dict, is_lasting=True)
         outputs[title(name, multiplier)] = corpus.as_texts(kept["of_mean"][: config.num_samples])

@@ -38,7 +38,9 @@ QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Yes: the loss falls smoothly where it jumps up and down with a fixed step size."
 GREY = (0.2989, 0.5870, 0.114)
 """Weights of red, green and blue."""
-FIXED, VARIABLE, FRESH = "fixed", "variable", "fresh"
+FIXED = "fixed"
+VARIABLE = "variable"
+FRESH = "fresh"
 WAYS = (FIXED, VARIABLE, FRESH)
 
 
@@ -169,7 +171,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged.append(claim(text, ratios.of_means(fixed["later"], variable["later"]), above(1), source=PAPER))
     if config.dataset == "cifar10":
         for row in (fixed, variable):
-            text, theirs = f"{row['way']}: ln f by updates, ours minus published", published.curve(9, row["way"])
+            text = f"{row['way']}: ln f by updates, ours minus published"
+            theirs = published.curve(9, row["way"])
             judged.append(published.claim_curves(text, row["updates"], np.log(row["loss"]), theirs))
     return judged + sweep_claims(results.where(way=FIXED), results.where(way=VARIABLE))
 
@@ -183,10 +186,13 @@ def first_diverging(own: Results) -> int | None:
 
 def sweep_claims(fixed: Results, variable: Results) -> list[Claim]:
     """Judge that variable steps converge at the first α at which fixed ones diverge, and are better from there on."""
-    place, end = first_diverging(fixed), first_diverging(variable)
+    place = first_diverging(fixed)
+    end = first_diverging(variable)
     if place is None:
         return [Claim.exact("some fixed α diverges", "one of those swept", np.nan, holds=False)]
-    sizes, rough, smooth = fixed["step_size"][place:], fixed["later"][:, place:], variable["later"][:, place:]
+    sizes = fixed["step_size"][place:]
+    rough = fixed["later"][:, place:]
+    smooth = variable["later"][:, place:]
     reach = float(variable["step_size"][end] / sizes[0]) if end is not None else np.inf
     text = f"α = {sizes[0]:g}, the smallest fixed one that diverges: variable, mean f of the second half / f(x_0)"
     lead = ratios.of_means(rough, smooth, bands.simultaneous(len(sizes)))

@@ -146,6 +146,8 @@ def is_random(algorithm: Algorithm) -> bool:
 def _gradients() -> np.ndarray:
     """Return gradients of norm 1, [4, T, n, d]: half of the workers, the first, the last, or none has a minus."""
     signs = np.ones((4, KIND.num_workers))
-    signs[0, ::2], signs[1, 0], signs[2, -1] = -1.0, -1.0, -1.0
+    signs[0, ::2] = -1.0
+    signs[1, 0] = -1.0
+    signs[2, -1] = -1.0
     shape = len(signs), kinds.NUM_STEPS, KIND.num_workers, kinds.NUM_COORDINATES
     return np.broadcast_to(signs[:, None, :, None], shape) / np.sqrt(kinds.NUM_COORDINATES)

@@ -25,7 +25,8 @@ class _Place(NamedTuple):
 
 def put(tree: Tree) -> Callable[[], Tree]:
     """Move the NumPy arrays of a tree to the file; return a function that reads the tree again."""
-    file, (leaves, treedef) = _file(), jax.tree.flatten(tree)
+    file = _file()
+    leaves, treedef = jax.tree.flatten(tree)
 
     def write(array: np.ndarray) -> _Place:
         offset = file.seek(0, os.SEEK_END)

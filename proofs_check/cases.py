@@ -325,7 +325,8 @@ def with_bug(plant: Callable[[Algorithm], Algorithm], applies_to: Callable[[Algo
     setting = next((each for each in settings.every() if applies_to(built(each))), None)
     if setting is None:
         raise LookupError("no registered variant declares what the control needs")
-    algorithm, chosen = plant(built(setting)), {objective: two_samples.objectives()[objective]}
+    algorithm = plant(built(setting))
+    chosen = {objective: two_samples.objectives()[objective]}
     runs = trajectories.every_path(algorithm, chosen, max_tosses=MAX_TOSSES)
     return next(of_runs(setting.name, algorithm, runs, STEP_SIZE))
 

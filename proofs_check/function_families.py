@@ -79,7 +79,8 @@ def noises(member: Member, points: Array) -> Array:
         return jnp.broadcast_to(member.noise, points.shape)
     drawn = member.noise[0] + points @ member.noise[1:]
     # the small number avoids 0/0, and makes the noise at most as large
-    variance, smallest = jnp.sum(member.noise[0] ** 2), 1e-300
+    variance = jnp.sum(member.noise[0] ** 2)
+    smallest = 1e-300
     return drawn * jnp.sqrt(variance / (jnp.sum(drawn**2, axis=1, keepdims=True) + smallest))
 
 

@@ -26,7 +26,8 @@ def is_unbiased(trajectory: Trajectory) -> Hypothesis:
     If the runs are only a sample, average the noise of each slot over the steps of a run and check that its mean is
     within statistical error. Noises of different steps are uncorrelated, so this average is the most sensitive test.
     """
-    noises, name = trajectory.noises * is_used(trajectory), "unbiased gradients"
+    noises = trajectory.noises * is_used(trajectory)
+    name = "unbiased gradients"
     if not trajectory.is_exact:
         of_runs = noises.mean(axis=1)
         means = np.abs(of_runs.mean(axis=0))

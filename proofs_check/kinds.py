@@ -74,7 +74,8 @@ class Kind(NamedTuple):
 
     def roll(self, algorithm: Algorithm, variables: Variables, seed: Array) -> Seen:
         """Return the runs for all signs of the noise, with the keys of one seed: leaves [S, T, ...]; differentiable."""
-        member, n = self.member(variables), self.num_workers
+        member = self.member(variables)
+        n = self.num_workers
         if self.family is GRADIENTS:
             inputs = member.function[None]
         else:
@@ -141,7 +142,8 @@ def _clip_norms(variables: Variables) -> Variables:
 def _start_noise(number: int, generator: np.random.Generator) -> Variables:
     """Return starts with curvatures 1, -1 or random in between, and noise in random directions."""
     curvature = generator.uniform(-1, 1, (number, NUM_COORDINATES))
-    curvature[::3], curvature[1::3] = 1.0, -1.0
+    curvature[::3] = 1.0
+    curvature[1::3] = -1.0
     return {"curvature": curvature, "offset": generator.standard_normal((number, NUM_COORDINATES))}
 
 

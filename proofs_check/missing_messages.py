@@ -98,7 +98,8 @@ def _of_compressor(case: Case, factor: Callable[..., float | None]) -> float | N
 
 def most(algorithm: Algorithm) -> int | None:
     """Return K, the declared limit on the number of messages missing from a view, or None if there is no limit."""
-    bound, others = cases.declared(algorithm), algorithm.num_workers - 1
+    bound = cases.declared(algorithm)
+    others = algorithm.num_workers - 1
     if can_crash(algorithm):
         return int(bound["crashes"].max_crashes)
     if has_barrier(algorithm):
@@ -117,7 +118,8 @@ def of(case: Case) -> np.ndarray:
 
     The indices are [run, t, i, s, j]. If the schedule is the same in all runs, there is a single row for all of them.
     """
-    bound, updates = cases.declared(case.algorithm), case.trajectory.updates
+    bound = cases.declared(case.algorithm)
+    updates = case.trajectory.updates
     if can_crash(case.algorithm):
         return after_crashes(_recorded(case, crashes.record, "crashes"), is_substituted=bound["substitute"])[None]
     if has_barrier(case.algorithm):
@@ -125,7 +127,8 @@ def of(case: Case) -> np.ndarray:
         received = drawn_again(case, barrier.received, updates, is_adaptive=barrier.is_adaptive)
         return np.array([after_barriers(each) for each in received])
     if has_delays(case.algorithm):
-        is_lost, model = within_budget(~delivered(case), bound["max_lost"]), bound["delays"]
+        is_lost = within_budget(~delivered(case), bound["max_lost"])
+        model = bound["delays"]
         if model.is_adaptive:
             late = drawn_again(case, model.draw_pairs, np.sqrt(trajectory.norms_sq(updates)))
         else:
@@ -141,7 +144,8 @@ def delivered(case: Case) -> np.ndarray:
 
 def _recorded(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
     """Return the draws of a declared part, whose schedule does not depend on the samples."""
-    run, model = case.trajectory, cases.declared(case.algorithm)[part]
+    run = case.trajectory
+    model = cases.declared(case.algorithm)[part]
     return _recorded_once(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
 
 
@@ -182,7 +186,8 @@ def schedule_keys(key: jax.Array, num_steps: int) -> jax.Array:
 
 def within_budget(is_lost: np.ndarray, budget: int | None) -> np.ndarray:
     """Keep the losses in bool[T, n receiver, n sender] that fit in each receiver's budget, in order of time."""
-    kept, num_left = np.zeros_like(is_lost), [budget] * is_lost.shape[1]
+    kept = np.zeros_like(is_lost)
+    num_left = [budget] * is_lost.shape[1]
     for s, i, j in zip(*np.nonzero(is_lost), strict=True):
         left = num_left[i]
         if left is None or left > 0:
@@ -200,7 +205,8 @@ def after_delays(drawn: np.ndarray, is_lost: np.ndarray, *, fifo: bool) -> np.nd
         fifo: a message waits for those sent before it.
     """
     num_steps, n, _ = drawn.shape
-    missing, due_before = np.zeros((num_steps, n, num_steps, n), bool), np.zeros((n, n))
+    missing = np.zeros((num_steps, n, num_steps, n), bool)
+    due_before = np.zeros((n, n))
     for s in range(num_steps):
         for i, j in np.ndindex(n, n):
             due = s + 1 + drawn[s, i, j]
@@ -230,7 +236,8 @@ def after_crashes(hears: np.ndarray, *, is_substituted: bool) -> np.ndarray:
     Without substitution, a message that no survivor has received counts as never generated.
     """
     num_steps, n, _ = hears.shape
-    lost, by_step = np.zeros((n, num_steps, n), bool), []
+    lost = np.zeros((n, num_steps, n), bool)
+    by_step = []
     alive = set(range(n))
     for s in range(num_steps):
         by_step.append(lost * np.isin(np.arange(n), list(alive))[:, None, None])
@@ -246,7 +253,8 @@ def after_crashes(hears: np.ndarray, *, is_substituted: bool) -> np.ndarray:
 def after_drops(delivered: np.ndarray, bound: Mapping[str, Any]) -> np.ndarray:
     """Return the missing messages for `drops.record`'s bool[T, n receiver, n sender] and the declared arguments."""
     num_steps, n, _ = delivered.shape
-    missing, by_step = np.zeros((n, num_steps, n), bool), []
+    missing = np.zeros((n, num_steps, n), bool)
+    by_step = []
     for s in range(num_steps):
         by_step.append(missing.copy())
         for i in range(n):

@@ -50,8 +50,10 @@ class Mixed(NamedTuple):
 
 def of(algorithm: Algorithm) -> Mixed | None:
     """Return the mixing that an algorithm's bound arguments declare, or None if such matrices do not mix its rows."""
-    bound, n = cases.declared(algorithm), algorithm.num_workers
-    period, weights = bound.get("period"), bound.get("worker_weights")
+    bound = cases.declared(algorithm)
+    n = algorithm.num_workers
+    period = bound.get("period")
+    weights = bound.get("worker_weights")
     if not isinstance(period, int):
         return None
     if bound.get("first_exchange") not in (None, period) or bound.get("warmup_steps") or bound.get("group_size", 1) > 1:
@@ -99,7 +101,8 @@ def matrices(case: Case) -> np.ndarray:
 @functools.cache
 def _matrices(algorithm: Algorithm, *, is_exact: bool, num_steps: int) -> np.ndarray:
     """Return W_t for runs of an algorithm; cached, because it is slow to compile."""
-    mixed, key = known(algorithm), trajectory.run_key(is_exact=is_exact)
+    mixed = known(algorithm)
+    key = trajectory.run_key(is_exact=is_exact)
     with float64_on_cpu():
         keys = missing_messages.schedule_keys(key, num_steps)
         steps = jnp.arange(num_steps, dtype=jnp.int32)
@@ -160,7 +163,8 @@ def without_grads(algorithm: Algorithm, start: np.ndarray, keys: Array, *, first
         keys: key[S, T, 2], the pair of each step.
         first: the number of the first step.
     """
-    n, workers = algorithm.num_workers, start[: algorithm.num_workers]
+    n = algorithm.num_workers
+    workers = start[: algorithm.num_workers]
     fields: dict[str, Any] = {"local_params": workers, "round_params": workers, "num_steps": np.int32(first)}
     if len(start) > n:
         fields |= {"anchor_params": start[n], "auxiliary_params": start[n:]}

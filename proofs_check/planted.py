@@ -24,8 +24,11 @@ class Taken:
 
     def __init__(self, key: Array, state: Any, data: PyTree, step: Callable[..., Any], bound: dict[str, Any]) -> None:
         """`step` is the correct step function, and `bound` holds its bound arguments."""
-        self.state, self.bound = state, bound
-        self._key, self._data, self._step = key, data, step
+        self.state = state
+        self.bound = bound
+        self._key = key
+        self._data = data
+        self._step = step
 
     @functools.cached_property
     def _right(self) -> tuple[Any, Info]:

@@ -110,7 +110,9 @@ def outcome(id: str, *, is_quick: bool = False, algorithm: str | None = None) ->
         is_quick: as in `prove`.
         algorithm: as in `prove`. The outcome is empty if the statement does not apply to it.
     """
-    module, started_at, has_bugs = proofs_check.statement(id), time.perf_counter(), not is_quick and algorithm is None
+    module = proofs_check.statement(id)
+    started_at = time.perf_counter()
+    has_bugs = not is_quick and algorithm is None
     controls = module.control() if has_bugs else []
     noticed = bool(controls) and all(control.control_tripped for control in controls) if has_bugs else None
     with cases.sizes(is_quick=is_quick):

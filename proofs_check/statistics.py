@@ -136,7 +136,9 @@ def compare(
     shape = left.shape[1:]
     left, right = (side.reshape(len(side), -1) for side in (left, right))
     rounding, counts = (np.broadcast_to(each, shape).ravel() for each in (rounding, counts))
-    measured, claimed, sizes = left.mean(axis=0), right.mean(axis=0), _sizes(left, right)
+    measured = left.mean(axis=0)
+    claimed = right.mean(axis=0)
+    sizes = _sizes(left, right)
     is_seen = np.isfinite(measured - claimed) & (sizes > rounding)
     num_hidden = int(np.sum((sizes > 0) & (sizes <= rounding)))
     if not is_seen.any():
@@ -204,7 +206,8 @@ def at_most(
         return _NOTHING
     if np.isposinf(claimed).all():
         return _NOTHING._replace(measured=float(np.max(measured)), claimed=float("inf"), ratio=0.0)
-    left, right = measured.mean(axis=0), claimed.mean(axis=0)
+    left = measured.mean(axis=0)
+    right = claimed.mean(axis=0)
     smaller = np.minimum(abs(left), abs(right))
     inherited = LAST_DIGITS * np.max(smaller, where=np.isfinite(smaller), initial=0.0)
     judged = partial(compare, measured, claimed, is_exact=is_exact, relative_rounding=ROUNDING, has_light_tails=True)
@@ -216,7 +219,8 @@ def at_most(
         return found
     first = int(np.argmax(is_broken))
     sides = float(left.flat[first]), float(right.flat[first])
-    where, holds = place_of(first, left.shape, axes), not is_broken.any()
+    where = place_of(first, left.shape, axes)
+    holds = not is_broken.any()
     return Comparison(*sides, None, where, None, holds, is_vacuous=holds, num_hidden=found.num_hidden)
 
 
@@ -241,7 +245,8 @@ def equal(
         A comparison of the largest residual with `ROUNDING` · scale. It is vacuous if both sides are zero
         everywhere.
     """
-    left, right = np.asarray(left, np.float64), np.asarray(right, np.float64)
+    left = np.asarray(left, np.float64)
+    right = np.asarray(right, np.float64)
     return _of_difference(left[None], right[None], scale, axes, is_exact=True)._replace(slack=None)
 
 
@@ -271,13 +276,15 @@ def _of_difference(
     """Judge E left = E right for [S, ...]. The entries of a step form one array, whose size is that of the largest."""
     if not left.size:
         return _NOTHING
-    difference, sizes = np.abs((left - right).mean(axis=0)), _sizes(left, right)
+    difference = np.abs((left - right).mean(axis=0))
+    sizes = _sizes(left, right)
     step = axes.index("t") if "t" in axes else None
     sizes = sizes.max(axis=tuple(axis for axis in range(sizes.ndim) if axis != step), keepdims=True)
     rounding = np.maximum(ROUNDING * np.maximum(scale, sizes), LAST_DIGITS * sizes.max())
     errors = np.zeros(difference.shape) if is_exact else standard_error(left - right)
     widths = errors if is_exact else half_widths(errors, len(left))
-    allowed, is_seen = widths + rounding, np.broadcast_to(sizes > rounding, difference.shape)
+    allowed = widths + rounding
+    is_seen = np.broadcast_to(sizes > rounding, difference.shape)
     ratios = np.where(allowed == 0, 0.0, difference / allowed)
     worst = int(np.argmax(np.where(is_seen | ~(ratios <= 1), ratios, -1)))  # the position of a NaN, if there is any
     holds = bool(np.all(ratios <= 1))

@@ -86,7 +86,8 @@ def _largest(function: Callable[..., Any], arguments: Sequence[Any], levels: Seq
 
 
 def _degree(equation: JaxprEqn, levels: list[Levels]) -> Levels:
-    name, most = equation.primitive.name, _most(levels)
+    name = equation.primitive.name
+    most = _most(levels)
     power = 2 if name == "square" else equation.params["y"] if name == "integer_pow" else 0
     if "callback" in name or name == "rng_uniform":  # it can return anything
         return ANY
@@ -102,7 +103,8 @@ def _degree(equation: JaxprEqn, levels: list[Levels]) -> Levels:
 
 def _sign(equation: JaxprEqn, levels: list[Levels]) -> Levels:
     """Return 0 for what is never negative."""
-    name, operands = equation.primitive.name, equation.invars
+    name = equation.primitive.name
+    operands = equation.invars
     is_square = name in ("mul", "dot_general") and operands[0] is operands[1]
     if is_square and name == "dot_general":
         summed, batched = equation.params["dimension_numbers"]
@@ -164,7 +166,8 @@ def _of_scan(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: d
     inputs = [np.max(level, axis=0, initial=0) if np.ndim(level) else level for level in inputs]
     for _ in range(max(equation.params["length"], 1)):
         results = walk(equation.params["jaxpr"], [*constants, *carry, *inputs], reading, seen)
-        before, carry = carry, [_most(pair) for pair in zip(carry, results, strict=False)]
+        before = carry
+        carry = [_most(pair) for pair in zip(carry, results, strict=False)]
         if all(np.all(old == new) for old, new in zip(before, carry, strict=True)):
             break
     return [*carry, *(level[None] if np.ndim(level) else level for level in results[len(carry) :])]

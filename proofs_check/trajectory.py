@@ -193,7 +193,8 @@ def sampled(
         key_params = _keys(seed, is_exact=False)[2]
         if has_own_schedules:
             key_schedule = split_key(key_schedule, number=num_seeds)
-        params, data = _double(problem.init(key_params)), _double(problem.data)
+        params = _double(problem.init(key_params))
+        data = _double(problem.data)
         keys = step_keys(key_schedule, split_key(key_samples, number=num_seeds), num_steps=num_steps)
         roll_seeds = _roll_few_steps if num_steps * num_seeds <= FEW_STEPS else _roll_many_steps
         seen = roll_seeds(keys, params, data, algorithm=algorithm)
@@ -281,7 +282,8 @@ def roll_on(state: Any, keys: Array, data: PyTree, coins: Array | None, *, algor
 @partial(jit_fast_compile, static_argnames="algorithm")
 def _roll_paths(keys: Array, starts: PyTree, data: PyTree, coins: Array, *, algorithm: Algorithm) -> Seen:
     """Run every objective (axis 0) on every path (axis 1)."""
-    algorithm, num_objectives = _traced_once(algorithm), jax.tree.leaves(starts)[0].shape[0]
+    algorithm = _traced_once(algorithm)
+    num_objectives = jax.tree.leaves(starts)[0].shape[0]
     # one batch over all pairs, because JAX processes a program again for every mapped axis
     starts, data = jax.tree.map(lambda leaf: jnp.repeat(leaf, len(coins), axis=0), (starts, data))
     states = jax.vmap(partial(algorithm.init, keys[-1, 0]))(starts)
@@ -387,7 +389,8 @@ def _flat(tree: PyTree, lead: int) -> np.ndarray:
 
 def laid_out(seen: Seen, values: np.ndarray, slopes: np.ndarray, *, is_exact: bool, num_layers: int = 1) -> Trajectory:
     """Build a `Trajectory`; `values` [N] and `slopes` [N, d] are those at all x_t, followed by those at all views."""
-    params, views = _flat(seen.params, 2), _flat(seen.info.views, 3)
+    params = _flat(seen.params, 2)
+    views = _flat(seen.info.views, 3)
     grads = _flat(seen.info.grads, 3)
     if grads.shape != views.shape:
         raise ValueError(

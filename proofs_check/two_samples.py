@@ -99,8 +99,11 @@ def _make(
     log cosh has curvature in (0, 1] and slope in (-1, 1); x² / (1 + x²) has curvature in [-1/2, 2] and slope
     at most 3√3/8 in magnitude. All three powers have their minimum, 0, at 0.
     """
-    h, b, x = np.array(curvature), np.array(offset), np.array(start)
-    is_curved, grad_variance = bool(h.any()), float(b @ b)
+    h = np.array(curvature)
+    b = np.array(offset)
+    x = np.array(start)
+    is_curved = bool(h.any())
+    grad_variance = float(b @ b)
     largest_slope = abs(slope) + log_cosh + rational * 3 * np.sqrt(3) / 8
     is_convex = not rational
     return Objective(

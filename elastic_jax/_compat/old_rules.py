@@ -29,7 +29,8 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     stored = run_folder.read_config(folder / run_folder.CONFIG) if corrected else None
     if stored is None or stored["run"].get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
         return {}
-    record, kept = stored["run"], stored["run"].get(run_records.OLD_RULES, {})
+    record = stored["run"]
+    kept = stored["run"].get(run_records.OLD_RULES, {})
     arguments = {*record.get("arguments", {}), *record.get("asked", {}).get("arguments", {})}
     return {name: value for name, value in corrected.items() if name not in arguments or name in kept}
 
@@ -38,7 +39,8 @@ def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     """Return the algorithm with these arguments, wherever its functions have them bound."""
     if not rules or not isinstance(algorithm.step, partial):  # the stored run is then refused
         return algorithm
-    functions, made = (algorithm.init, algorithm.step, algorithm.consistency_bound), dict[int, Any]()
+    functions = (algorithm.init, algorithm.step, algorithm.consistency_bound)
+    made = dict[int, Any]()
     init, step, bound = (_bound(each, rules, made) for each in functions)
     ruled = algorithm._replace(init=init, step=step, consistency_bound=bound)
     return ruled._replace(

@@ -203,7 +203,8 @@ def _constructor_in(module: str, node: ast.expr) -> str | None:
 
 
 def _part(name: str, node: ast.expr, text: str) -> Any:
-    module, is_optax = importlib.import_module(PARTS[name]), PARTS[name] == "optax"
+    module = importlib.import_module(PARTS[name])
+    is_optax = PARTS[name] == "optax"
     known = vars(module)
     if is_optax:
         known = {**vars(module.contrib), **known, "delayed_nesterov": optimizers.delayed_nesterov}

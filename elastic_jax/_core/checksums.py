@@ -41,7 +41,8 @@ def of_copies(leaf: Any) -> list[str]:
 def of_rows(leaf: Any, axis: int) -> list[list[str]]:
     """Return, for each copy as in `of_copies`, the CRC-32 of every slice along `axis`."""
     leaf = jax.random.key_data(leaf) if arrays.is_key_array(leaf) else leaf
-    sums, shape = _no_sums(leaf, leaf.shape[axis]), np.delete(leaf.shape, axis).tolist()
+    sums = _no_sums(leaf, leaf.shape[axis])
+    shape = np.delete(leaf.shape, axis).tolist()
     for copies, corner, piece in _pieces(leaf):
         for number, row in enumerate(np.moveaxis(piece, axis, 0), corner[axis]):
             sums[copies, number] ^= _term(row, np.delete(corner, axis).tolist(), shape)

@@ -58,7 +58,8 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
 
 def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
     """Decorate the `build` of a problem: its oracle remembers the call, without the data."""
-    name, signature = f"{build.__module__.removeprefix(f'{LIBRARY}.')}.{build.__name__}", inspect.signature(build)
+    name = f"{build.__module__.removeprefix(f'{LIBRARY}.')}.{build.__name__}"
+    signature = inspect.signature(build)
 
     @functools.wraps(build)
     def call(*args: Any, **keywords: Any) -> Any:

@@ -145,11 +145,13 @@ def _names(part: Any) -> tuple[Any, ...] | None:
     """Return the mesh axes that a box of flax declares, after its logical rules; None for anything else."""
     linen, nnx = sys.modules.get("flax.linen"), sys.modules.get("flax.nnx")  # a box needs one of them
     if linen is not None and isinstance(part, linen.Partitioned):
-        names, rules = part.names, getattr(part, "rules", None)
+        names = part.names
+        rules = getattr(part, "rules", None)
     elif nnx is not None and isinstance(part, nnx.Variable):
         metadata = part.get_metadata()
         names = metadata.get("out_sharding") or metadata.get("sharding_names")
-        names, rules = getattr(names, "spec", names), metadata.get("sharding_rules")
+        names = getattr(names, "spec", names)
+        rules = metadata.get("sharding_rules")
     else:
         return None
     if names is None:

@@ -127,13 +127,15 @@ def _fixed(optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[t
     init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
     loss = jax.ShapeDtypeStruct((), jnp.float32)
     update = jax.make_jaxpr(partial(update_optimizer, optimizer))(params, state, params, loss)
-    unknown, are_named = [None] * len(kinds), _are_named_hyperparams(state)
+    unknown = [None] * len(kinds)
+    are_named = _are_named_hyperparams(state)
     # users may overwrite named hyper-parameters between steps, so a rate of 0 there does not freeze anything
     first = _engine.constant_propagation.of_results(init, unknown)
     values = [None if is_named else value for is_named, value in zip(are_named, first, strict=True)]
     while True:  # every pass but the last one forgets a value
         results = _engine.constant_propagation.of_results(update, [*unknown, *values, *unknown, None])
-        earlier, values = values, list(map(_engine.constant_propagation.common, values, results[len(kinds) :]))
+        earlier = values
+        values = list(map(_engine.constant_propagation.common, values, results[len(kinds) :]))
         if values == earlier:
             break
     of_state = zip(are_named, values, jax.tree.leaves(state), strict=True)

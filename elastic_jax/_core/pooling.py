@@ -29,7 +29,8 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
 
     Trees with few entries after their `leading` axes stay as they are.
     """
-    usual, size = layouts.specs(tree, mesh, leading), layouts.num_groups(mesh)
+    usual = layouts.specs(tree, mesh, leading)
+    size = layouts.num_groups(mesh)
     if size == 1 or not _is_large(tree, len(leading)):
         return usual
     return jax.tree.map(lambda leaf, spec: _pooled(spec, _axis(leaf, spec, mesh, len(leading))), tree, usual)
@@ -65,7 +66,8 @@ def combine(
     size = layouts.num_groups(mesh)
 
     def on_device(block: Array, *given: Array) -> Array:
-        shape, result = block.shape[num_axes:], function(_exchanged(block, num_axes, size), *given)
+        shape = block.shape[num_axes:]
+        result = function(_exchanged(block, num_axes, size), *given)
         if len(result) % size:
             result = lax.all_gather(result, AXIS, axis=1, tiled=True)
         else:
@@ -95,10 +97,12 @@ def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTr
     def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
         if (axis := _axis(leaf, spec, mesh, 1)) is not None:
             order = 1 if to_pooled else -1
-            (split, joined), (before, after) = (axis, 0)[::order], (spec, _pooled(spec, axis))[::order]
+            split, joined = (axis, 0)[::order]
+            before, after = (spec, _pooled(spec, axis))[::order]
             exchange = partial(lax.all_to_all, axis_name=AXIS, split_axis=split, concat_axis=joined, tiled=True)
         elif may_flatten:
-            before, after = spec, PartitionSpec(None, (*filter(None, spec[1:]), AXIS))
+            before = spec
+            after = PartitionSpec(None, (*filter(None, spec[1:]), AXIS))
             exchange = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
         else:
             return leaf
@@ -122,7 +126,8 @@ def one_of_equal(rows: PyTree) -> PyTree:
 
 def common_row(rows: PyTree) -> PyTree:
     """Return the first of rows that are all equal: [n, ...] -> [...]. On a mesh, each device reads its own."""
-    first, mesh = partial(jax.tree.map, lambda leaf: leaf[0]), layouts.mesh_of(rows)
+    first = partial(jax.tree.map, lambda leaf: leaf[0])
+    mesh = layouts.mesh_of(rows)
     if mesh is None or len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh):
         return first(rows)
     before = layouts.specs(rows, mesh, (AXIS,))

@@ -146,7 +146,8 @@ def asymmetry(matrix: np.ndarray, nonzero: Entries) -> float:
 
 def zeta(matrix: np.ndarray, nonzero: Entries) -> float:
     """Return ‖W - J‖₂ of a symmetric matrix whose rows sum to 1, given its non-zeros; results are cached."""
-    n, are_few = len(matrix), 8 * len(nonzero.rows) < matrix.size
+    n = len(matrix)
+    are_few = 8 * len(nonzero.rows) < matrix.size
     content = hashlib.blake2b(f"{n} {are_few}".encode(), digest_size=16)
     for part in nonzero if are_few else [matrix]:
         content.update(np.ascontiguousarray(part).data)
@@ -164,8 +165,11 @@ def laplacian_extremes(adjacency: np.ndarray) -> tuple[float, float]:
     if len(adjacency) <= 4 * WHOLE:  # computed densely, since weights depend on them to the last digit
         eigenvalues = np.linalg.eigvalsh(np.diag(degrees) - adjacency.astype(float))
         return float(eigenvalues[1]), float(eigenvalues[-1])
-    edges, here, most = entries(adjacency), np.arange(len(adjacency)), 2.0 * degrees.max()
-    rows, columns = np.concatenate([edges.rows, here]), np.concatenate([edges.columns, here])
+    edges = entries(adjacency)
+    here = np.arange(len(adjacency))
+    most = 2.0 * degrees.max()
+    rows = np.concatenate([edges.rows, here])
+    columns = np.concatenate([edges.columns, here])
     values = np.concatenate([np.full(len(edges.rows), -1 / most), degrees / most])
     scaled = _sparse(Entries(rows, columns, values), len(here))  # L / (2 max d), with eigenvalues in [0, 1]
     rest = _sparse(Entries(rows, columns, np.where(rows == columns, 1.0, 0.0) - values), len(here))
@@ -196,7 +200,8 @@ def _largest(matrix: Any, restarts: int) -> float:
         radii = abs(matrix).sum(axis=1)  # no |eigenvalue| exceeds the largest; each is >= 2 W_ii - radius for some i
         if radii.max() > 1 + _BEYOND / 2:
             return float(np.abs(np.linalg.eigvalsh(np.asarray(matrix @ np.eye(len(start))) - 1 / len(start))).max())
-        highest, lowest = _nearest(matrix, 1 + _BEYOND, start), 2 * matrix.diagonal() - radii
+        highest = _nearest(matrix, 1 + _BEYOND, start)
+        lowest = 2 * matrix.diagonal() - radii
         return max(highest, 0.0 if lowest.min() > -highest else -_nearest(matrix, -1 - _BEYOND, start))
 
 

@@ -48,7 +48,8 @@ def with_new_identity(function: Any) -> Any:
 
 class _Wrapper:
     def __init__(self, function: Callable[..., Any]) -> None:
-        self.__wrapped__, self.__module__ = function, getattr(function, "__module__", "")
+        self.__wrapped__ = function
+        self.__module__ = getattr(function, "__module__", "")
         self.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
 
     def __call__(self, *args: Any, **keywords: Any) -> Any:

@@ -37,8 +37,10 @@ def presets() -> dict[str, Preset]:
     found = {}
     for node in (node for file in FILES for node in _body(file)):
         if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
-            text, variant = ast.get_docstring(node) or "", ast.unparse(node.decorator_list[0].args[0])
-            name, equals = text.partition(":")[0], _section(text, "Equals")
+            text = ast.get_docstring(node) or ""
+            variant = ast.unparse(node.decorator_list[0].args[0])
+            name = text.partition(":")[0]
+            equals = _section(text, "Equals")
             found[node.name] = Preset(node.name, name, variant, paper(text), equals, mark(text))
     return found
 
@@ -56,7 +58,8 @@ def paper(docstring: str) -> str:
     """Return the first paper under "Source:", on arXiv if any is, as "Li 2020, arXiv 2006.15704 (second hand)"."""
     first = _first_citation(docstring)
     author = re.search(r"((?:[A-Z]\w+ )?[A-ZÀ-Þ][\w'-]+)(?: et al\.)?,", first)
-    year, number = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first), re.search(r"arXiv \d{4}\.\d{4,5}", first)
+    year = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first)
+    number = re.search(r"arXiv \d{4}\.\d{4,5}", first)
     who = " ".join(filter(None, (author and author[1], year and year[0])))
     return ", ".join(filter(None, (who, number and number[0])))
 

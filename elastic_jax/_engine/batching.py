@@ -51,14 +51,17 @@ def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
     """
     differs = list(differs)
     while True:
-        flow, before = follow(body, differs), differs[carry]
+        flow = follow(body, differs)
+        before = differs[carry]
         differs[carry] = after = [old or new for old, new in zip(before, flow.differs, strict=False)]
         if after == before:
             return Flow(after + flow.differs[len(after) :], flow.choices)
 
 
 def _of_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
-    name, params, num_results = equation.primitive.name, equation.params, len(equation.outvars)
+    name = equation.primitive.name
+    params = equation.params
+    num_results = len(equation.outvars)
     if name == "cond" and not differs[0]:
         flows = [follow(branch.jaxpr, differs[1:]) for branch in params["branches"]]
         results = zip(*(flow.differs for flow in flows), strict=True)
@@ -114,7 +117,8 @@ def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Arr
     """Evaluate a closed jaxpr, but take the first of the two `keys` from `schedule`, also in nested calls."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-        name, has_keys = equation.primitive.name, any(each is keys for each in operands)
+        name = equation.primitive.name
+        has_keys = any(each is keys for each in operands)
         if has_keys and name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
             return bind(equation, [schedule])
         if has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX

@@ -66,7 +66,8 @@ def _of_program(program: Any, inputs: Sequence[Value]) -> list[Value]:
 
 
 def _of_equation(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
-    name, inner = equation.primitive.name, list(jaxprs_in_params(equation.params))
+    name = equation.primitive.name
+    inner = list(jaxprs_in_params(equation.params))
     if name in _CALLS:
         return _of_program(inner[0], operands)
     if name == "cond":

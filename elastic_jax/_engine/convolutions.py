@@ -312,7 +312,9 @@ def _multiply_patches(
     patches = lax.pad(inputs, inputs.dtype.type(0), [(0, 0, 0), *((*pair, 0) for pair in padding), (0, 0, 0)])
     last = inputs.ndim - 1
     for axis in range(last - 1, 0, -1):  # one axis at a time, since this needs fewer slices, which are slow to compile
-        stride, dilation, length = window_strides[axis - 1], rhs_dilation[axis - 1], shape[axis]
+        stride = window_strides[axis - 1]
+        dilation = rhs_dilation[axis - 1]
+        length = shape[axis]
         starts = [dilation * place for place in range(kernel.shape[axis - 1])]
         slices = [lax.slice_in_dim(patches, at, at + (length - 1) * stride + 1, stride, axis) for at in starts]
         patches = lax.concatenate(slices, last)

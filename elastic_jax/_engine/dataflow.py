@@ -35,7 +35,8 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
     found: list[Operation] = []
 
     def rule(equation: JaxprEqn, operands: list[int]) -> list[int]:
-        sources, parts = reduce(operator.or_, operands, 0), _parts(equation)
+        sources = reduce(operator.or_, operands, 0)
+        parts = _parts(equation)
         found.append(Operation(equation, sources, bool(parts), operands))
         results = [sources] * len(equation.outvars)
         for part in parts:

@@ -98,7 +98,8 @@ def ranks(traced: Pass) -> tuple[int, ...]:
 
     A cast or a penalty of the parameters alone is not a use. Leaves that never meet the batch are the last.
     """
-    operations, waiting = traced.operations(), (1 << traced.num_leaves) - 1
+    operations = traced.operations()
+    waiting = (1 << traced.num_leaves) - 1
     found = [len(operations)] * traced.num_leaves
     for number, (_, sources, is_call, _) in enumerate(operations):
         if not is_call and sources & traced.data and (new := sources & waiting):
@@ -146,7 +147,8 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
     Raises:
         ValueError: dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
     """
-    operations, variables = traced.operations(), _variables(params)
+    operations = traced.operations()
+    variables = _variables(params)
     statistics = {
         leaf: path for leaf, (path, kinds) in enumerate(variables) if "BatchStat" in kinds or _RUNNING.search(path)
     }

@@ -104,7 +104,9 @@ def of_loop(text: str) -> Work:
         operands = [named(where)[name]._replace(operation="parameter") for name in dict.fromkeys(one.operands())]
         return [Kernel(_described(one), _cost([*operands, one]))]
 
-    always, worst, once = [], [], []
+    always = []
+    worst = []
+    once = []
     for one, where in inlined(entry):
         if one.operation == "while" and hlo_text.trip_count(one) is None:
             always += kernels(one, where, False)

@@ -32,7 +32,8 @@ def walk(
         constant: returns the value of an array in the program; it gets None if the program does not hold the array.
         known: gets the values of all variables.
     """
-    jaxpr, known = getattr(program, "jaxpr", program), {} if known is None else known
+    jaxpr = getattr(program, "jaxpr", program)
+    known = {} if known is None else known
     arrays = getattr(program, "consts", None) or [None] * len(jaxpr.constvars)
     known.update(zip((*jaxpr.constvars, *jaxpr.invars), (*map(constant, arrays), *inputs), strict=True))
 
@@ -93,7 +94,8 @@ def parts_of_scan(equation: JaxprEqn) -> tuple[slice, slice, slice]:
     if "ft_in" in equation.params:  # since JAX 0.11
         num_constants, num_carried, _ = map(len, equation.params["ft_in"].unpack())
     else:
-        num_constants, num_carried = equation.params["num_consts"], equation.params["num_carry"]
+        num_constants = equation.params["num_consts"]
+        num_carried = equation.params["num_carry"]
     return slice(num_constants), slice(num_constants, end := num_constants + num_carried), slice(end, None)
 
 
@@ -138,7 +140,8 @@ def needed_part(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list
         The program, and which entries of the carry and of the other arguments it still has.
     """
     size = len(closed.out_avals)
-    is_needed, num_others = [place < num_wanted for place in range(size)], len(closed.in_avals) - size
+    is_needed = [place < num_wanted for place in range(size)]
+    num_others = len(closed.in_avals) - size
     while True:
         program, is_read = dce_jaxpr(closed.jaxpr, is_needed, instantiate=is_needed + [False] * num_others)
         if is_read[:size] == is_needed:

@@ -48,7 +48,8 @@ def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[An
     if len(groups) == len(given) or not _applies():
         return [function(place, *leaves) for place, leaves in enumerate(given)]
 
-    function, results = traced_by_shape(function), {}
+    function = traced_by_shape(function)
+    results = {}
     is_whole = layouts.devices_per_worker(layouts.mesh_of(given)) == 1
     for kinds, places in groups.items():
         are_many_small = len(places) >= FEWEST_STACKED and all(kind.size <= LARGEST_STACKED for kind in kinds)

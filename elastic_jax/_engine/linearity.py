@@ -46,7 +46,8 @@ def is_linear(optimizer: optax.GradientTransformation, params: Any) -> bool:
 
     False also if the program has an operation that is not known to be linear.
     """
-    state, loss = jax.eval_shape(optimizer.init, params), jax.ShapeDtypeStruct((), jnp.float32)
+    state = jax.eval_shape(optimizer.init, params)
+    loss = jax.ShapeDtypeStruct((), jnp.float32)
     program = jax.make_jaxpr(partial(opt_states.update_optimizer, optimizer))(params, state, params, loss).jaxpr
     num_leaves = len(jax.tree.leaves(params))
     of_state = [CONSTANT] * len(jax.tree.leaves(state))
@@ -63,7 +64,8 @@ def _kinds(program: Jaxpr, inputs: Sequence[int]) -> list[int]:
 
 
 def _of_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:
-    name, worst = equation.primitive.name, max(operands, default=CONSTANT)
+    name = equation.primitive.name
+    worst = max(operands, default=CONSTANT)
     inner = list(jaxprs_in_params(equation.params))
     if worst == CONSTANT or name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
         return [CONSTANT] * len(equation.outvars)

@@ -75,7 +75,8 @@ def _evaluated(program: Any, *inputs: Any) -> tuple[list[Any], Array]:
 
 
 def _of_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], Any]:
-    kind, given = equation.primitive.name, equation.params
+    kind = equation.primitive.name
+    given = equation.params
     if _is_marker(equation) or not _has_marker(equation):
         return jaxprs.bind(equation, operands), operands[0].size if _is_marker(equation) else 0
     if kind == "cond":
@@ -90,7 +91,8 @@ def _of_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], An
         end, (stacked, numbers) = lax.scan(of_row, start, rows, given["length"], given["reverse"])
         return [*end, *stacked], jnp.sum(numbers, dtype=jnp.int32)
     if kind == "while":
-        first, second = given["cond_nconsts"], given["cond_nconsts"] + given["body_nconsts"]
+        first = given["cond_nconsts"]
+        second = given["cond_nconsts"] + given["body_nconsts"]
 
         def test(carry: list[Any], total: Any) -> tuple[Any, ...]:
             (goes_on,), number = _evaluated(given["cond_jaxpr"], *operands[:first], *carry)

@@ -84,7 +84,10 @@ class Packed(Shards):
     def __new__(cls, shape: tuple[int, int, int], leaves: Any) -> Packed:
         sizes, firsts, owners, pool = leaves
         made = tuple.__new__(cls, (None, sizes))
-        made.shape, made.firsts, made.owners, made._pool = shape, firsts, owners, pool
+        made.shape = shape
+        made.firsts = firsts
+        made.owners = owners
+        made._pool = pool
         return made
 
     def stored(self) -> dict[str, PyTree]:
@@ -128,7 +131,8 @@ class Packed(Shards):
         spans = list(zip(np.asarray(self.firsts).tolist(), np.asarray(self.sizes).tolist(), strict=True))
 
         def of_leaf(leaf: Array) -> str:
-            rows, crc = np.asarray(leaf), 0
+            rows = np.asarray(leaf)
+            crc = 0
             for first, size in spans:
                 crc = zlib.crc32(rows[first + np.arange(longest) % size].tobytes(), crc)
             return f"{rows.dtype}{[n, longest, *rows.shape[1:]]} crc32 {crc:08x}"

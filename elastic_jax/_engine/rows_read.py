@@ -39,7 +39,8 @@ def follow(closed: ClosedJaxpr, operands: Sequence[Any]) -> list[Any]:
 
 def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
     """Return the results of an equation; None if all are unknown."""
-    name, params = equation.primitive.name, equation.params
+    name = equation.primitive.name
+    params = equation.params
     if not any(each is None or isinstance(each, Table) for each in operands):
         return jaxprs.bind(equation, operands)
     if (inner := jaxprs.called_program(equation)) is not None:
@@ -64,7 +65,8 @@ def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
 
 def _first_index(equation: JaxprEqn, operands: list[Any]) -> Any:
     """Return the indices along the first axis if an equation reads single rows at known places; else None."""
-    name, params = equation.primitive.name, equation.params
+    name = equation.primitive.name
+    params = equation.params
     if name not in ("dynamic_slice", "gather") or params["slice_sizes"][0] != 1 or not isinstance(operands[0], Table):
         return None
     if name == "dynamic_slice" or operands[1] is None:

@@ -30,7 +30,8 @@ DTYPES = {8: jnp.uint8, 16: jnp.uint16, 32: jnp.uint32, 64: jnp.uint64}
 def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
     """Threefry-2x32, 20 rounds: key uint32[2] and counters uint32[...] to two times uint32[...]."""
     schedule = (key[0], key[1], key[0] ^ key[1] ^ KEY_PARITY)
-    first, second = high + schedule[0], low + schedule[1]
+    first = high + schedule[0]
+    second = low + schedule[1]
     for group in range(5):
         for rotation in ROTATIONS[group % 2]:
             # `lax` functions trace these hundred operations in half the time of `+`, `<<`, `|` and `^`

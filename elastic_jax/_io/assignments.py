@@ -42,7 +42,9 @@ def kinds(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
 
 def read(text: str, kind: Any, separators: str = ",:") -> Any:
     """Return the value of a text; raise `ValueError` if it is not of this type."""
-    text, origin, parts = text.strip(), typing.get_origin(kind), typing.get_args(kind)
+    text = text.strip()
+    origin = typing.get_origin(kind)
+    parts = typing.get_args(kind)
     if origin in (types.UnionType, typing.Union):
         for each in sorted(parts, key=lambda each: (each is str, each is bool)):  # any text is a str, and 1 is a number
             with contextlib.suppress(ValueError):
@@ -77,7 +79,8 @@ def _number(text: str) -> float:
 
 def in_words(kind: Any, separators: str = ",:") -> str:
     """Describe the texts that `read` takes."""
-    origin, parts = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    parts = typing.get_args(kind)
     if origin is tuple:
         each = (in_words(part, separators[1:]) for part in parts if part is not ...)
         number = "one or more values" if ... in parts else f"{len(parts)} values"

@@ -159,15 +159,19 @@ class Table:
         self.top, self.separator = self.locate(*needed) or next(filter(None, partly), (1, self.separator))
         self.repeated = self.head[self.top - 1]
         self.headings = [name.casefold() for name in self.cells(self.repeated.lstrip("# "))]
-        found, here = [], f"{self.path}, line {self.top}"
+        found = []
+        here = f"{self.path}, line {self.top}"
         for column in columns:
-            names, first = column.among(self.headings), column.names[0]
+            names = column.among(self.headings)
+            first = column.names[0]
             if not names and column.is_optional:
                 continue
             if not names:
-                shown, expected = files.brief(self.headings), tuple(one.names[0] for one in needed)
+                shown = files.brief(self.headings)
+                expected = tuple(one.names[0] for one in needed)
                 raise ValueError(f"{here}: {first!r} is missing in the headings {shown}; they must have {expected}")
-            name, doubt = names[0], f"{here}: each of {files.brief(names)} could be the column {first!r}"
+            name = names[0]
+            doubt = f"{here}: each of {files.brief(names)} could be the column {first!r}"
             if self.headings.count(name) > 1:
                 raise ValueError(f"{here}: the heading {name!r} appears twice; it must appear once")
             if len(names) > 1 and name not in column.names:
@@ -204,10 +208,13 @@ class Table:
 
     def lines(self) -> Iterator[tuple[Sequence[int], list[str]]]:
         """Yield blocks of (numbers, lines) below the headings, without comments, empty lines and repeated headings."""
-        end, is_empty, unclosed = 1, True, dict[int, str]()
+        end = 1
+        is_empty = True
+        unclosed = dict[int, str]()
         for text in self._texts:
             lines = text.split("\n")[:-1]
-            start, end = max(end, self.top + 1), end + len(lines)
+            start = max(end, self.top + 1)
+            end = end + len(lines)
             numbers: Sequence[int] = range(start, end)
             lines = lines[len(lines) - len(numbers) :]
             quotes = set(map(str.count, lines, itertools.repeat('"'))) if '"' in text else ()
@@ -217,7 +224,8 @@ class Table:
             skipped = {self.repeated, *itertools.filterfalse(self._is_data, others)}
             if not skipped.isdisjoint(lines):
                 kept = [line not in skipped for line in lines]
-                numbers, lines = list(itertools.compress(numbers, kept)), list(itertools.compress(lines, kept))
+                numbers = list(itertools.compress(numbers, kept))
+                lines = list(itertools.compress(lines, kept))
             if lines:
                 is_empty = False
                 yield numbers, lines
@@ -284,7 +292,8 @@ class Table:
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray]:
         """Return the numbers of each column. This defines what is read, and gives all errors of cells."""
-        rows, width = [self.cells(line) for line in lines], len(self.headings)
+        rows = [self.cells(line) for line in lines]
+        width = len(self.headings)
         least = 1 + max(max(column.places) for column in columns if column.is_wrong(np.float64(column.word(""))))
         for number, row in zip(numbers, rows, strict=True):
             if len(row) < least or any(row[width:]):
@@ -296,7 +305,8 @@ class Table:
             row += [""] * (width - len(row))
         cells = [[row[place] for row in rows for place in column.places] for column in columns]
         signs.read([[] if one.kind is str else own for own, one in zip(cells, columns, strict=True)], numbers)
-        values, wrong = [], []
+        values = []
+        wrong = []
         for own, column in zip(cells, columns, strict=True):
             if column.kind is str:
                 known = {cell: self.words.setdefault(cell, len(self.words)) for cell in dict.fromkeys(own) if cell}
@@ -304,7 +314,8 @@ class Table:
             else:
                 values.append(signs.numbers(own, column.word))
             for index in np.flatnonzero(column.is_wrong(values[-1]))[:1]:
-                line, place = numbers[index // len(column.places)], column.places[index % len(column.places)]
+                line = numbers[index // len(column.places)]
+                place = column.places[index % len(column.places)]
                 wrong.append((line, column.error(self.path, line, self.headings[place], own[index])))
         if wrong:
             raise min(wrong, key=lambda each: each[0])[1]
@@ -314,13 +325,15 @@ class Table:
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray] | None:
         """Return the same ten times as fast if the lines are regular and right; otherwise None."""
-        text, read = "\n".join(lines), {place for column in columns for place in column.places}
+        text = "\n".join(lines)
+        read = {place for column in columns for place in column.places}
         if ' "' in text or any(column.kind is str for column in columns):
             return None
         has_commas = self.separator != "," and "," in text and "." not in text
         pointed = text.replace(",", ".").split("\n") if has_commas else lines
         kinds = [(str(place), "f8" if place in read else "U1") for place in range(len(self.headings))]
-        separator, last = self.separator, len(kinds) - 1
+        separator = self.separator
+        last = len(kinds) - 1
         load = partial(np.loadtxt, dtype=kinds, comments=None, delimiter=separator.strip(" ") or None, quotechar='"')
         with contextlib.suppress(ValueError):
             try:
@@ -344,7 +357,8 @@ class Table:
 def by_step(table: Table, column: Column) -> np.ndarray:
     """Return the cells of the workers, [T, n]; the table need not have headings."""
     rows = _below_headings(table, column)
-    names, here = table.headings, f"{table.path}, line {max(1, table.top)}"
+    names = table.headings
+    here = f"{table.path}, line {max(1, table.top)}"
     has_values = [any(_is_value(row[place], column) for row in rows if row[place:]) for place in range(len(names))]
     filled = [place for place, name in enumerate(names) if has_values[place] or name == "?"] or [0]
     counters = [place for place in filled if STEP.fullmatch(names[place]) or (place == filled[0] and not names[place])]
@@ -402,7 +416,8 @@ def _below_headings(table: Table, column: Column) -> list[list[str]]:
             has_names = len(names) == width or (len(names) > width and table.separator != " ")
             table.headings = [name.casefold() for name in names] if has_names else [""] * margin + ["?"] * len(cells)
             return list(rows[first:])
-        table.top, names = numbers[first], row[:width]
+        table.top = numbers[first]
+        names = row[:width]
         table.repeated = "" if any(map(numerals.is_number, row)) else "".join(table.head[table.top - 1 : table.top])
     raise ValueError(f"{table.path} has no lines after the headings; it must have numbers for each step")
 

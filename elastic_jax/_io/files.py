@@ -56,7 +56,8 @@ def check_local(name: str, path: str | os.PathLike[str]) -> None:
     An address is also recognised after it was made a `Path`, made absolute, or appended to a folder. A folder gs: that
     exists, such as one with runs of an earlier version, is reached by its absolute path.
     """
-    text, parts = os.fspath(path), Path(path).parts
+    text = os.fspath(path)
+    parts = Path(path).parts
     found = _ADDRESS.match(text)
     for number, part in enumerate(parts):
         if not found and (found := _SCHEME.fullmatch(part)) and number and os.path.isdir(Path(*parts[: number + 1])):

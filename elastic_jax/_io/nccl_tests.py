@@ -152,10 +152,13 @@ def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
 
 
 def _tables(path: Path, text: str) -> Iterator[_Table]:
-    table, begun = _Table(), None
+    table = _Table()
+    begun = None
     for number, whole in enumerate(text.replace("\t", " ").splitlines(), start=1):
         line = _LOG.sub("", whole) if "NCCL " in whole else whole
-        program, rank, headings = _PROGRAM.search(line), _RANK.search(line), _HEADINGS.search(line)
+        program = _PROGRAM.search(line)
+        rank = _RANK.search(line)
+        headings = _HEADINGS.search(line)
         if table.rows and (program or rank or headings):
             yield table
             table = _Table()
@@ -165,7 +168,8 @@ def _tables(path: Path, text: str) -> Iterator[_Table]:
             table.ranks[int(rank[1]), rank[2]] = rank[3]
         elif headings:
             # the first versions do not have the line of units, and print milliseconds
-            table.headings, table.unit = headings[0].split(), 1e-3 if headings[0].startswith("bytes") else 1e-6
+            table.headings = headings[0].split()
+            table.unit = 1e-3 if headings[0].startswith("bytes") else 1e-6
             if "time" not in table.headings:
                 raise ValueError(f"{path}, line {number}: the column time is missing; measure without --report_cputime")
         elif units := _UNITS.search(line):

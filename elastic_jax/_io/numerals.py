@@ -30,7 +30,8 @@ def telling(columns: Sequence[np.ndarray]) -> list[int]:
     """Return some lines that show how these numbers, each float64[m, k], are written: extreme, whole and other ones."""
     rows: set[int] = set()
     for values in columns:
-        is_whole, width = values == np.round(values), values.shape[1]
+        is_whole = values == np.round(values)
+        width = values.shape[1]
         chosen = [np.flatnonzero(each)[:30] for each in (is_whole, ~is_whole)]
         extremes = [np.where(values >= 1, values, np.inf).argmin(), values.argmin(), (values * is_whole).argmax()]
         rows.update((np.concatenate([*chosen, extremes]) // width).tolist())
@@ -42,7 +43,8 @@ class Signs:
 
     def __init__(self, path: object, separator: str, are_counts: Sequence[bool]) -> None:
         """Begin a table with this separator of columns; `are_counts` says which columns have whole numbers."""
-        self._path, self._are_counts = path, are_counts
+        self._path = path
+        self._are_counts = are_counts
         self._usual = "," if separator == ";" else "."
         self.thousands: set[str] = set()
         self._decimal: dict[str, tuple[int, str]] = {}  # {sign: a cell that shows it to be the decimal sign}
@@ -65,7 +67,8 @@ class Signs:
         undecided = {key: each for key, each in self._either.items() if key[1] not in self.thousands - self._as_decimal}
         used = {sign: each[1:] for (_, sign), each in undecided.items()} | self._decimal
         if len(used) > 1:
-            (line, cell), (other_line, other) = used["."], used[","]
+            line, cell = used["."]
+            other_line, other = used[","]
             raise ValueError(
                 f"{self._path}, line {line}: {cell!r} has a point and {other!r} in line {other_line} a comma; all "
                 "numbers must have the same decimal sign, and should not have separators of thousands"

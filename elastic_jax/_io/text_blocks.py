@@ -21,7 +21,8 @@ class Blocks:
 
     def __init__(self, path: Path) -> None:
         """Raise a `ValueError` if the file is not text, damaged, or too large."""
-        self.path, self._is_damaged = files.as_input(path), False
+        self.path = files.as_input(path)
+        self._is_damaged = False
         self._opened = partial(texts.opened, path, texts.piped(path, MOST_BYTES + 1))
         with self._opened() as stream:
             if (kind := files.kind(begin := stream.read(100))) is not None:
@@ -32,7 +33,8 @@ class Blocks:
         self._encoding = texts.encoding_of(begin)
 
     def __iter__(self) -> Iterator[str]:
-        line, errors = 1, "replace" if self._encoding else "surrogateescape"
+        line = 1
+        errors = "replace" if self._encoding else "surrogateescape"
         with self._opened() as stream, io.TextIOWrapper(stream, self._encoding or "utf-8", errors) as file:
             while text := file.read(BLOCK) + file.readline(LONGEST_LINE):
                 if len(text) - text.rfind("\n") > LONGEST_LINE:
@@ -43,9 +45,11 @@ class Blocks:
                 before = text.partition("\ufffd")[0] if "\ufffd" in text and self._encoding else None
                 if not (self._encoding or text.isascii()):  # the line ends keep it from being taken for UTF-16
                     text, _, before = texts.decoding(b"\n" * 100 + text.encode(errors=errors))
-                    text, before = text[100:], before and before[100:]
+                    text = text[100:]
+                    before = before and before[100:]
                 if before is not None and not self._is_damaged:
-                    self._is_damaged, at = True, line + before.count("\n")
+                    self._is_damaged = True
+                    at = line + before.count("\n")
                     warnings.warn(f"{self.path}, line {at}: a character is damaged; it is read as \ufffd", stacklevel=2)
                 line += text.count("\n")
                 yield text.replace("\ufeff", "").removesuffix("\n") + "\n"  # files that were joined keep their marks

@@ -125,7 +125,8 @@ def encoding_of(begin: bytes) -> str | None:
 def decoding(content: bytes) -> tuple[str, str, str | None]:
     """Return the text, its encoding, and the text before the first damaged character, if there is one."""
     mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
-    encoding, content = encoding_of(content[:100]), content.removeprefix(mark)
+    encoding = encoding_of(content[:100])
+    content = content.removeprefix(mark)
     try:
         return content.decode(encoding or "utf-8"), encoding or "utf-8", None
     except UnicodeDecodeError as error:
@@ -137,7 +138,8 @@ def decoding(content: bytes) -> tuple[str, str, str | None]:
 
 def _is_mostly_utf_8(content: bytes, text: str) -> bool:
     """Return whether more non-ASCII characters are valid than damaged; in a Western encoding hardly any would be."""
-    num_ascii, num_damaged = len(content.translate(None, _BEYOND_ASCII)), text.count("\ufffd")
+    num_ascii = len(content.translate(None, _BEYOND_ASCII))
+    num_damaged = text.count("\ufffd")
     return len(text) - num_ascii - num_damaged > num_damaged
 
 

@@ -59,7 +59,8 @@ class Arrival(NamedTuple):
         """End the step: the worker, or all in `is_begun` bool[n], read x_{t+1} of `state` and begin a gradient."""
         num_steps = state.num_steps + 1
         if is_begun is None:
-            old, new = (state.snapshots, state.read_steps), (state.params, num_steps)
+            old = (state.snapshots, state.read_steps)
+            new = (state.params, num_steps)
             snapshots, read_steps = stacked.put_row(old, self.worker, new)
         else:
             snapshots = stacked.fill_rows(state.snapshots, is_begun, state.params)

@@ -69,7 +69,8 @@ def _plain(path: str, number: Any, high: int | None = None) -> int | tuple[int, 
 
 def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces]:
     """Return the pieces of each fragment, at least one."""
-    paths, leaves = stages.leaf_paths(params)[0], jax.tree.leaves(params)
+    paths = stages.leaf_paths(params)[0]
+    leaves = jax.tree.leaves(params)
     numbers = _by_size(leaves, num_fragments) if fragments is None else _chosen(fragments, paths)
     found: list[Pieces] = [{} for _ in range(num_fragments)]
     for index, (path, leaf, number) in enumerate(zip(paths, leaves, numbers, strict=True)):

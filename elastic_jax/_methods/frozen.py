@@ -38,7 +38,8 @@ def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Par
             are_frozen = () if optimizer is None else _find(optimizer, params)
             return _chosen(are_frozen, stacked.first(getattr(state, field)), params) if are_frozen else params
 
-        signature, added = inspect.signature(global_params), inspect.signature(exact, follow_wrapped=False)
+        signature = inspect.signature(global_params)
+        added = inspect.signature(exact, follow_wrapped=False)
         listed = [*signature.parameters.values(), added.parameters["optimizer"]]
         vars(exact)["__signature__"] = signature.replace(parameters=listed)
         return exact

@@ -124,7 +124,8 @@ def is_by_name(path: Sequence[Any], other: Sequence[Any]) -> bool:
 
 def shown(names: Sequence[str]) -> str:
     """Return the names without repetitions; of many, the first and the last ones."""
-    names, half = list(dict.fromkeys(names)), MOST_SHOWN // 2
+    names = list(dict.fromkeys(names))
+    half = MOST_SHOWN // 2
     return ", ".join(names if len(names) <= MOST_SHOWN else [*names[:half], "...", *names[-half:]])
 
 

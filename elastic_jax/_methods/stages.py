@@ -115,7 +115,8 @@ def _of_stages(params: Params, *, num_stages: int, stage_of: Callable[[str], int
 
 def _of_layers(params: Params, *, num_stages: int, leaf_order: str, oracle: Oracle) -> PyTree:
     """Return the delays of stages of about equal size, along the forward pass or by names."""
-    (paths, treedef), keys = leaf_paths(params), layers.paths(params)
+    paths, treedef = leaf_paths(params)
+    keys = layers.paths(params)
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(params)]
     ranks = layers.ranks(oracle, params) if leaf_order == "forward" else None
     stages = _by_names(paths, shapes, num_stages) if ranks is None else _by_ranks(keys, shapes, num_stages, ranks)

@@ -62,7 +62,8 @@ def params(state: Any, global_params: Params, *, axis: int) -> Params:
     if (served := model(state, global_params)) is not global_params:
         return served
     for name in getattr(state, "_fields", ()):
-        marks, rows = base.marks(type(state), name), getattr(state, name)
+        marks = base.marks(type(state), name)
+        rows = getattr(state, name)
         if marks & _OF_WORKERS and jax.tree.leaves(rows):
             if (is_there := is_present(state)) is not None:
                 take = jax.vmap(stacked.take_row) if axis else stacked.take_row

@@ -59,5 +59,6 @@ class _Init(partial[Any]):
         with contextlib.suppress(Exception):  # it needs other parameters; `init` reports those that do not fit
             is_linear = not self.text or _engine.linearity.is_linear(self.optimizer, params)
         if not is_linear:
-            text, self.text = self.text, ""
+            text = self.text
+            self.text = ""
             warnings.warn(text, UserWarning, stacklevel=stacklevel)

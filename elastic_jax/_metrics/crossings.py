@@ -16,9 +16,11 @@ def first(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool
     """
     positions, values = finite(positions, values)
     if rises:
-        goal, values = -goal, -values
+        goal = -goal
+        values = -values
     elif goal > 0 and np.all(values > 0):
-        goal, values = np.log(goal), np.log(values)
+        goal = np.log(goal)
+        values = np.log(values)
     below = np.flatnonzero(values <= goal)
     if not below.size:
         return np.inf
@@ -42,7 +44,8 @@ def rough_bracket(
     place = reached[0]
     if excess[place] == 0 and (place == 0 or np.any(excess[place + 1 : place + 2] < 0)):
         return None
-    before, after = steps[place - 1].item() if place else 0, steps[place].item()
+    before = steps[place - 1].item() if place else 0
+    after = steps[place].item()
     return (before, after) if are_far_apart(before, after) else None
 
 

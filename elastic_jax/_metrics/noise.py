@@ -95,7 +95,8 @@ def add_rows(pairs: Pairs, rows: Stacked[PyTree], is_common: Array) -> Pairs:
     is_full = is_pair & (pairs.num_pairs == len(pairs.sums) * pairs.length)
     columns = [product, spread, stacked.norm_sq(mean)][: pairs.sums.shape[1]]
     joined = jnp.concatenate([pairs.sums.reshape(NUM_BLOCKS, 2, -1).sum(1), jnp.zeros_like(pairs.sums[NUM_BLOCKS:])])
-    sums, length = jnp.where(is_full, joined, pairs.sums), jnp.where(is_full, 2 * pairs.length, pairs.length)
+    sums = jnp.where(is_full, joined, pairs.sums)
+    length = jnp.where(is_full, 2 * pairs.length, pairs.length)
     added = jnp.where(is_pair, jnp.stack(columns).astype(sums.dtype), 0)
     return Pairs(
         deviations=stacked.where(is_common, deviations, pairs.deviations),

@@ -77,7 +77,8 @@ def _are_leaving(algorithm: Algorithm) -> bool:
 def start(algorithm: Algorithm, dtype: Any = jnp.float32) -> Times:
     """Return the times before step 0."""
     arguments.one_of("collective", algorithm.communication.collective, COLLECTIVES)
-    n, num_rows = algorithm.num_workers, algorithm.communication.max_wait + 1
+    n = algorithm.num_workers
+    num_rows = algorithm.communication.max_wait + 1
     return Times(
         numbers=jnp.zeros(n, jnp.int32),
         ready=jnp.zeros(n, dtype),
@@ -104,7 +105,8 @@ def compute_seconds(numbers: Array, moment: Any, clock: Clock | None) -> Array:
     """Return X_t^i, float32[k], of the active workers, given the gradients int32[n] that all have computed."""
     if clock is None:
         return jnp.broadcast_to(moment.info.elapsed, moment.info.workers.shape)
-    key, active = jax.random.fold_in(base.split_key(moment.key).schedule, _CLOCK), active_workers(moment)
+    key = jax.random.fold_in(base.split_key(moment.key).schedule, _CLOCK)
+    active = active_workers(moment)
     return clock.draw(key, active, numbers.at[active].get(mode="fill", fill_value=0))
 
 
@@ -116,8 +118,12 @@ def active_workers(moment: Any) -> Array:
 
 def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Link) -> tuple[Times, Array]:
     """Return the times after one step and T_{t+1}, given T_t = `now` and X_t^i = `seconds` float[k]."""
-    info, t, how = moment.info, moment.num_steps, moment.algorithm.communication
-    active, num_rows, dtype = active_workers(moment), len(times.arrivals), times.ready.dtype
+    info = moment.info
+    t = moment.num_steps
+    how = moment.algorithm.communication
+    active = active_workers(moment)
+    num_rows = len(times.arrivals)
+    dtype = times.ready.dtype
 
     # begin: b^i, when x_{t-s} existed if i reads old parameters
     begun = times.ready
@@ -132,7 +138,8 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     bits = _of_all(info.bits_sent.astype(dtype), active, begun)
     is_present = _of_all(jnp.ones_like(active), active, begun) > 0 if _are_leaving(moment.algorithm) else None
     sent = begun if how.is_sent_first else ended
-    arrivals, free = times.arrivals, times.free
+    arrivals = times.arrivals
+    free = times.free
     if how.waits is not None:
         arrivals = _one_by_one(arrivals, link, sent, bits, t, _messages(how.waits, moment))
     elif how.collective != "none":
@@ -184,8 +191,10 @@ def _together(how: Communication, link: Link, ready: Array, free: Array, bits: A
     Returns:
         `free` after the operation, and who gets its result, bool[n].
     """
-    ready, bits = ready.reshape(-1, size), bits.reshape(-1, size)
-    is_sender, most = bits > 0, jnp.max(bits, axis=1)
+    ready = ready.reshape(-1, size)
+    bits = bits.reshape(-1, size)
+    is_sender = bits > 0
+    most = jnp.max(bits, axis=1)
     if how.collective == "server":
         seconds = link.server_seconds(jnp.sum(bits, axis=1, where=is_sender))
     elif how.collective == "all_gather":
@@ -243,7 +252,8 @@ def _one_by_one(
     arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, messages: sparse_matrices.Entries
 ) -> Array:
     """Let each worker wait for the messages that it needs: a^j + L + q^j/B."""
-    (receivers, senders, waits), num_rows = messages, len(arrivals)
+    receivers, senders, waits = messages
+    num_rows = len(arrivals)
     is_awaited = (waits >= 0) & _at(bits > 0, senders) & (receivers != senders)
     arrived = jnp.where(is_awaited, _at(sent, senders) + _message_seconds(link, bits, messages, is_awaited), -jnp.inf)
     arrived, waits, receivers = layouts.for_scatter(arrived, waits, receivers)
@@ -268,7 +278,8 @@ def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries,
         return jax.ops.segment_sum(ones, owners, len(bits))
 
     size = min(link.group_size, len(bits))
-    groups, is_inside = np.arange(len(bits), dtype=np.int32) // size, receivers // size == senders // size
+    groups = np.arange(len(bits), dtype=np.int32) // size
+    is_inside = receivers // size == senders // size
     leaving = bits * count(is_awaited & ~is_inside) / jnp.maximum(count(is_awaited), 1)
     on_uplink = jax.ops.segment_sum(leaving, groups, int(groups[-1]) + 1, indices_are_sorted=True)[groups]
     inside = _message_seconds(link.inner, bits - leaving, messages, is_awaited & is_inside)

@@ -82,7 +82,8 @@ def counting_jobs(console: Console, total: int) -> Iterator[Callable[[str], None
     """Show a bar for `total` jobs; yield a function to call before each, with the text to show."""
     columns = TextColumn("{task.description:<12}", markup=False), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
     with Progress(*columns, console=console, transient=True) as progress:
-        task, done = progress.add_task("", total=total), itertools.count()
+        task = progress.add_task("", total=total)
+        done = itertools.count()
         yield lambda text: progress.update(task, description=texts.visible(text), completed=next(done))
 
 

@@ -22,7 +22,8 @@ def fit(figure: Figure) -> None:
     """Give each text the fonts that it needs; a character that no font has is shown by its number, with a warning."""
     lacking: dict[str, None] = {}
     for text in figure.findobj(Text):
-        content, families = text.get_text(), list(text.get_fontfamily())
+        content = text.get_text()
+        families = list(text.get_fontfamily())
         if text.get_parse_math() and content.count("$") > content.count(r"\$"):  # mathematics has its own fonts
             continue
         if families == ["cmr10"] and NOT_IN_CMR10.search(content):

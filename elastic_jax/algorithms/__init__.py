@@ -52,7 +52,8 @@ def variant(name: str) -> ModuleType:
     """
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
 
-    name, homes = spelled(name), _homes()
+    name = spelled(name)
+    homes = _homes()
     if name in homes:
         return importlib.import_module(f"{homes[name]}.{name}")
     others = registry.installed(GROUP)

@@ -128,7 +128,8 @@ def _loss(params: Sequence[tuple[Array, Array]], batch: tuple[Array, Array]) -> 
 
 def _classifier(job: Job) -> tuple[base.Problem, Any]:
     """Return a perceptron on random examples, and the examples on the host."""
-    random, count = np.random.default_rng(0), job.num_examples or max(2048, job.num_workers * job.batch_size)
+    random = np.random.default_rng(0)
+    count = job.num_examples or max(2048, job.num_workers * job.batch_size)
     inputs = random.standard_normal((count, job.widths[0]), np.float32)
     labels = np.arange(count, dtype=np.int32) % job.widths[-1]
     layers = [
@@ -151,13 +152,18 @@ def _classifier(job: Job) -> tuple[base.Problem, Any]:
 
 def _runner(job: Job) -> Callable[..., run.Result]:
     """Return `run.run` for a job, which still needs `num_steps`; each call is a new run."""
-    n, key = job.num_workers, jax.random.key(0)
+    n = job.num_workers
+    key = jax.random.key(0)
     if len(job.widths) == 1:  # not `problems.quadratic`, whose loss the compiler does not fuse with the read of a view
         oracle = oracles.from_loss(lambda x, batch: 0.5 * jnp.sum((x - batch) ** 2))
-        problem, params, examples = None, jnp.zeros(job.widths, jnp.float32), jnp.ones((n, 1), jnp.float32)
+        problem = None
+        params = jnp.zeros(job.widths, jnp.float32)
+        examples = jnp.ones((n, 1), jnp.float32)
     else:
         problem, on_host = _classifier(job)
-        oracle, params, examples = problem.oracle, problem.init(key), on_host if job.is_host_fed else problem.data
+        oracle = problem.oracle
+        params = problem.init(key)
+        examples = on_host if job.is_host_fed else problem.data
     given = {**job.arguments, **({"mixing": job.mixing(n)} if job.mixing else {})}
     algorithm = algorithms.variant(job.variant).build(oracle, num_workers=n, step_size=0.001, **given)
     measured = {"measured": job.metric(algorithm, params, problem)} if job.metric else None
@@ -200,7 +206,8 @@ def _objective_memory(job: Job) -> Callable[[], float]:
 
 def _first_step(job: Job) -> float:
     """Return the seconds of a run of one step, which are those of tracing and compiling."""
-    start, begin = _runner(job), time.perf_counter()
+    start = _runner(job)
+    begin = time.perf_counter()
     start(num_steps=1)
     return time.perf_counter() - begin
 
@@ -256,7 +263,8 @@ def _case(subject: str, what: str, against: str, limit: float, job: Job, meter: 
 
 
 def _many_workers() -> Iterator[Case]:
-    server, elastic = Job("parameter_server_sgd", 256), "asynchronous_elastic_averaging_sgd"
+    server = Job("parameter_server_sgd", 256)
+    elastic = "asynchronous_elastic_averaging_sgd"
     job = server._replace(widths=WIDE, metric=lambda *_: metrics.consistency_distance_sq(1))
     yield _case("metric", "256 workers, `consistency_distance_sq(1)`", "no metric", 2, job, metric=None)
     job = server._replace(metric=lambda *given: live.metric(live.checks(*given), 10))

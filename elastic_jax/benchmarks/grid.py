@@ -71,11 +71,13 @@ def measure(
     """
     mesh = devices.make_mesh(num_devices, devices_per_worker=devices_per_worker) if num_devices > 1 else None
     work = WORKLOADS[workload](num_workers, mesh)
-    build, own = algorithms.variant(algorithm).build, parts or {}
+    build = algorithms.variant(algorithm).build
+    own = parts or {}
     built = build(work.problem.oracle, num_workers=num_workers, step_size=1e-3, **own)
     params = work.problem.init(jax.random.key(0))
     (state, data, key), placed = timing.begin(built, params, work.problem.data, mesh)
-    state_bytes, formula_bytes = stacked.num_bytes(state), metrics.promised_state_bytes(built, params)
+    state_bytes = stacked.num_bytes(state)
+    formula_bytes = metrics.promised_state_bytes(built, params)
 
     start = time.perf_counter()
     jitted = jax.jit(timing.take_steps, static_argnums=0, donate_argnums=1, out_shardings=placed)
@@ -180,13 +182,15 @@ class HandLoop:
 def _step(
     workload: Workload, optimizer: optax.GradientTransformation, params: Any, opt_state: Any, key: Array, data: Any
 ) -> list[Any]:
-    size, takes_key = workload.batch_size, workload.takes_key
+    size = workload.batch_size
+    takes_key = workload.takes_key
     key, key_batch, key_loss = jax.random.split(key, 3) if takes_key and size else (*jax.random.split(key), key)
     if isinstance(data, base.Shards) and size is not None:
         rows = jax.random.randint(key_batch, (size,), 0, data.sizes)
         batch = jax.tree.map(lambda leaf: leaf[rows], data.examples)
     else:
-        batch, key_loss = data, key_batch
+        batch = data
+        key_loss = key_batch
     _, grad = workload.value_and_grad(params, batch, *[key_loss] * takes_key)
     updates, opt_state = optimizer.update(grad, opt_state, params)
     return [optax.apply_updates(params, updates), opt_state, key]

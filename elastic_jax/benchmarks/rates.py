@@ -149,7 +149,8 @@ def _meeting_ratio(num_rounds: int) -> float:
 def _steps(algorithm: base.Algorithm, params: Any, data: Any, num_steps: int) -> Callable[[], Any]:
     """Return a function that takes `num_steps` steps; each call continues in the memory of the one before."""
     (state, data, key), _ = timing.begin(algorithm, params, data, None)
-    steps, held = jax.jit(partial(timing.take_steps, algorithm), donate_argnums=0), [state]
+    steps = jax.jit(partial(timing.take_steps, algorithm), donate_argnums=0)
+    held = [state]
 
     def call() -> Any:
         held[0] = steps(held[0], data, key, num_steps)
@@ -167,8 +168,10 @@ def _lattice_ratio(num_rounds: int, *, is_split: bool = False) -> float:
     """
     lattice = compressors.lattice(256, distance=1.0)
     message = jax.random.uniform(jax.random.key(0), (1_000_000,))
-    reference, key = message + 0.5, keys.unrolled(jax.random.key(1))
-    encode, decode = jax.jit(lattice.encode), jax.jit(lattice.decode)
+    reference = message + 0.5
+    key = keys.unrolled(jax.random.key(1))
+    encode = jax.jit(lattice.encode)
+    decode = jax.jit(lattice.decode)
     together = jax.jit(lambda message, reference: lattice.decode(key, lattice.encode(key, message), reference))
     one_pass = jax.jit(lambda numbers: numbers + 1.0)
 
@@ -299,5 +302,6 @@ def per_second_alone(name: str, num_rounds: int, *, num_workers: int = 10_000, n
 
         return lax.scan(body, schedule.init(key, 0.0), jnp.arange(num_updates, dtype=jnp.int32))[1]
 
-    key, compiled = keys.unrolled(jax.random.key(1)), jax.jit(run)
+    key = keys.unrolled(jax.random.key(1))
+    compiled = jax.jit(run)
     return num_events / timing.medians([lambda: compiled(key)], num_rounds, calls=1)[0]

@@ -21,7 +21,8 @@ from elastic_jax.compressors import Compressor, entrywise
 
 WORKLOAD = "cnn 16-32-64"
 NUM_WORKERS = 8
-LIMIT, LIMIT_MIXED = 1.2, 1.15
+LIMIT = 1.2
+LIMIT_MIXED = 1.15
 
 _TOP_K = compressors.top_k(0.01)
 _MEMORY: Mapping[str, Any] = {"compressor": _TOP_K, "error_feedback": True}
@@ -125,7 +126,8 @@ def selection_seconds(compressor: Compressor, num_messages: int, num_rounds: int
 def selection_ratio(fraction: float, num_rounds: int, *, num_messages: int = 8, dim: int = 1_000_000) -> float:
     """Compare top-k of stacked messages with the faster of two exact selections applied to one message at a time."""
     messages = jax.random.normal(jax.random.key(0), (num_messages, dim))
-    keys, k = jax.random.split(jax.random.key(1), num_messages), round(fraction * dim)
+    keys = jax.random.split(jax.random.key(1), num_messages)
+    k = round(fraction * dim)
 
     def bare(select: Callable[[Array, int], Array]) -> Callable[[], Array]:
         chosen = jax.jit(lambda rows: lax.map(lambda row: jnp.where(select(jnp.abs(row), k), row, 0), rows))

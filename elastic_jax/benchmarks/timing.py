@@ -24,7 +24,8 @@ def take_steps(algorithm: base.Algorithm, state: Any, data: Any, key: Array, num
 
 def begin(algorithm: base.Algorithm, params: Any, data: Any, mesh: Mesh | None) -> tuple[tuple[Any, Any, Array], Any]:
     """Return the first arguments of `take_steps`, placed as by `run.run`, and the shardings that the state keeps."""
-    state, key = algorithm.init(jax.random.key(1), params), keys.unrolled(jax.random.key(2))
+    state = algorithm.init(jax.random.key(1), params)
+    key = keys.unrolled(jax.random.key(2))
     if mesh is None:
         return (state, data, key), None
     placed = devices.place(state, mesh), devices.place_data(data, mesh), devices.replicate(key, mesh)

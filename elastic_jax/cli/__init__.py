@@ -335,11 +335,13 @@ def _out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
     """Return a line with the large numbers of the command, what could not be allocated, and the limit."""
     from elastic_jax._core import limits
 
-    flag, large = "", []
+    flag = ""
+    large = []
     for word in argv:
         flag = word if word.startswith("--") else flag
         if re.search(r"(?<![\w.])\d{4}", word):
             large.append(word if word == flag else f"{flag} {word}")
     memory = limits.of_host() if isinstance(error, MemoryError) else limits.of_device()
-    cause, reason = f" for {', '.join(large)}" * bool(large), str(error).partition("\n")[0].rstrip(".")
+    cause = f" for {', '.join(large)}" * bool(large)
+    reason = str(error).partition("\n")[0].rstrip(".")
     return f"not enough memory{cause}{f': {reason}' * bool(reason)}; the limit is {memory}"

@@ -24,7 +24,8 @@ from elastic_jax.cli.flags import check_layout
 
 PART = re.compile(r"\n<!-- ([^:\n]+): begin .*?<!-- \1: end -->\n", re.DOTALL)
 """A section of a page that one command replaces and all others keep."""
-BEGIN, END = "<!-- peers: begin (made by `make bench-peers`) -->", "<!-- peers: end -->"
+BEGIN = "<!-- peers: begin (made by `make bench-peers`) -->"
+END = "<!-- peers: end -->"
 FOLDER = Path(".peers")
 COLUMNS = ("work", "compared with", "elastic_jax (ms)", "the other (ms)", "times as fast")
 _SECTIONS = {
@@ -43,7 +44,8 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
         raise ValueError(f"--cliffs is given with {'--peers' if flags.peers else '--first-result'}; give one of them")
     alone = _peers if flags.peers else _first_result if flags.first_result else None
     measure = alone or (_steps if flags.cliffs is None else _cliff_ratios)
-    console, failures = page(), list[Failure]()
+    console = page()
+    failures = list[Failure]()
     record, is_missed = measure(flags, rounds, console, failures)
     for failure in failures:
         console.print(f"not measured: {failure.case}: {failure.error}", style="red")
@@ -79,7 +81,8 @@ def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure])
     ]
     labels = [(label, count) for label in relaxed.CASES for count in counts] if flags.relaxed else []
     others = "" if flags.markdown is None else "".join(read_parts(flags.markdown).values())
-    flat_rates, rows = list[rates.Rate](), list[grid.Row]()
+    flat_rates = list[rates.Rate]()
+    rows = list[grid.Row]()
 
     def keep(kind: list[Any], measured: Sequence[Any]) -> None:
         kind.extend(measured)
@@ -116,7 +119,8 @@ def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Fa
         rows.append(_cliffs.measure(cases[name], rounds))
 
     _measure_each("cliffs", [(name,) for name in cases], measure, console, failures)
-    cells, missed = [_cliff_cells(row) for row in rows], [not row.is_met for row in rows]
+    cells = [_cliff_cells(row) for row in rows]
+    missed = [not row.is_met for row in rows]
     if rows:
         console.print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
         command = shlex.join(["elastic-jax", "bench", "--cliffs", *(flags.cliffs or ())])

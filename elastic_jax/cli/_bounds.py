@@ -43,7 +43,8 @@ def _table(found: Sequence[Judged]) -> Table:
     headings = "setting", "instance", "ratio to the bound", "where", "verdict", "covers", "tree distance"
     table = Table(*headings, title="How near the bounds can be approached")
     for each in found:
-        instance, largest = each.instance, each.instance.largest_tree_distance
+        instance = each.instance
+        largest = each.instance.largest_tree_distance
         table.add_row(
             instance.setting,
             instance.kind,
@@ -86,7 +87,8 @@ def _find(
         asked = " ".join(words)
         hint = _statements.file_for(asked) or "; try shared_memory_sgd"
         raise ValueError(f"settings = {asked!r} matches no setting{hint}")
-    tightest, left_out = [], {}
+    tightest = []
+    left_out = {}
     with counting_jobs(console, len(wanted)) as begin:
         for kind, setting in wanted:
             begin(f"{setting}, {kind}")

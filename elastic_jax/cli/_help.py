@@ -60,7 +60,8 @@ GROUPS = {
 
 def of_command(name: str, command: type) -> str:
     """Return the help of a command, which is a dataclass of its flags."""
-    kinds, docs = get_type_hints(command, include_extras=True), field_docs.of(command)
+    kinds = get_type_hints(command, include_extras=True)
+    docs = field_docs.of(command)
     entries = {each.name: _entry(each, kinds[each.name], docs.get(each.name, "")) for each in fields(command)}
     usual = sorted(
         (flag for flag in entries if flag not in sum(GROUPS.values(), ())), key=lambda f: entries[f][2] == "-"
@@ -78,7 +79,8 @@ def _entry(field: Field[Any], kind: Any, text: str) -> str:
     kind = kind.__origin__ if notes else kind
     first = next((each for each in get_args(kind) if not isinstance(each, str)), kind)
     value = "|".join(get_args(first)) if get_origin(first) is Literal else first.__name__.upper()
-    flag, more = f"--{field.name.replace('_', '-')}", " ..." * (get_origin(kind) is tuple)
+    flag = f"--{field.name.replace('_', '-')}"
+    more = " ..." * (get_origin(kind) is tuple)
     head = flag if kind is bool else f"{flag} {given.get('metavar', value + more)}"
     if kind is bool and field.default:
         head = f"--no-{flag[2:]}"

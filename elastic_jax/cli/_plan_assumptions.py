@@ -76,7 +76,8 @@ def _remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
 
 
 def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
-    link, fit = inputs.link, inputs.calibration
+    link = inputs.link
+    fit = inputs.calibration
     if not any(math.isfinite(level.bandwidth) for level in _levels(link)):
         yield Assumption("bandwidth", None, "unlimited bandwidth; --bandwidth or --calibrate gives that of your link")
     if _has_latency_of_tcp(flags, inputs):
@@ -149,7 +150,8 @@ def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
 def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield the inputs that have no effect. They are not errors, since a script may give all methods the same flags."""
     variants = list(dict.fromkeys(row.algorithm for row in methods.rows))
-    none_of, has_period = f"none of {', '.join(variants)}", any(map(takes_period, variants))
+    none_of = f"none of {', '.join(variants)}"
+    has_period = any(map(takes_period, variants))
     if flags.loss is not None and methods.to_loss is None:
         yield "--loss has no effect without the losses of the methods; give --runs or --curves, too"
     if flags.num_steps is not None and methods.to_loss is not None:
@@ -176,7 +178,9 @@ def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
 
 
 def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
-    link, fit, n = inputs.link, inputs.calibration, inputs.num_workers
+    link = inputs.link
+    fit = inputs.calibration
+    n = inputs.num_workers
     if not link.takes_time and flags.link is None and flags.latency is None:
         yield "without --bandwidth, --link or --calibrate, messages take no time, whatever a method sends"
     named = list(zip(methods.names, methods.rows, strict=True))

@@ -55,7 +55,8 @@ def _described(link: Link) -> str:
 
 
 def _fit(calibration: links.Calibration) -> str:
-    sizes, errors = calibration.num_bytes, abs(calibration.errors)
+    sizes = calibration.num_bytes
+    errors = abs(calibration.errors)
     between = f"between {calibration.num_workers} workers"
     if sizes.min() == sizes.max():
         return f"all-reduces of one size, {units.as_bytes(sizes[0])}, {between}; the fit cannot be checked at others"
@@ -71,7 +72,8 @@ def _fit(calibration: links.Calibration) -> str:
 def table(methods: Methods, inputs: Inputs) -> Table:
     """Return the table of predictions, with only the digits that the simulation has determined."""
     has_rounds = any(row.seconds_per_round != row.seconds_per_step for row in methods.rows)
-    has_runs, share = bool(inputs.runs), inputs.compute_share
+    has_runs = bool(inputs.runs)
+    share = inputs.compute_share
     caption = "sent: by each worker in a step, on average"
     made = Table(*["run"] * has_runs, "method", "period", "seconds per step", caption=caption)
     headings = ["for a gradient of each worker"] * has_rounds + ["computing", "lost to stragglers", "Mbit sent"]
@@ -117,7 +119,8 @@ def record(methods: Methods, inputs: Inputs) -> dict[str, Any]:
         rows.append({"name": name, **fields, "smallest_period": found.period, "why_no_period": found.reason})
         if smallest is not None:
             periods.setdefault(row.algorithm, smallest.period)
-    link, fit = inputs.link, inputs.calibration
+    link = inputs.link
+    fit = inputs.calibration
     return {
         "num_workers": inputs.num_workers,
         "num_parameters": num_parameters(inputs),

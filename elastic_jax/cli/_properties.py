@@ -35,7 +35,8 @@ def properties(name: str) -> Properties:
     module = algorithms.variant(name)
     arguments = set(inspect.signature(module.build).parameters)
     collective = module.build(print, num_workers=4).communication.collective
-    is_timed, has_graph = bool(arguments & CLOCK), bool(arguments & GRAPH)
+    is_timed = bool(arguments & CLOCK)
+    has_graph = bool(arguments & GRAPH)
     needs = {"server": collective == "server" or (is_timed and not has_graph), "graph": has_graph, "clock": is_timed}
     copes = {difficulty: bool(arguments & those) for difficulty, those in COPES_WITH.items()}
     copes["stragglers"] |= collective == "none"  # no worker ever waits

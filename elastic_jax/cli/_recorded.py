@@ -20,19 +20,24 @@ if TYPE_CHECKING:
 
 def check(flags: Check) -> tuple[dict[str, Any], int]:
     """Check the statements that the arrays of a run can test; return plain data and the exit status."""
-    started_at, run, name = time.perf_counter(), recorded.load(flags.what), texts.visible(Path(flags.what).name)
+    started_at = time.perf_counter()
+    run = recorded.load(flags.what)
+    name = texts.visible(Path(flags.what).name)
     own, others = _statements.split(flags.statement)
     if others or any(each.instances for each in own):
         raise ValueError(f"--statement {' '.join(flags.statement)} has to be files with left(run) and right(run)")
     if own:  # its sides can read any array
         run = run._replace(ignored=())
     steps = recorded.Steps(run)
-    measured, noise = recorded.measure(steps), recorded.measure_noise(steps)
+    measured = recorded.measure(steps)
+    noise = recorded.measure_noise(steps)
     bounds = recorded.bounds(steps, noise)
     outcomes = recorded.outcomes(steps, setting=name)
     outcomes += [own_statement.outcome(each.statement, steps, noise, setting=name) for each in own]
-    seconds, checks = time.perf_counter() - started_at, [check for outcome in outcomes for check in outcome.checks]
-    console, warnings = page(), shown.warnings(steps, checks)
+    seconds = time.perf_counter() - started_at
+    checks = [check for outcome in outcomes for check in outcome.checks]
+    console = page()
+    warnings = shown.warnings(steps, checks)
     console.print(report.table(checks, is_recorded=True))
     covered = shown.coverage(steps, checks, checks[len(checks) - len(own) :])
     constants = [*shown.lines(run, measured), *shown.noise_lines(noise, bounds)]

@@ -220,7 +220,8 @@ def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) ->
     """Describe who shares a worker, and what a device holds; "" if each worker is on one device."""
     if mesh is None or (size := layouts.devices_per_worker(mesh)) == 1:
         return ""
-    state, num_groups = jax.eval_shape(algorithm.init, jax.random.key(0), params), layouts.num_groups(mesh)
+    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
+    num_groups = layouts.num_groups(mesh)
     num_own = algorithm.num_workers // num_groups
     held, whole = map(units.as_bytes, (share([state], mesh), stacked.num_bytes(state)))
     text = (
@@ -268,7 +269,8 @@ def times_of(
         ValueError: one is given twice.
     """
     takes = inspect.signature(build).parameters
-    of_variant, of_metric = dict(bound), dict[str, Any]()
+    of_variant = dict(bound)
+    of_metric = dict[str, Any]()
     for name, text in (("clock", flags.clock), ("link", flags.link)):
         if text is None:
             continue
@@ -494,7 +496,8 @@ def _record(
     """Print the last values; return the machine-readable result."""
     final = {name: plain(values) for name, values in _last_values(flags, result).items()}
     scores = evaluate(problem, result, run_dir if processes.writes(mesh) else None)
-    console, num_seeds = Console(soft_wrap=True), flags.num_seeds
+    console = Console(soft_wrap=True)
+    num_seeds = flags.num_seeds
     if flags.data is not None and not scores:
         console.print(f"{flags.data} has no held-out examples to evaluate the result on")
     final |= {name: plain(values) for name, values in scores.items()}
@@ -575,7 +578,9 @@ class Proofs:
         """
         from proofs_check import live  # slow to import, and only needed with --prove
 
-        self._live, self._run_dir, self._has_details = live, run_dir, has_details
+        self._live = live
+        self._run_dir = run_dir
+        self._has_details = has_details
         self._checks = live.checks(algorithm, params, problem)
         self._summary = partial(live.summary.of_run, algorithm, params, problem=problem)
         self.metrics: dict[str, Metric] = {PROOFS: live.metric(self._checks, every)}

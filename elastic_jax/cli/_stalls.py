@@ -20,7 +20,8 @@ def tighten(file: str, *, folder: Path, seed: int, algorithm: str | None) -> tup
     """Search for a stall of each method; return the JSON data, and 1 if there is one."""
     statement = _statements.with_method(statements.load(file), algorithm)
     covers = (class_stalls if statement.objective is None else stalls).covers
-    console, rows = page(), []
+    console = page()
+    rows = []
     with counting_jobs(console, len(statement.methods)) as begin:
         for method in statement.methods.values():
             begin(method.name)

@@ -88,9 +88,11 @@ def sources(own: Iterable[Own], found: Iterable[Outcome] = (), page: Path | None
     A random problem that violates a statement is saved next to the `page`, in a folder PAGE_counterexamples. The
     library's objectives have their names instead.
     """
-    by_id, by_name = {outcome.id: outcome for outcome in found}, {}
+    by_id = {outcome.id: outcome for outcome in found}
+    by_name = {}
     for each in own:
-        name, statement = each.statement.name, each.statement
+        name = each.statement.name
+        statement = each.statement
         case = _counterexample(each, by_id[name]) if name in by_id else None
         if (
             case is not None
@@ -137,7 +139,8 @@ def _table(own: Own, by_method: dict[str, list[Check]]) -> Table:
     headings = "method", "on the problems tried", RATIO, "largest on", "planted bug"
     output = Table(*headings, title=own.statement.claim, caption=CAPTION, caption_justify="left")
     for method, of_method in by_method.items():
-        closest, noticed = report.closest(of_method), of_method[0].control_tripped
+        closest = report.closest(of_method)
+        noticed = of_method[0].control_tripped
         ratio = "" if closest is None else report.ratio_text(closest)
         place = "" if closest is None else "; ".join(filter(None, (closest.setting, closest.where)))
         bug = {None: "not tried", True: "noticed", False: "MISSED"}[noticed]

@@ -351,7 +351,8 @@ def _record(
     from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
     from elastic_jax.comparisons._runs import GAP, gaps
 
-    metric, algorithm = flags.metric, registry.short_name(flags.algorithm)
+    metric = flags.metric
+    algorithm = registry.short_name(flags.algorithm)
     names = list(result.points[0])
     labels = [result.texts(place) for place in range(len(result.points))]
     last = result.last(metric)
@@ -360,7 +361,8 @@ def _record(
     order = np.argsort(result._costs(metric).mean(axis=1), kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 
-    num_seeds, num_lost = last.shape[1], np.isinf(last).sum(axis=1)
+    num_seeds = last.shape[1]
+    num_lost = np.isinf(last).sum(axis=1)
     shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
     tuned_by = [f"tuned by {ACCURACIES[metric]}"] if metric in ACCURACIES else []
     seeds = _runs.describe_seeds(flags, num_seeds) or "one seed"
@@ -467,7 +469,8 @@ def _tune_and_compare(
             name: list(_with_equal_gradients(replace(own, run_dir=run_dir / name), problem, params))
             for name, own in variants.items()
         }
-    records, tuned = [], []
+    records = []
+    tuned = []
     choose = max if flags.metric in ACCURACIES else min
     run_dir.mkdir(parents=True, exist_ok=True)
     for name, of_variant in parts.items():

@@ -74,7 +74,8 @@ class Check:
         from elastic_jax._io import texts
         from elastic_jax._reports.console import page
 
-        console, findings = page(), []
+        console = page()
+        findings = []
         try:
             module = algorithms.variant(algorithms.underlying(self.what))  # laws are about variants
         except (ValueError, ImportError) as error:

@@ -249,7 +249,8 @@ def _unused_devices_warning(num_devices: int | None, own: Sequence[Device]) -> s
     """Return a warning if --num-devices differs from the GPUs or TPUs that this process uses; None if it does not."""
     if num_devices in (None, len(own)):
         return None
-    kind, numbers = own[0].platform.upper(), ",".join(str(number) for number in range(num_devices))
+    kind = own[0].platform.upper()
+    numbers = ",".join(str(number) for number in range(num_devices))
     hint = f"; with one process for each machine, JAX_LOCAL_DEVICE_IDS={numbers} lets it see {num_devices}"
     warning = f"--num-devices {num_devices} has no effect: each of several processes uses all {kind}s that it sees"
     return f"{warning}, {len(own)}{hint if kind == 'GPU' else ''}"

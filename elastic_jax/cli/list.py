@@ -49,7 +49,8 @@ class List:
         others = registry.installed(algorithms.GROUP)
         for name, point in others.items():
             table.add_row(name, "", INSTALLED, f"registered by {point.dist.name if point.dist else point.module}", "")
-        presets, of_presets = usual_names.presets().values(), Table("preset", "usual name", "variant", "paper")
+        presets = usual_names.presets().values()
+        of_presets = Table("preset", "usual name", "variant", "paper")
         for preset in presets:
             of_presets.add_row(*preset[:3], _cited(preset))
         page().print(table, of_presets)

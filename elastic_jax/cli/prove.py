@@ -65,7 +65,9 @@ class Prove:
         if self.algorithm is not None:
             algorithms.variant(self.algorithm)  # report errors in it before the long part begins
         num_processes = min(2, os.cpu_count() or 1) if self.num_processes is None else self.num_processes
-        console, started_at, outcomes = page(), time.perf_counter(), []
+        console = page()
+        started_at = time.perf_counter()
+        outcomes = []
         with counting_jobs(console, len(chosen) + len(own)) as begin:
             begin("")
             of_own = _statements.outcomes(own, is_quick=self.quick)

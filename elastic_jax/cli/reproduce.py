@@ -91,13 +91,15 @@ class Reproduce(Engine, Distributed):
                 return listing.show(papers), 0
             if name != self.name and len(papers) > 1:
                 raise ValueError(f"{self.name} may mean {' or '.join(each.title for each in papers)}; name one of them")
-            size, module = "smoke" if self.smoke else self.size or "small", experiments.experiment(name)
+            size = "smoke" if self.smoke else self.size or "small"
+            module = experiments.experiment(name)
             config = module.SIZES[size]
             if self.all:
                 if not hasattr(config, "is_complete"):
                     raise ValueError(f"--all does not apply: {name} has no choice of variants")
                 config = dataclasses.replace(config, is_complete=True)
-            unchanged, config = config, settings.changed(config, self.set)
+            unchanged = config
+            config = settings.changed(config, self.set)
             if name != self.name:
                 print(f"The main experiment of {papers[0].title} is {name}.")
             if changes := settings.differences(config, unchanged):

@@ -155,11 +155,15 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
     upper edge marks a point at which a run has diverged. With `optimal_value`, f*, the objective is drawn as f - f*.
     """
     steps, curves = sweep.curves(metric)
-    last, texts = sweep.last(metric), [sweep.texts(place) for place in range(len(sweep.points))]
-    heading, costs = sweep._label(metric), sweep._costs(metric).mean(axis=1)
+    last = sweep.last(metric)
+    texts = [sweep.texts(place) for place in range(len(sweep.points))]
+    heading = sweep._label(metric)
+    costs = sweep._costs(metric).mean(axis=1)
     if optimal_value is not None:
-        curves, last = _runs.gaps(curves, optimal_value), _runs.gaps(last, optimal_value)
-        heading, metric = heading.replace(metric, _LABELS[GAP]), GAP
+        curves = _runs.gaps(curves, optimal_value)
+        last = _runs.gaps(last, optimal_value)
+        heading = heading.replace(metric, _LABELS[GAP])
+        metric = GAP
     means = last.mean(axis=1)
     is_gap = metric == GAP and bool(np.any(np.isfinite(means) & (means > 0)))
     across = next((name for name, value in sweep.points[0].items() if isinstance(value, (int, float))), None)

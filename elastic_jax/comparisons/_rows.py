@@ -178,7 +178,8 @@ def table(
         name, of, amount = key
         heading = f"{name} after {amount / COSTS[of].unit:g} {COSTS[of].short}"
         plain = f"{name} after {amount:g} {of}"
-        reached, rough = [row.after[key] for row in rows], [key in row.rough_after for row in rows]
+        reached = [row.after[key] for row in rows]
+        rough = [key in row.rough_after for row in rows]
         columns.append(Column(heading, reached, undefined="ended before", plain_heading=plain, is_rough=rough))
     for goal in rows[0].reach:
         measured = [of for of in costs if any(row.reach[goal][of] is not None for row in rows)]

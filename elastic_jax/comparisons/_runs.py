@@ -95,7 +95,8 @@ def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
 
 def with_gap(run: StoredRun) -> StoredRun:
     """Return the run with the metric `GAP`, if it has measured f and knows f*."""
-    name, lowest = run.name_of("objective"), run.optimal_value
+    name = run.name_of("objective")
+    lowest = run.optimal_value
     if name is None or lowest is None or GAP in run.history:
         return run
     steps, values = run.history[name]
@@ -171,7 +172,8 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
 
 def last(run: StoredRun, metric: str) -> Band:
     """Return a metric's last mean over seeds with its band; NaN if the run diverged, and did not measure it then."""
-    (steps, values), lost = measured(run, metric), _doubts.diverged_at(run)
+    steps, values = measured(run, metric)
+    lost = _doubts.diverged_at(run)
     is_outdated = lost is not None and (steps[-1] < lost or run.divergence is not None)
     return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_metric(metric, values[:, -1])
 
@@ -201,7 +203,8 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     steps, values = measured(run, metric)
     # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
     end = _doubts.num_steps(run) if _doubts.early_end(run) is None else steps[-1]
-    places, ends = spent(run, cost, steps), spent(run, cost, np.array([end]))
+    places = spent(run, cost, steps)
+    ends = spent(run, cost, np.array([end]))
     if places is None or ends is None or not has_curve(run, metric):
         return None
     if amount > ends.mean():

@@ -131,7 +131,8 @@ def norm_factor(compressor: Compressor, message: PyTree) -> float | None:
     κ is 1 if C never increases the norm, √(1 + ω) if it is unbiased, and 1 + √γ if it is a contraction, by the triangle
     inequality.
     """
-    variance, lost = compressor.variance_factor(message), residual_fraction(compressor, message)
+    variance = compressor.variance_factor(message)
+    lost = residual_fraction(compressor, message)
     factors = [1.0] if compressor.is_shrinking else []
     factors += [] if variance is None else [math.sqrt(1.0 + variance)]
     factors += [] if lost is None else [1.0 + math.sqrt(lost)]

@@ -128,7 +128,8 @@ def _chunk_length(size: int, n: int) -> int:
 def _ring_ends(leaves: list[Array]) -> list[Array]:
     """Return c for every entry of leaves [n, ...] that are sent as one vector: int32[...]."""
     starts = np.cumsum([0, *(leaf[0].size for leaf in leaves)]).tolist()
-    length, ends = _chunk_length(starts[-1], len(leaves[0])), []
+    length = _chunk_length(starts[-1], len(leaves[0]))
+    ends = []
     for leaf, start in zip(leaves, starts, strict=False):
         chunk = jnp.full(leaf.shape[1:], start // length, jnp.int32)
         for border in range(length - start % length, leaf[0].size, length):
@@ -139,7 +140,8 @@ def _ring_ends(leaves: list[Array]) -> list[Array]:
 
 def _sum_in_order(own: Array, ends: Array) -> Array:
     """Add up this device's part of the entries, each from worker c - 1 down to c."""
-    rows, ends = split.parts(own), split.own_part(ends)
+    rows = split.parts(own)
+    ends = split.own_part(ends)
 
     def value(hop: Array | int) -> Array:
         return jnp.take_along_axis(rows, (ends[None] - hop) % len(rows), axis=0)[0]

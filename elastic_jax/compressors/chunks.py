@@ -93,9 +93,11 @@ def _of_band(
     function: Callable[[Any, Array], Array], regions: list[Region], bands: split.Bands, band: Array, key: Array | None
 ) -> Array:
     """Replace the chunks of one band, with the keys that they have in the whole leaf."""
-    device, result = lax.axis_index(MODEL_AXIS), band
+    device = lax.axis_index(MODEL_AXIS)
+    result = band
     for place, region in enumerate(regions):
-        across, keys = region[bands.axis], _keys(key, place, *region)
+        across = region[bands.axis]
+        keys = _keys(key, place, *region)
         # Shorter last chunks belong to one device, which has just treated them as whole ones. The others drop theirs.
         owner, start = divmod(across.start, bands.length)
         own = across._replace(start=start) if across.start else across._replace(number=bands.length // across.length)

@@ -192,7 +192,8 @@ def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
 
     leaves, treedef = jax.tree.flatten(message)
     key_of = (lambda _: key) if len(leaves) == 1 else _engine.kernels.leaf_keys(key, len(leaves))
-    parts, before = _engine.kernels.map_leaves(of_leaf, leaves), None
+    parts = _engine.kernels.map_leaves(of_leaf, leaves)
+    before = None
     for place, leaf in enumerate(leaves):
         if split.is_split(leaf) and not _takes_any_shape(compress):  # these are gathered one after the other
             parts[place] = before = split.after(before, flattened, key_of(place), leaf)

@@ -565,9 +565,11 @@ def by_digits(magnitudes: Array, k: int) -> Array:
     The passes are a loop, so that all of them read the same numbers from memory. Otherwise XLA computes the magnitudes
     again in each kernel, which is slow for random ones, and may round them differently each time.
     """
-    size, width = magnitudes.size, 8 * magnitudes.dtype.itemsize
+    size = magnitudes.size
+    width = 8 * magnitudes.dtype.itemsize
     bits = lax.bitcast_convert_type(magnitudes, jnp.dtype(f"uint{width}"))
-    of_bits, of_places = _shifts(width), _shifts((size - 1).bit_length())
+    of_bits = _shifts(width)
+    of_places = _shifts((size - 1).bit_length())
     shifts = jnp.asarray(of_bits + of_places, jnp.uint32)
 
     def next_digit(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:

@@ -139,7 +139,9 @@ def _encode_lattice(
     key: Array, message: PyTree, *, distance: float | Array | None, num_levels: int, rounding: str, is_rotated: bool
 ) -> PyTree:
     signs = _signs(key) if is_rotated else None
-    shifts, coins, width = seed(key, SHIFTS), seed(key, COINS), _width(num_levels)
+    shifts = seed(key, SHIFTS)
+    coins = seed(key, COINS)
+    width = _width(num_levels)
 
     def code(start: Start, leaf: Array) -> Array:
         is_packed = is_rotated or not split.is_split(leaf)  # a word would hold codes of several devices
@@ -162,7 +164,8 @@ def _decode_lattice(
     rounding: str,
     is_rotated: bool,
 ) -> PyTree:
-    leaves, width = _leaves("reference", reference), _width(num_levels)
+    leaves = _leaves("reference", reference)
+    width = _width(num_levels)
     treedef = jax.tree.structure(reference)
     forms = [
         packed(leaf.size, width) if is_rotated or not split.is_split(leaf) else _unpacked(leaf, width)
@@ -320,8 +323,10 @@ def _words(bits: Array, dtype: np.dtype) -> Array:
 
 def _colours(phases: Array, roundings: Array, num_levels: int) -> Array:
     """Return ⌊q phase/2^w + rounding/2^w⌋ mod q: uint[d] -> uint[d], computed in half words to avoid overflow."""
-    kind, width = phases.dtype.type, 8 * phases.dtype.itemsize
-    half, mask = kind(width // 2), kind(2 ** (width // 2) - 1)
+    kind = phases.dtype.type
+    width = 8 * phases.dtype.itemsize
+    half = kind(width // 2)
+    mask = kind(2 ** (width // 2) - 1)
     if num_levels == 2 ** _width(num_levels):
         return (phases + (roundings >> kind(_width(num_levels)))) >> kind(width - _width(num_levels))
     low = ((phases & mask) * kind(num_levels) + (roundings & mask)) >> half
@@ -331,7 +336,8 @@ def _colours(phases: Array, roundings: Array, num_levels: int) -> Array:
 
 def _points(colours: Array, num_levels: int) -> Array:
     """Return c/q 2^w, rounded to the nearest integer: uint[d] -> uint[d]."""
-    kind, width = colours.dtype.type, 8 * colours.dtype.itemsize
+    kind = colours.dtype.type
+    width = 8 * colours.dtype.itemsize
     if num_levels == 2 ** _width(num_levels):
         return colours << kind(width - _width(num_levels))
     wholes, rest = divmod(2**width, num_levels)
@@ -539,7 +545,9 @@ def unpack(words: Array, width: int, size: int) -> Array:
 # `fold_in`. Two of them are not independent, but tests find no correlation.
 # Source of the multipliers and of the scrambling of one word: the hash `lowbias32`, C. Wellons, 2018 (recalled).
 
-FIRST, SECOND, GOLDEN = np.uint32(0x7FEB352D), np.uint32(0x846CA68B), 0x9E3779B9
+FIRST = np.uint32(0x7FEB352D)
+SECOND = np.uint32(0x846CA68B)
+GOLDEN = 0x9E3779B9
 NUM_ROUNDS = 4
 _LENGTHS = range(4096, 63, -1)
 """Candidate lengths of the rows in which coordinates are hashed, best first."""
@@ -553,7 +561,8 @@ def seed(key: Array, use: int) -> tuple[Array, Array]:
         use: a small integer that identifies what the bits are used for.
     """
     data = jax.random.key_data(key).reshape(-1)
-    first, second = data[0], data[-1]
+    first = data[0]
+    second = data[-1]
     for place in range(1, data.size - 1):
         first, second = second, first + data[place]
     for number in range(NUM_ROUNDS):

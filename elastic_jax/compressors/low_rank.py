@@ -143,7 +143,8 @@ def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
     """Return (a, b) for a leaf that is sent as factors of this rank, or None if it is sent uncompressed."""
     if len(leaf.shape) < 2 or not leaf.size:
         return None
-    rows, columns = math.prod(leaf.shape[:-1]), leaf.shape[-1]
+    rows = math.prod(leaf.shape[:-1])
+    columns = leaf.shape[-1]
     return (rows, columns) if rate * rank * (rows + columns) < rows * columns else None
 
 

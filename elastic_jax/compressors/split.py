@@ -80,7 +80,8 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
     Two bisections, of which each step is one count: for the k-th largest bit pattern, and for its last place.
     """
     leaves, treedef = jax.tree.flatten(magnitudes)
-    word, starts = np.dtype(f"uint{8 * leaves[0].dtype.itemsize}"), np.cumsum([0, *(leaf.size for leaf in leaves)])
+    word = np.dtype(f"uint{8 * leaves[0].dtype.itemsize}")
+    starts = np.cumsum([0, *(leaf.size for leaf in leaves)])
     patterns = [lax.bitcast_convert_type(leaf, word) for leaf in leaves]
 
     def count(masks: list[Array]) -> Any:
@@ -186,7 +187,9 @@ class Bands(NamedTuple):
         def put(where: tuple[Array, Array], values: Array) -> Array:
             return _put(band_shape, where[0], values[where[1]])
 
-        spec, own, shared = self._spec(self.axis), self._spec(0), PartitionSpec()
+        spec = self._spec(self.axis)
+        own = self._spec(0)
+        shared = PartitionSpec()
         kept, where = layouts.on_each(take, self.mesh, spec, (shared, own))(self._cut(leaf))
         return kept, lambda values: self._joined(layouts.on_each(put, self.mesh, (own, shared), spec)(where, values))
 
@@ -218,7 +221,8 @@ class Bands(NamedTuple):
 
 def bands(leaf: Array, chunk: tuple[int, int] = (1, 1)) -> Bands:
     """Return the smallest bands of a split leaf that consist of whole chunks of this height and width."""
-    mesh, sides = jax.typeof(leaf).sharding.mesh, as_matrix(leaf.shape)
+    mesh = jax.typeof(leaf).sharding.mesh
+    sides = as_matrix(leaf.shape)
     lengths = [part * -(-side // (part * mesh.shape[MODEL_AXIS])) for side, part in zip(sides, chunk, strict=True)]
     axes = (0, 1) if leaf.ndim == 2 and sides[0] >= sides[1] else (1, 0)  # first the one that is likely to be split
     axis = min(axes, key=lambda axis: lengths[axis] * sides[1 - axis])

@@ -56,9 +56,11 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     if unused := [name for name in stored.files if name not in arrays]:
         held = "" if ("test", "x") in names or not test_every else f", and one in {test_every} examples is held out"
         warnings.warn(f"{path}: {', '.join(unused)} left out{held}; it should have {EXPECTED}", stacklevel=2)
-    inputs, targets = [], []
+    inputs = []
+    targets = []
     for part in dict.fromkeys(part for part, _ in names):
-        x, y = names[part, "x"], names[part, "y"]
+        x = names[part, "x"]
+        y = names[part, "y"]
         inputs.append(_channels_last(f"{path}: {x}", arrays[x]))
         targets.append(_one_each(arrays[y]))
         if not arrays[x].ndim or targets[-1].shape != arrays[x].shape[:1]:

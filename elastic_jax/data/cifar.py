@@ -110,7 +110,8 @@ def _read_pickle(path: Path, variant: Variant, how: str) -> tuple[np.ndarray, np
     entries = {_text(key): value for key, value in batch.items()} if isinstance(batch, dict) else {}
     if "data" not in entries or variant.label_key not in entries:
         raise ValueError(f"{path} must contain 'data' and {variant.label_key!r}, but has {sorted(entries)}; {how}")
-    data, labels = entries["data"], entries[variant.label_key]
+    data = entries["data"]
+    labels = entries[variant.label_key]
     if not isinstance(data, np.ndarray) or data.ndim != 2 or data.shape[1] != IMAGE_BYTES:
         raise ValueError(f"{path} is corrupt: 'data' is not an array of shape [m, {IMAGE_BYTES}]; {how}")
     is_list = isinstance(labels, list) and all(type(label) is int for label in labels)

@@ -69,7 +69,8 @@ def for_validation(dataset: Dataset, num_validation: int | None = None) -> Datas
         num_validation: >= 0, examples to hold out; by default, and at most, a fifth. 0 returns `dataset`.
     """
     arguments.instance("dataset", dataset, Dataset, 'e.g. data.load("digits")')
-    inputs, targets = dataset.train_inputs, dataset.train_targets
+    inputs = dataset.train_inputs
+    targets = dataset.train_targets
     number = len(inputs) if num_validation is None else arguments.integer("num_validation", num_validation, low=0)
     if not number:
         return dataset
@@ -252,7 +253,8 @@ def as_float32(what: str, values: np.ndarray) -> np.ndarray:
 
 
 def _check_range(what: str, low: np.ndarray, high: np.ndarray) -> None:
-    size, single = np.maximum(-low, high), np.finfo(np.float32)
+    size = np.maximum(-low, high)
+    single = np.finfo(np.float32)
     if np.any(size > single.max):
         raise ValueError(f"{what} has numbers of size {size.max():.3g}, which are not finite in float32; rescale them")
     if np.any((low < high) & (high - low < 100 * single.eps * size)):
@@ -261,7 +263,8 @@ def _check_range(what: str, low: np.ndarray, high: np.ndarray) -> None:
 
 def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> None:
     """Warn of how whole targets were read, unless they are two, or are integers that count from 0 without a gap."""
-    number, targets = dataset.num_classes, dataset.train_targets
+    number = dataset.num_classes
+    targets = dataset.train_targets
     are_numbered = is_integer and np.array_equal(np.asarray(dataset.classes), np.arange(number))
     if (number > 2 and not are_numbered) or (not number and np.all(targets == np.round(targets))):
         warnings.warn(

@@ -248,7 +248,10 @@ class Batches(Iterator[PyTree]):
 
     def __init__(self, examples: PyTree, parts: list[np.ndarray], batch_size: int, seed: int, start: int) -> None:
         """Take NumPy arrays [m, ...], the indices of each worker's examples, and the checked arguments of `batches`."""
-        self._examples, self._batch_size, self._seed, self._next = examples, batch_size, seed, start
+        self._examples = examples
+        self._batch_size = batch_size
+        self._seed = seed
+        self._next = start
         self._order = np.concatenate(parts)
         self._sizes = np.array([len(part) for part in parts])[:, None]
         self._firsts = np.cumsum(self._sizes)[:, None] - self._sizes
@@ -302,7 +305,9 @@ class Batches(Iterator[PyTree]):
         which moves all later draws. So the bits of earlier workers are needed only to see that this does not happen.
         """
         row_of, sizes, limits = self._drawing
-        rows, taken, moved = row_of[workers], np.empty((*workers.shape, self._batch_size), np.int64), []
+        rows = row_of[workers]
+        taken = np.empty((*workers.shape, self._batch_size), np.int64)
+        moved = []
         for j, num in enumerate(((rows.max(axis=1) + 1) * self._batch_size).tolist()):
             bits = self._generator(first + j).random_raw((num + 1) // 2).astype("<u8", copy=False).view("<u4")[:num]
             taken[j] = bits.reshape(-1, self._batch_size).take(rows[j], axis=0)

@@ -19,7 +19,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-ENGLISH, GERMAN = "en-US", "de"
+ENGLISH = "en-US"
+GERMAN = "de"
 PAIRS = "pairs.tsv"
 """Name of the output file: page, English and German, separated by tabs, one pair per line."""
 MIN_PAGES, MIN_PAIRS = 2000, 25_000
@@ -144,7 +145,8 @@ def cleaned(pairs: list[Pair]) -> list[Pair]:
 
 def is_sentence(pair: Pair) -> bool:
     """Return True if a pair meets the conditions of `cleaned`."""
-    source, target = pair.source, pair.target
+    source = pair.source
+    target = pair.target
     lengths = sorted([len(source), len(target)])
     return (
         all(any(map(str.isalpha, side)) for side in (source, target))

@@ -101,7 +101,8 @@ def _dataset(paths: list[Path], name: str, how: str, num_features: int | None, *
         warnings.warn(
             f"{paths[1]} does not have targets (all are 0); its examples are ignored", UserWarning, stacklevel=3
         )
-        inputs[1], targets[1] = inputs[1][:0], targets[1][:0]
+        inputs[1] = inputs[1][:0]
+        targets[1] = targets[1][:0]
     return from_parts(name, inputs, targets, **options)
 
 

@@ -43,7 +43,9 @@ def load(path: Path, how: str = "replace the file") -> Split:
     if not path.exists():
         raise FileNotFoundError(f"{path} does not exist; {how}")
     lines = texts.lines(texts.read(path))
-    pairs, places, width = [], [0, 1, 2], 3
+    pairs = []
+    places = [0, 1, 2]
+    width = 3
     top = next((number for number, line in enumerate(lines[:100], start=1) if _places(line)), 0)
     for number, line in enumerate(lines, start=1):
         fields = line.split("\t")
@@ -51,7 +53,8 @@ def load(path: Path, how: str = "replace the file") -> Split:
             fields = [field[1:-1].replace('""', '"') for field in fields]
         cells = [fields[place] for place in places if place < len(fields) and fields[place].strip()]
         if named := _places(line):
-            places, width = named, len(line.rstrip().split("\t"))
+            places = named
+            width = len(line.rstrip().split("\t"))
         elif len(cells) == 3 and not "".join(fields[width:]).strip():
             pairs.append(Pair(*cells))
         elif number > top and line.strip() and not line.lstrip().startswith("#"):

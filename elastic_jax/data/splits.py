@@ -71,8 +71,10 @@ def shard(
         seed=seed,
         min_size=min_size,
     )
-    examples, sizes = jax.tree.map(np.asarray, examples), np.array([len(part) for part in parts], np.int32)
-    n, longest = len(parts), int(sizes.max())
+    examples = jax.tree.map(np.asarray, examples)
+    sizes = np.array([len(part) for part in parts], np.int32)
+    n = len(parts)
+    longest = int(sizes.max())
 
     def on_device(rows: np.ndarray) -> PyTree:
         # unlike `jnp.asarray`, this compiles nothing; it may use the memory of the given array, which is a new one
@@ -83,7 +85,8 @@ def shard(
     is_little = padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES)
     if is_little or not packing.is_requested.get():
         return Shards(on_device(np.stack([np.resize(part, longest) for part in parts])), jax.device_put(sizes))
-    firsts, owners = np.cumsum(sizes, dtype=np.int32) - sizes, np.repeat(np.arange(n, dtype=np.int32), sizes)
+    firsts = np.cumsum(sizes, dtype=np.int32) - sizes
+    owners = np.repeat(np.arange(n, dtype=np.int32), sizes)
     leaves = (*jax.device_put((sizes, firsts, owners)), on_device(np.concatenate(parts)))
     return packing.Packed((n, num_examples, longest), leaves)
 

@@ -66,7 +66,8 @@ def dataset(name: Any, **_: Any) -> Dataset | None:
         num_train, shape, num_classes = IMAGES[name]
         inputs: Any = random.integers(256, size=(num_train + 10_000, *shape), dtype=np.uint8)
     elif known := checksums.LIBSVM.get(name):
-        total, num_classes = sum(known.num_examples), 2
+        total = sum(known.num_examples)
+        num_classes = 2
         num_train = known.num_examples[0] if len(known.num_examples) > 1 else total - total // 5
         inputs = (random.random((total, known.num_features), np.float32) < 0.1).astype(np.float32)
     else:

@@ -41,7 +41,8 @@ def _stand_in(
     """Return as many random pairs as the help pages have with the default arguments."""
     if name != HELP:
         return None
-    words, counts = stand_ins.Numbers(num_subwords), zip((num_train, num_test), (30_103, 1_963), strict=True)
+    words = stand_ins.Numbers(num_subwords)
+    counts = zip((num_train, num_test), (30_103, 1_963), strict=True)
     train, test = (stand_ins.tokens((min(limit or whole, whole), max_length), num_subwords) for limit, whole in counts)
     pairs = ([Pair("", text, text) for text in words.decode(rows)] for rows in (train, test))
     return Translation(Dataset(HELP, train, train, test, test, num_subwords), cast(Subwords, words), *pairs)
@@ -88,9 +89,11 @@ def load_translation(
     kinds = "a file of pairs or a folder with files of WMT"
     path = find_file(name, root, HELP, help_pages.PAIRS, kinds, is_found=Path.exists)
     if path.is_dir():
-        folder, halves = path, wmt.load(path, _languages(languages, test_set), test_set)
+        folder = path
+        halves = wmt.load(path, _languages(languages, test_set), test_set)
     else:
-        folder, halves = path.parent, pairs.load(path, fetch_hint(HELP, root) if name == HELP else "replace the file")
+        folder = path.parent
+        halves = pairs.load(path, fetch_hint(HELP, root) if name == HELP else "replace the file")
     learnt = halves.train[:: -(-len(halves.train) // MOST_LEARNT)]
     words = subwords.cached([text for pair in learnt for text in (pair.source, pair.target)], num_subwords, folder)
     train, test = (_encoded(side, words, max_length, limit) for side, limit in zip(halves, limits, strict=True))

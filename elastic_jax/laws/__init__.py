@@ -92,7 +92,9 @@ from elastic_jax.laws.cases import (
 from elastic_jax.laws.runs import DoesNotApply as DoesNotApply
 from elastic_jax.laws.settings import STEP_SIZE as STEP_SIZE
 
-HOLDS, BROKEN, UNMET = "holds", "broken", "does not apply"
+HOLDS = "holds"
+BROKEN = "broken"
+UNMET = "does not apply"
 OF_MESSAGES = frozenset({"compressor", "quantizer", "mixing", "topology", "shares"})
 """The arguments of `build` with which `check` applies the law of traffic, besides the defaults."""
 
@@ -164,17 +166,21 @@ def _judge(law: Callable[[Case], Any], case: Case) -> None:
 
 
 def _finding(law: Callable[[Case], Any], case: Case, refusal: str | None = None) -> Finding:
-    verdict, reason = HOLDS, ""
+    verdict = HOLDS
+    reason = ""
     try:
         if refusal is not None:
             raise DoesNotApply(refusal)
         _judge(law, case)
     except DoesNotApply as error:
-        verdict, reason = UNMET, str(error)
+        verdict = UNMET
+        reason = str(error)
     except AssertionError as error:
-        verdict, reason = BROKEN, str(error)
+        verdict = BROKEN
+        reason = str(error)
     except Exception as error:  # an error in the variant is reported like a broken law
-        verdict, reason = BROKEN, with_users_line(error)
+        verdict = BROKEN
+        reason = with_users_line(error)
     claim = (law.__doc__ or "").partition("\n")[0]
     return Finding(law.__name__.removeprefix("law_").replace("_", " "), claim, case.name, verdict, reason)
 

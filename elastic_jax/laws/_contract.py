@@ -68,8 +68,10 @@ def law_traces_once(case: Case, dtype: Any = jnp.float64, *, bare: bool = False)
     params = jnp.zeros(settings.DIMENSION, dtype) if bare else settings.params(dtype)
     data = settings.quadratics(case.num_workers)
     algorithm = case.build(counting)
-    step, key = jit_fast_compile(algorithm.step), quick_keys.quick_key(3)
-    states, num_traces = [algorithm.init(key, params)], []
+    step = jit_fast_compile(algorithm.step)
+    key = quick_keys.quick_key(3)
+    states = [algorithm.init(key, params)]
+    num_traces = []
     for t in range(6):
         state, info = step(base.step_key(key, t), states[-1], data)
         states.append(state)
@@ -88,7 +90,8 @@ def law_vmaps_over_seeds(case: Case) -> None:
     keys, data = runs.batch_of(case.num_workers)
     mine = pytrees.take(data, runs.FIRST_SAMPLES)
     algorithm = case.build()
-    state, step = algorithm.init(keys[runs.FIRST_SAMPLES, 0], settings.params()), jit_fast_compile(algorithm.step)
+    state = algorithm.init(keys[runs.FIRST_SAMPLES, 0], settings.params())
+    step = jit_fast_compile(algorithm.step)
     for t in range(5):
         state, _ = step(base.step_key(keys[runs.FIRST_SAMPLES], t), state, mine)
         alone = settings.flatten(algorithm.global_params(state))
@@ -97,7 +100,8 @@ def law_vmaps_over_seeds(case: Case) -> None:
 
 def law_nothing_hidden(case: Case) -> None:
     """`step` depends only on its arguments: two traces are the same program."""
-    key, data = jax.random.key(0), settings.quadratics(case.num_workers)
+    key = jax.random.key(0)
+    data = settings.quadratics(case.num_workers)
     programs = []
     for _ in range(2):
         algorithm = case.build()
@@ -116,7 +120,8 @@ def law_oblivious_schedule(case: Case) -> None:
     """
     if case.is_adaptive:
         raise DoesNotApply("a part declares that its schedule depends on the samples")
-    one, other = runs.run(case).batch(runs.FIRST_SAMPLES).info, runs.run(case).batch(runs.OTHER_SAMPLES).info
+    one = runs.run(case).batch(runs.FIRST_SAMPLES).info
+    other = runs.run(case).batch(runs.OTHER_SAMPLES).info
     unlike = [name for name in SCHEDULED if not np.array_equal(getattr(one, name), getattr(other, name))]
     undeclared = tuple(name for name in unlike if name not in case.adaptive_fields)
     assert not undeclared, (
@@ -151,7 +156,8 @@ def law_strategies_at_views(case: Case, dtype: Any = jnp.float64) -> None:
     This tests the oracle, not the variant, which only provides the views and the number of active workers.
     """
     info = runs.run(case).batch(runs.FIRST_SAMPLES).info
-    views, workers = info.views.astype(dtype), np.maximum(info.workers, 0)
+    views = info.views.astype(dtype)
+    workers = np.maximum(info.workers, 0)
     results = {
         name: _gradients_at(views, workers, settings.sampling(case.num_workers, name, dtype))
         for name in settings.STRATEGIES

@@ -113,7 +113,8 @@ def law_updates(case: Case) -> None:
     compressor: compressors.Compressor = case.arguments["compressor"]
     kept = compressor.contraction_factor(settings.params())
     assert kept is not None
-    residual, total = np.sum((info.updates - uncompressed) ** 2, -1), np.sum(uncompressed**2, -1)
+    residual = np.sum((info.updates - uncompressed) ** 2, -1)
+    total = np.sum(uncompressed**2, -1)
     if compressor.is_pathwise:
         assert np.all(residual <= (1 - kept) * total + runs.ROUNDING), "more is lost than the compressor may lose"
     else:
@@ -192,7 +193,8 @@ def law_mass(case: Case) -> None:
         _is_mean(params[:, -1], -generated, "mass on average")
         return
     params, info = runs.run(case).batch(runs.ROLL_CALL)
-    generated, shifted = np.zeros(settings.DIMENSION), np.zeros(settings.DIMENSION)
+    generated = np.zeros(settings.DIMENSION)
+    shifted = np.zeros(settings.DIMENSION)
     for t in range(runs.NUM_STEPS):
         np.add.at(generated, info.workers[t], info.weights[t])
         shifted += info.shift[t]

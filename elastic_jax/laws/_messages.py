@@ -117,14 +117,17 @@ def law_period(case: Case) -> None:
     if given.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
         given = base.hyper_parameters(case.build()) | given  # with the defaults, and what follows from these
     period = given.get("period", given.get("local_steps"))
-    first, size = given.get("first_group_exchange") or given.get("first_exchange"), given.get("group_size", 1)
+    first = given.get("first_group_exchange") or given.get("first_exchange")
+    size = given.get("group_size", 1)
     if period is None:
         raise DoesNotApply("the variant does not have a period here")
     info = runs.run(case).batch(runs.ROLL_CALL).info
     goes_on = case.has_mark(base.Learnt)
-    changes, exchanges = set[tuple[int, int]](), set[tuple[int, int]]()
+    changes = set[tuple[int, int]]()
+    exchanges = set[tuple[int, int]]()
     for worker in range(case.num_workers):
-        group, is_own = worker // size * size + np.arange(size), info.workers == worker
+        group = worker // size * size + np.arange(size)
+        is_own = info.workers == worker
         views, updates = (np.delete(rows[is_own], group, axis=1) for rows in (info.views, info.updates))
         moves = np.diff(views, axis=0)
         seen = {own for own in _changes(moves, goes_on=goes_on) if own > given.get("warmup_steps", 0)}
@@ -137,11 +140,14 @@ def law_period(case: Case) -> None:
         early = sorted((worker, own) for worker, own in changes if own not in ends and own - goes_on not in ends)
         what = f"in {ends}"
     else:
-        lengths, what = np.broadcast_to(period, case.num_workers), f"multiples of {period}"
-        parts, overlap = given.get("num_fragments", 1), given.get("overlap", 0)
+        lengths = np.broadcast_to(period, case.num_workers)
+        what = f"multiples of {period}"
+        parts = given.get("num_fragments", 1)
+        overlap = given.get("overlap", 0)
         arrivals = np.arange(1, parts + 1)[:, None] * lengths // parts + overlap
         if first is not None:
-            arrivals, what = arrivals - lengths // parts + first, f"{first} plus {what}"
+            arrivals = arrivals - lengths // parts + first
+            what = f"{first} plus {what}"
         since = {(i, own): own - arrivals[:, i] for i, own in changes}
         early = sorted(at for at, steps in since.items() if np.all((steps < 0) | (steps % lengths[at[0]] > goes_on)))
         needed = lengths + (first or 0)
@@ -190,7 +196,8 @@ def law_bits(case: Case) -> None:
     compressor = case.arguments.get("compressor", case.arguments.get("quantizer", chosen))
     bits = runs.run(case).info.bits_sent.astype(float)
     if "compressor" in case.arguments and (warmup_steps := case.arguments.get("warmup_steps", 0)):
-        first, bits = bits[:, :warmup_steps], bits[:, warmup_steps:]
+        first = bits[:, :warmup_steps]
+        bits = bits[:, warmup_steps:]
         assert np.all(first == compressors.identity().bits(settings.params())), "the warm-up is not uncompressed"
     bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
     if message_bits is not None:

@@ -222,7 +222,8 @@ def of_metrics(case: Case, measured: Metrics) -> list[Fault]:
 def of_scalars(case: Case) -> list[Fault]:
     """Return a fault if idle workers cost more than a few scalars each, or are sorted, in every step."""
     tiny = measure(case, n := WORKERS[1], is_tiny=True)
-    workers, reason = f"{n} workers, of which {tiny.num_active} compute", tiny.algorithm.extra_cost
+    workers = f"{n} workers, of which {tiny.num_active} compute"
+    reason = tiny.algorithm.extra_cost
     if (each := hlo_cost.total(tiny.work.always).num_operations / n) > SCALARS:
         what = f"every step takes {each:.0f} operations for each of {workers}"
         return [Fault(f"{what}; most in {tiny.kernel('always', 1)}", reason)]
@@ -256,7 +257,8 @@ def _growth(
     shares: Sequence[float] = (),
 ) -> Iterator[Fault]:
     """Yield the faults in which the passes grow from the first size to the second, divided by `shares` or by k."""
-    at, allowed = functools.cache(at), SMALL * (sizes[1] - sizes[0])
+    at = functools.cache(at)
+    allowed = SMALL * (sizes[1] - sizes[0])
 
     def each(place: int, when: str) -> np.ndarray:
         return at(sizes[place]).passes(when) / (shares[place] if shares else at(sizes[place]).num_active)
@@ -264,7 +266,8 @@ def _growth(
     for when in whens:
         # if all the work is less than the growth that is allowed, the smaller loop need not be compiled
         if each(1, when).max() > allowed and (more := each(1, when) - each(0, when)).max() > allowed:
-            (small, large), kind = map(at, sizes), int(more.argmax())
+            small, large = map(at, sizes)
+            kind = int(more.argmax())
             before, after = (one.passes(when)[kind] / one.num_active for one in (small, large))
             amount = f"takes {after:.0f} operations a parameter" if kind else f"moves {after:.0f} sets of parameters"
             what = f"{WHEN[when]} {amount} for each gradient with {words.format(sizes[1])}, but {before:.0f} with"
@@ -285,7 +288,8 @@ def measure(
 
 @functools.lru_cache(maxsize=8)
 def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bool, seeds: int | None) -> Measured:
-    algorithm, params = _built(case, num_workers), TINY if is_tiny else PARAMS
+    algorithm = _built(case, num_workers)
+    params = TINY if is_tiny else PARAMS
     with jax.enable_x64(False):  # as users run it
         if measured in METRICS.values() and view_gaps.of(algorithm) & SUMMED:
             algorithm = algorithm._replace(global_params=functools.partial(_without_the_sum, algorithm))

@@ -55,7 +55,8 @@ def faults(case: Case) -> Iterator[str]:
     same = np.full(len(keys), runs.FIRST_SAMPLES)
     keys, data = _take((keys, data), same)
     init, step = runs.programs(case)
-    states, done = init(keys)[0], 0
+    states = init(keys)[0]
+    done = 0
     for start in _starts(case):
         for t in range(done, start):
             states, _ = step(states, np.int32(t), keys, data)
@@ -74,11 +75,13 @@ def _starts(case: Case) -> list[int]:
 
 def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: settings.Setting) -> Iterator[str]:
     """Follow copies of a run from a step on; `states`, `keys` and `data` are the same for the whole batch."""
-    n, size = case.num_workers, len(keys)
+    n = case.num_workers
+    size = len(keys)
     # copy 0 is unchanged; each worker has one copy with large changes, and pairs with opposite small ones
     large = 1 + np.arange(n)
     plus, minus = 1 + n + np.arange((size - 1 - n) // (2 * n) * 2 * n).reshape(2, n, -1)
-    random, numbers_per_bit = np.random.default_rng(start), _numbers_per_bit(case)
+    random = np.random.default_rng(start)
+    numbers_per_bit = _numbers_per_bit(case)
     learnt = [_Learnt(plus.shape[1]) for _ in range(n)]
     for t in range(start, start + WINDOW):
         push = data.push.copy()
@@ -88,14 +91,16 @@ def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: setti
             push[plus[worker], worker] += SMALL * changes
             push[minus[worker], worker] -= SMALL * changes
         states, (_, info) = runs.programs(case)[1](states, np.int32(t), keys, data._replace(push=push))
-        workers, bits = np.asarray(info.workers), np.asarray(info.bits_sent)
+        workers = np.asarray(info.workers)
+        bits = np.asarray(info.bits_sent)
         values, owners, names = _watched(states, np.asarray(info.views), workers[0], n)
         is_alike = np.all(workers == workers[0], axis=1)
         is_silent = is_alike & ~bits.any(axis=1) & ~bits[0].any()
         is_known = np.isfinite(values).all(axis=0) & (owners >= 0)
         for worker in range(n):
             of_others = is_known & (owners != worker)
-            own, changed = values[0, of_others], values[large[worker], of_others]
+            own = values[0, of_others]
+            changed = values[large[worker], of_others]
             scale = np.abs(values[[0, large[worker]]][:, is_known]).max(initial=1)
             differs = np.abs(changed - own) > runs.ROUNDING * scale
             if is_silent[large[worker]] and differs.any():
@@ -122,9 +127,12 @@ class _Learnt:
     """The numbers that the others have received from one worker, and those that its bits explain."""
 
     def __init__(self, num_pairs: int) -> None:
-        self.rank, self.num_sent = 0, 0.0
-        self._num_excused, self._num_free = 0.0, 0.0
-        self._gram_root, self._num_entries = np.zeros((num_pairs, 0)), 0
+        self.rank = 0
+        self.num_sent = 0.0
+        self._num_excused = 0.0
+        self._num_free = 0.0
+        self._gram_root = np.zeros((num_pairs, 0))
+        self._num_entries = 0
 
     def allow(self, num_sent: float) -> None:
         """Add the numbers that the bits of a step have room for."""

@@ -115,7 +115,8 @@ def run_settings(case: Case, chosen: Sequence[settings.Setting]) -> Iterator[Run
 
 def _run_batch(case: Case, keys: jax.Array, data: settings.Setting) -> Run:
     init, step = programs(case)
-    (states, start), results = init(keys), []
+    states, start = init(keys)
+    results = []
     for t in range(NUM_STEPS):
         states, result = step(states, np.int32(t), keys, data)
         results.append(result)

@@ -78,7 +78,8 @@ def oracle(keys: Array, views: Any, data: Setting, workers: Array) -> tuple[Arra
 
 def _setting(num_workers: int, **fields: Any) -> Setting:
     """Return a setting in which all fields that are not given are 0."""
-    scalars, vectors = np.zeros(num_workers), np.zeros((num_workers, DIMENSION))
+    scalars = np.zeros(num_workers)
+    vectors = np.zeros((num_workers, DIMENSION))
     blank = Setting(scalars, vectors, vectors, scalars, scalars, scalars)
     full = {
         name: np.broadcast_to(np.asarray(value, float), getattr(blank, name).shape) for name, value in fields.items()

@@ -81,11 +81,13 @@ def faults(case: Case) -> Iterator[tuple[str, str | None]]:
     Raises:
         DoesNotApply: the case cannot be split over devices, or this JAX cannot make further devices.
     """
-    few, many = measure(case, FEW, FEW), measure(case, MANY, MANY)
+    few = measure(case, FEW, FEW)
+    many = measure(case, MANY, MANY)
     if few is None:
         raise DoesNotApply(f"with these arguments, the state of {FEW} workers cannot be split over devices")
     for each in filter(None, (few, many, measure(case, FEW, FEW, 2))):
-        receives, reason = f"{each.where}, a device receives", each.algorithm.extra_traffic
+        receives = f"{each.where}, a device receives"
+        reason = each.algorithm.extra_traffic
         # Workers that are active now and then must travel to where their gradients are computed.
         if each.sent.pauses and each.sent.num_active % each.num_groups == 0 and each.always > SMALL:
             yield f"{receives} {each.always:.3g} P even if the method sends nothing; exchange in a `lax.cond`", reason
@@ -114,7 +116,8 @@ def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
 
 def _num_averages(case: Case, measured: Measured) -> float:
     """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
-    sent, given = measured.sent, base.hyper_parameters(measured.algorithm)
+    sent = measured.sent
+    given = base.hyper_parameters(measured.algorithm)
     if sent.are_all_active:
         # Controls have an average of their own. So do a warm-up and absent workers: a program does not show whether
         # these are due in the same step as the others.
@@ -179,7 +182,8 @@ def sent(case: Case, num_workers: int, shapes: base.Params) -> Sent:
 
     data = np.linspace(1, 2, 2 * num_workers, dtype=np.float32).reshape(-1, 2)
     bits, workers = map(np.asarray, jit_fast_compile(steps)(quick_key(0), data))
-    given, dense = base.hyper_parameters(algorithm), 8 * stacked.num_bytes(shapes)
+    given = base.hyper_parameters(algorithm)
+    dense = 8 * stacked.num_bytes(shapes)
     part = given.get("compressor") or given.get("quantizer")
     of_message = (
         algorithm.message_bits or (part if isinstance(part, compressors.Compressor) else compressors.identity()).bits

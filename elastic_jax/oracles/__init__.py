@@ -212,7 +212,8 @@ def _of_loss(oracle: Any) -> one_worker.OfLoss | None:
 
 def _batch(oracle: Any, data: PyTree) -> PyTree:
     """Return the shapes of one worker's batch."""
-    known, size = oracle.keywords["value_and_grad"].batch, oracle.keywords["batch_size"]
+    known = oracle.keywords["value_and_grad"].batch
+    size = oracle.keywords["batch_size"]
     if known is not None:
         return known
     data = packing.shapes(data)

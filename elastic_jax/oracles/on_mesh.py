@@ -36,7 +36,8 @@ def spread(
     workers: Array,
 ) -> tuple[Array, PyTree]:
     """Draw the batches of k workers and evaluate them; if they do not divide over the groups, all devices do each."""
-    k, num_groups = keys.shape[0], layouts.num_groups(mesh)
+    k = keys.shape[0]
+    num_groups = layouts.num_groups(mesh)
     evaluate = partial(_with_quiet_boxes, evaluate)
     if num_groups == 1 or k % num_groups:
         rows = (views, *draw(keys, data, workers))

@@ -32,7 +32,8 @@ def loss_curve(stored: StoredRun) -> Curve:
     metric = _metric(stored)
     if metric is None:
         raise ValueError(f"{stored.folder} has measured neither the objective nor the loss")
-    (steps, losses), lost = _doubts.mean_curve(stored, metric), _doubts.diverged_at(stored)
+    steps, losses = _doubts.mean_curve(stored, metric)
+    lost = _doubts.diverged_at(stored)
     if lost is None:
         return steps, losses
     return np.append(steps[steps < lost], lost), np.append(losses[steps < lost], np.nan)
@@ -97,7 +98,8 @@ def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]
         csv_tables.Column(("steps",), low=0, valid="a number >= 0", aliases=csv_tables.STEP.pattern, is_count=True),
         csv_tables.Column(("loss",), low=-math.inf, high=math.inf, valid="a number, or nan or inf", word=_diverged),
     )
-    values, names = table.read(columns), list(table.words)
+    values = table.read(columns)
+    names = list(table.words)
     for row, (name, period, steps, loss) in enumerate(zip(*(each.tolist() for each in values), strict=True)):
         curve = points.setdefault((names[name], period), [])
         if curve and steps <= curve[-1][0]:
@@ -189,7 +191,8 @@ class _Course(NamedTuple):
 
 
 def _of_curve(steps: np.ndarray, losses: np.ndarray) -> _Course:
-    steps, losses = np.asarray(steps), np.asarray(losses, np.float64)
+    steps = np.asarray(steps)
+    losses = np.asarray(losses, np.float64)
     lost = crossings.first_lost(steps, losses)
     return _Course(steps, losses[None], None if lost is None else f"diverged by step {lost:.0f}")
 
@@ -203,7 +206,8 @@ def _of_run(run: StoredRun, shared: str | None, other_problem: str | None) -> _C
         others = "all runs are compared" if shared else "it is compared with the objective of others"
         remarks.append(f"has not measured the objective, so {others} by the loss of single batches, which is noisy")
     steps, values = run.history[str(run.name_of(shared or own))]
-    end, remedy = _doubts.early_end(run), _doubts.remedy(run)
+    end = _doubts.early_end(run)
+    remedy = _doubts.remedy(run)
     return _Course(steps, values.mean(axis=2), end, tuple(remarks), remedy, other_problem is not None)
 
 
@@ -221,7 +225,9 @@ def _default_goal(courses: Sequence[_Course]) -> float:
 
 
 def _reached(goal: float, course: _Course, seconds_per_step: float) -> ToLoss:
-    steps, means, remarks = course.steps, course.means(), list(course.remarks)
+    steps = course.steps
+    means = course.means()
+    remarks = list(course.remarks)
     known_steps, known = crossings.finite(steps, means)
     if num_gaps := np.sum(steps < known_steps.max(initial=-1)) - max(0, len(known) - 1):
         remarks.append(f"is not finite in {num_gaps} of its {len(steps)} measurements, which are left out")

@@ -124,7 +124,8 @@ class _Time(NamedTuple):
     def as_text(self, *, is_rough: bool) -> str:
         """Return the time in days or hours, and a short one also in minutes or seconds."""
         scale, unit = (86400, "day") if self.seconds >= 2 * 86400 else (3600, "hour")
-        error, most = max(self.error, 0.0 if is_rough else (self.high - self.low) / 4), 2 if is_rough else 3
+        error = max(self.error, 0.0 if is_rough else (self.high - self.low) / 4)
+        most = 2 if is_rough else 3
 
         def counted(scale: int, unit: str) -> str:
             number = units.rounded(self.seconds / scale, error / scale, most=most)

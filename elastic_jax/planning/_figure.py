@@ -39,7 +39,8 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
     from elastic_jax import figures  # Matplotlib is slow to import
 
     figure, axes = figures.panels(1, 1, height=3.0)
-    axis, curves = axes.flat[0], _merged(rows, names_of(rows, names))
+    axis = axes.flat[0]
+    curves = _merged(rows, names_of(rows, names))
     for number, (shares, own) in enumerate(curves):
         axis.semilogx(
             BANDWIDTHS,

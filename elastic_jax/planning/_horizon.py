@@ -46,7 +46,8 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     Raises:
         ValueError: it is past a limit of this module.
     """
-    n, how = algorithm.num_workers, algorithm.communication
+    n = algorithm.num_workers
+    how = algorithm.communication
     numbers = list(_numbers({**base.hyper_parameters(algorithm), **algorithm.asked}))
     check_workers(name, algorithm, n)
     periods = {label: value for label, own, value in numbers if own.endswith("period") and isinstance(value, int)}

@@ -37,7 +37,8 @@ def round_by_layers(
     appendix; Charles et al., Communication-Efficient Language Model Training Scales Reliably and Robustly, 2025,
     arXiv 2503.09799 (read).
     """
-    part, layer_seconds = step_seconds / (3 * num_layers - 1), bits / num_layers / bandwidth
+    part = step_seconds / (3 * num_layers - 1)
+    layer_seconds = bits / num_layers / bandwidth
     num_fragments = 1 if layers_per_fragment is None else -(-num_layers // layers_per_fragment)
     seconds = period * step_seconds
     for fragment in range(num_fragments):

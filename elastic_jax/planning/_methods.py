@@ -130,7 +130,8 @@ def period_of(algorithm: Algorithm) -> int:
 
 def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Params, tuple[str, ...]]:
     """Return the shapes of a model of which only the size is known, and remarks on what that assumes."""
-    bound, remarks = base.hyper_parameters(algorithm), []
+    bound = base.hyper_parameters(algorithm)
+    remarks = []
     bits = algorithm.message_bits or getattr(bound.get("compressor"), "bits", None)
     if bits is not None and vector.size > _MATRIX**2 // 16:
         matrix = jax.ShapeDtypeStruct((_MATRIX, _MATRIX), vector.dtype)

@@ -69,7 +69,10 @@ def period_for(
         return None
 
     # `low` does not suffice, or is 0; `high` suffices, or is above all periods
-    low, high, guess, row = 0, most + 1, 1, None
+    low = 0
+    high = most + 1
+    guess = 1
+    row = None
     for attempt in range(most + 1):
         guess = min(max(guess, low + 1), high - 1)
         period = fitting(range(guess, high)) or fitting(range(guess - 1, low, -1)) if high - low > 1 else None

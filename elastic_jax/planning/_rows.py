@@ -155,10 +155,12 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
     resends = all(map(base.hyper_parameters(algorithm).get, ("resend", "has_distances")))
     if resends:  # which messages are sent again depends on gradients, and a plan computes none
         method = method._replace(bound={**method.bound, "resend": False})
-    period, n = _methods.period_of(algorithm), algorithm.num_workers
+    period = _methods.period_of(algorithm)
+    n = algorithm.num_workers
     shapes, remarks = _methods.as_vectors(algorithm, shapes) if is_vector else (shapes, ())
     num_active = _simulation.num_active(algorithm, shapes)
-    means, own = cluster.clock.means(n), timing.own_times(algorithm)
+    means = cluster.clock.means(n)
+    own = timing.own_times(algorithm)
     gradients = float(np.sum(means.max() / means)) if own in ("clock", "schedule") else n
     simulate = partial(
         _simulation.simulate,
@@ -182,10 +184,13 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
 
 def _row(checked: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool) -> Row:
     """Compare the cluster with others, in each of which one cause of waiting is missing."""
-    method, n, (clock, link) = checked.method, checked.algorithm.num_workers, cluster
+    method = checked.method
+    n = checked.algorithm.num_workers
+    clock, link = cluster
     has_own_times = timing.own_times(checked.algorithm) is not None
     means = clock.means(n)
-    slowest, tried = int(np.argmax(means)), BANDWIDTHS[:: 8 if has_own_times else 4].tolist() if has_shares else []
+    slowest = int(np.argmax(means))
+    tried = BANDWIDTHS[:: 8 if has_own_times else 4].tolist() if has_shares else []
     cases: dict[Any, Case] = {"given": cluster}
     if link.takes_time:
         cases |= {name: Case(clock, _without(link, name)) for name in ("latency", "bandwidth")}

@@ -115,13 +115,15 @@ def simulate(
     Raises:
         ValueError: the time depends on the gradients.
     """
-    clock, remarks = cases[0].clock, []
+    clock = cases[0].clock
+    remarks = []
     affordable = int(effort * _WORK) // horizon.work
     of_log = math.ceil(clock.num_recorded * steps_per_gradient)
     if of_log > effort * _WORK_OF_LOG * affordable:
         sampled = partial(_in_stretches, length=max(64, horizon.cycle), of_log=clock.num_recorded)
         clocks = {id(case.clock): case.clock._replace(draw=partial(sampled, case.clock)) for case in cases}
-        cases, of_log = [case._replace(clock=clocks[id(case.clock)]) for case in cases], 0
+        cases = [case._replace(clock=clocks[id(case.clock)]) for case in cases]
+        of_log = 0
         remarks.append("Stretches from all over the recorded times were simulated, not every step.")
     wanted = max(NUM_STEPS // MIN_ROUNDS, horizon.rare, math.ceil(4 * steps_per_gradient))
     whole = _horizon.together(horizon.cycle, max(1, of_log))
@@ -148,7 +150,8 @@ def simulate(
 
 
 def _is_exact(batches: list[_Sums], length: int, tolerance: float, *, is_alone: bool) -> bool:
-    exchanges, error = MIN_ROUNDS if is_alone else sum(each.exchanges for each in batches), _relative_error(batches)
+    exchanges = MIN_ROUNDS if is_alone else sum(each.exchanges for each in batches)
+    error = _relative_error(batches)
     if error == 0 and exchanges and length * len(batches) >= NUM_STEPS:  # the batches repeat, as passes of a log do
         return True
     return min(len(batches), exchanges) >= MIN_ROUNDS and error <= tolerance
@@ -203,13 +206,16 @@ def _compiled(
     def needed() -> list[Array]:
         return [leaf for leaf, is_kept in zip(jax.tree.leaves(start()), is_needed, strict=True) if is_kept]
 
-    leaves, program = xla.jit_fast_compile(needed)(), jax.jit(steps)
-    constants, before = jax.device_put(step.consts), [0.0] * len(_Sums._fields)
+    leaves = xla.jit_fast_compile(needed)()
+    program = jax.jit(steps)
+    constants = jax.device_put(step.consts)
+    before = [0.0] * len(_Sums._fields)
 
     def take(number: int) -> _Sums:
         nonlocal leaves, before
         leaves = program(constants, leaves, np.int32(number))
-        earlier, before = before, jax.device_get(leaves[: len(before)])
+        earlier = before
+        before = jax.device_get(leaves[: len(before)])
         return _Sums(*(after - then for after, then in zip(before, earlier, strict=True)))
 
     return take, has_losses
@@ -221,11 +227,13 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
     step_key = base.step_key(key, t)
     new_state, info = algorithm.step(step_key, state, data)
     moment = metrics.Moment(t, None, None, info, state, new_state, data, step_key, algorithm)
-    is_active, own = info.workers >= 0, timing.own_times(algorithm)
+    is_active = info.workers >= 0
+    own = timing.own_times(algorithm)
     means = jnp.asarray(cases[0].clock.means(algorithm.num_workers), jnp.float64)
     expected = jnp.sum(means[info.workers], where=is_active)
     if own in ("clock", "schedule"):
-        now, computing = sums.seconds + info.elapsed.astype(jnp.float64), expected
+        now = sums.seconds + info.elapsed.astype(jnp.float64)
+        computing = expected
     else:
         clocks = {id(case.clock): None if own else case.clock for case in cases}
         drawn = {place: timing.compute_seconds(times.numbers[0], moment, clock) for place, clock in clocks.items()}

@@ -20,7 +20,8 @@ def calls(variant: ModuleType, *, sets: tuple[str, ...] = ()) -> Callable[[Prese
     """
 
     def decorate(preset: Preset) -> Preset:
-        signature, of_build = inspect.signature(preset), inspect.signature(variant.build).parameters
+        signature = inspect.signature(preset)
+        of_build = inspect.signature(variant.build).parameters
         own = {name: each for name, each in signature.parameters.items() if each.kind is not each.VAR_KEYWORD}
         passed = {name: each for name, each in of_build.items() if name not in sets}
         first = {name: passed[name] for name in ("oracle", "num_workers")}

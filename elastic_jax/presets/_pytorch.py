@@ -117,11 +117,10 @@ def hierarchical_averaging(
         group_size: a divisor of n; workers of a group have consecutive numbers.
         warmup_steps: >= 0, first steps whose averagings are left out.
     """
-    h, w = arguments.positive_integer("period", period), _steps(warmup_steps)
-    H, n = (
-        arguments.integer("global_period", global_period, low=h),
-        arguments.worker_count(num_workers),
-    )
+    h = arguments.positive_integer("period", period)
+    w = _steps(warmup_steps)
+    H = arguments.integer("global_period", global_period, low=h)
+    n = arguments.worker_count(num_workers)
     if H % h:
         raise ValueError(f"global_period = {H} must be a multiple of period = {h}")
     if n % arguments.integer("group_size", group_size, low=1, high=n):

@@ -142,7 +142,8 @@ def _keys_and_values(attention: Params, hidden: Array) -> tuple[Array, Array]:
 
 def _attend(attention: Params, queries: Array, seen: tuple[Array, Array], is_seen: Array) -> Array:
     """Attend from queries [b, width] to keys and values [b, s, heads, features] where bool[b, s] -> [b, width]."""
-    query, (keys, values) = _project(attention["query"], queries), seen
+    query = _project(attention["query"], queries)
+    keys, values = seen
     scores = jnp.einsum("bhf,bshf->bhs", query, keys) / query.shape[-1] ** 0.5
     weights = jax.nn.softmax(jnp.where(is_seen[:, None], scores, jnp.finfo(scores.dtype).min), axis=-1)
     heads = jnp.einsum("bhs,bshf->bhf", weights, values)

@@ -77,7 +77,8 @@ def moments(problem: Problem, params: Params) -> Moments:
     if isinstance(problem.data, Packed):
         grads = stacked.wide(_grads(problem, params, problem.data.pool))
         return _moments_of_pool(grads, problem.data, batch_size)
-    grads, sizes = stacked.wide(enumerate_grads(problem, params)), problem.data.sizes
+    grads = stacked.wide(enumerate_grads(problem, params))
+    sizes = problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
     flat = jnp.concatenate([leaf.reshape(n, longest, -1) for leaf in jax.tree.leaves(grads)], axis=2)
     is_real = jnp.arange(longest, dtype=jnp.int32)[None] < sizes[:, None]
@@ -97,7 +98,8 @@ def _moments_of_pool(grads: Params, shards: Packed, batch_size: float) -> Moment
         totals = jax.ops.segment_sum(values, shards.owners, shards.shape[0], indices_are_sorted=True)
         return jax.vmap(jnp.divide)(totals, shards.sizes.astype(totals.dtype))
 
-    mean, norms_sq = jax.tree.map(by_worker, grads), jax.vmap(stacked.norm_sq)
+    mean = jax.tree.map(by_worker, grads)
+    norms_sq = jax.vmap(stacked.norm_sq)
     offsets = jax.tree.map(lambda leaf, centre: leaf - centre[shards.owners], grads, mean)
     variance = by_worker(norms_sq(offsets)) / batch_size
     return Moments(mean, variance, variance + norms_sq(mean))
@@ -137,7 +139,8 @@ def minimise(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.nda
         def directional(flat: Array, direction: Array, examples: Shards) -> Array:
             return jax.jvp(lambda point: jax.grad(function)(point, examples), (flat,), (direction,))[1]
 
-        value_and_grad, product = jax.jit(jax.value_and_grad(function)), jax.jit(directional)
+        value_and_grad = jax.jit(jax.value_and_grad(function))
+        product = jax.jit(directional)
 
         def evaluate(flat: np.ndarray) -> tuple[float, np.ndarray]:
             value, grad = value_and_grad(flat, wide)

@@ -132,7 +132,8 @@ class Attention(nn.Module):
         parts = by_example(nn.DenseGeneral(shape, use_bias=False, dtype=self.dtype, name="in")(hidden))
         queries, keys, values = (parts[:, :, part] for part in range(3))
         if self.is_rotary:
-            queries, keys = rotated(queries), rotated(keys)
+            queries = rotated(queries)
+            keys = rotated(keys)
         attended = jax.nn.dot_product_attention(queries, keys, values, is_causal=True)
         return nn.DenseGeneral(width, axis=(-2, -1), use_bias=False, dtype=self.dtype, name="out")(attended)
 
@@ -145,7 +146,8 @@ def rotated(rows: Array) -> Array:
     half = rows.shape[-1] // 2
     angles = np.arange(rows.shape[1])[:, None] * 10000.0 ** (-np.arange(half) / half)[None]
     cosines, sines = (jnp.asarray(turn(angles), rows.dtype)[None, :, None] for turn in (np.cos, np.sin))
-    first, second = rows[..., :half], rows[..., half:]
+    first = rows[..., :half]
+    second = rows[..., half:]
     return jnp.concatenate([first * cosines - second * sines, first * sines + second * cosines], axis=-1)
 
 

@@ -161,7 +161,8 @@ def measure(params: Params, batch: PyTree, *, loss: finite_sum.Loss) -> dict[str
     """Return the accuracy and the loss, without its penalty, on held-out examples."""
     if isinstance(loss, partial) and "reg" in loss.keywords:
         loss = partial(loss, reg=0.0)
-    (features, labels), params = batch, products.wide(params)
+    features, labels = batch
+    params = products.wide(params)
     scores = products.matmul(features.astype(params.dtype), params)
     guesses = (scores > 0).astype(labels.dtype) if params.ndim == 1 else jnp.argmax(scores, axis=1).astype(labels.dtype)
     accuracy = jnp.mean((guesses == labels).astype(params.dtype))

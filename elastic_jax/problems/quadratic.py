@@ -96,7 +96,8 @@ def oracle(
     keys: Array, views: Array, data: dict[str, Array], workers: Array, /, *, noise: float
 ) -> tuple[Array, Array]:
     """Return the losses f_i(v_i), without noise, and the gradients [k, d], by a few elementwise operations."""
-    k, dim = keys.shape[0], data["centres"].shape[1]
+    k = keys.shape[0]
+    dim = data["centres"].shape[1]
     arguments.floats("views", views, (k, dim))
     # if all workers are active, they are in order; a worker that is not in the data reads NaN
     rows = data if k == stacked.num_rows(data) else stacked.take_rows(data, workers)
@@ -123,7 +124,8 @@ def objective(params: Array, data: PyTree) -> Array:
 def _constants(curvatures: np.ndarray, centres: np.ndarray, noise: float, radius: float | None) -> Constants:
     weights = np.full(len(curvatures), 1 / len(curvatures))
     pulls = curvatures * centres
-    mean, pull = weights @ curvatures, weights @ pulls
+    mean = weights @ curvatures
+    pull = weights @ pulls
     optimum = pull / mean
     # if all workers have the same curvature, ∇f_i - ∇f does not depend on x
     slope_spread = 0.0 if np.all(curvatures == curvatures[:1]) else np.sqrt((weights @ (curvatures - mean) ** 2).max())

@@ -70,7 +70,8 @@ def chain(
         chosen = rng.choice(len(SUCCESSORS), num_rows, p=SUCCESSORS)
         words[:, place + 1] = successors[words[:, place], chosen]
     tokens = words + FIRST_WORD
-    inputs, targets = tokens[:, :-1], tokens[:, 1:]
+    inputs = tokens[:, :-1]
+    targets = tokens[:, 1:]
     return _dataset("chain", inputs, targets, num_train, num_words)
 
 
@@ -131,5 +132,6 @@ def _task(
 
 def _dataset(name: str, inputs: np.ndarray, targets: np.ndarray, num_train: int, num_words: int) -> data.Dataset:
     """Return a data set whose first `num_train` rows are for training, and the others for testing."""
-    train, test = slice(num_train), slice(num_train, None)
+    train = slice(num_train)
+    test = slice(num_train, None)
     return data.Dataset(name, inputs[train], targets[train], inputs[test], targets[test], FIRST_WORD + num_words)

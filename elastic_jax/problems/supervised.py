@@ -214,7 +214,8 @@ def build(
             "measure(params, batch) -> {'loss': float[b]}"
         )
     measure, test_measure, prepare = map(with_new_identity, (measure, test_measure, prepare))
-    own_measure, measure = measure, measure or partial(_losses_alone, loss=loss)
+    own_measure = measure
+    measure = measure or partial(_losses_alone, loss=loss)
     examples = on_host("examples", examples)
     if batch_size is not None:
         batch_size = data.check_batch_size(batch_size, splits.count(examples), num_workers)

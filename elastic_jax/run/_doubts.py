@@ -65,7 +65,8 @@ def diverged_at(run: StoredRun) -> int | None:
     if (divergence := run.divergence) is not None:
         return divergence.step
     objective = mean_curve(run, "objective")
-    of_objective, of_loss = crossings.first_lost(*objective), crossings.first_lost(*mean_curve(run, "loss"))
+    of_objective = crossings.first_lost(*objective)
+    of_loss = crossings.first_lost(*mean_curve(run, "loss"))
     # the loss is also NaN in a step in which no worker is active
     if of_loss is not None and np.any(crossings.finite(*objective)[0] >= of_loss):
         of_loss = None
@@ -76,7 +77,8 @@ def early_end(run: StoredRun) -> str | None:
     """Return why a run does not have a final result, e.g. "diverged at step 12"; None if it has one."""
     if (step := diverged_at(run)) is not None:
         return f"diverged {'at' if run.divergence else 'by'} step {step}{_which_seeds(run)}"
-    taken, planned = num_steps(run), run.config.get("num_steps", 0)
+    taken = num_steps(run)
+    planned = run.config.get("num_steps", 0)
     return f"has measured only {taken} of its {planned} steps" if taken < planned else None
 
 
@@ -121,7 +123,8 @@ def other_problems(runs: Sequence[StoredRun]) -> list[str | None]:
 
 def _difference(run: StoredRun, other: StoredRun) -> str | None:
     """Return a sign that two runs minimise different functions; None if their folders show none."""
-    own, others = _problem(run), _problem(other)
+    own = _problem(run)
+    others = _problem(other)
     for name in own:
         if own[name] and others[name] and own[name] != others[name]:
             return "other shapes of parameters" if name == "shapes" else f"{own[name]} instead of {others[name]}"

@@ -79,8 +79,10 @@ def plan(
     if strategy == "vmap":
         whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
     held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
-    name, on_mesh = (described or program.algorithm).name, None
-    mesh, batched = program.mesh, lanes if strategy == "vmap" else None
+    name = (described or program.algorithm).name
+    on_mesh = None
+    mesh = program.mesh
+    batched = lanes if strategy == "vmap" else None
     alike = name, mesh, batched, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
     if (mesh is not None or recorder.chip) and alike not in recorder.known:
         start = params if point is None else (point, params)
@@ -146,7 +148,8 @@ def _costs(
 
     def whole() -> Any:
         core, rows = jax.eval_shape(partial(_program.start, program, given), state)
-        number, flag = jax.ShapeDtypeStruct((), jnp.int32), jax.ShapeDtypeStruct((), jnp.bool_)
+        number = jax.ShapeDtypeStruct((), jnp.int32)
+        flag = jax.ShapeDtypeStruct((), jnp.bool_)
         advance = partial(_program.advance, program)
         return jax.make_jaxpr(advance)(core, rows, keys, data, number, number, number, flag)
 

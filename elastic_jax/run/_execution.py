@@ -38,7 +38,8 @@ def execute(
     scratch: Scratch | None = None,
 ) -> Result:
     """Run chunks until the end, a divergence or an interruption; then save."""
-    every, mesh = checkpoint_every or loop.num_steps, loop.program.mesh
+    every = checkpoint_every or loop.num_steps
+    mesh = loop.program.mesh
     is_shown = progress and processes.writes(mesh)
     with console.interrupts() as interruption, contextlib.ExitStack() as shown:
         bar = shown.enter_context(console.Bar(loop.num_steps, loop.done, is_shown=is_shown))
@@ -152,7 +153,8 @@ def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
     if checkpoint is not None:
         notes = checkpoints.notes(done)
         loop.go_to(*checkpoint, notes.get("feed"))
-        old, new = notes.get("batches"), loop.feed.sums_at(done) if done < loop.num_steps else None
+        old = notes.get("batches")
+        new = loop.feed.sums_at(done) if done < loop.num_steps else None
         if old and new and old[0] == new[0] and old[1] != new[1]:  # another first batch has its own warning
             warnings.warn(
                 f"the data of the {done} steps that the run in {checkpoints.folder.parent} has taken have changed. Its "

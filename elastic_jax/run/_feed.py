@@ -119,7 +119,8 @@ class Feed:
     def pass_to(self, step: int) -> None:
         """Move the iterator as if it had given the batches up to that of `step`; only if the feed `has_rows`."""
         index = self._stateful.get_state()["next_index"] - self._num_given + step
-        self._state_before, self._num_given = {"next_index": index}, step + 1
+        self._state_before = {"next_index": index}
+        self._num_given = step + 1
         self._stateful.set_state({"next_index": index + 1})
 
     def state_at(self, num_steps: int) -> Any:

@@ -52,7 +52,8 @@ def start_lane(
     leaves, treedef = jax.tree.flatten(given)
     first_core = _first_core(program, axes, treedef, tuple(leaves))
     if mesh is None:
-        placed, buffers = None, _program.make(program.metrics, given.values)
+        placed = None
+        buffers = _program.make(program.metrics, given.values)
     else:
         placed = devices.shardings(jax.eval_shape(first_core, *pytrees.shapes((keys, init_keys, params))), mesh)
         buffers = _zeros_on(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))

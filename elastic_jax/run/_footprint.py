@@ -136,7 +136,8 @@ def footprint(
         raise TypeError(f"data is a {type(data).__name__}; it must be arrays or their shapes: pass one of its batches")
     if mesh is not None:
         devices.check_divisible("num_workers", algorithm.num_workers, devices.check_mesh("mesh", mesh))
-    data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
+    data = arguments.arrays("data", data)
+    metrics = arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
     with platforms.of_mesh(mesh):
         return of_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
@@ -144,16 +145,20 @@ def footprint(
 
 def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **given: Any) -> Footprint:
     """Return `footprint` for checked arguments of `compile_loop`; in a dry run, by the GPU's compiler if it has one."""
-    state, recorder = jax.eval_shape(algorithm.init, jax.random.key(0), params), dry_run.recorder()
-    compile_with, loop = partial(compile_loop, algorithm, params, data, mesh=mesh, **given), None
+    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
+    recorder = dry_run.recorder()
+    compile_with = partial(compile_loop, algorithm, params, data, mesh=mesh, **given)
+    loop = None
     if recorder is not None and recorder.chip:
         try:
             loop = compile_with(chip=recorder.chip)
         except (RuntimeError, ValueError) as error:  # such as a callback, which needs a device
-            recorder.chip, reason = None, str(error).partition("\n")[0]
+            recorder.chip = None
+            reason = str(error).partition("\n")[0]
             warnings.warn(f"the dry run continues without the GPU's compiler: {reason}", RuntimeWarning, stacklevel=1)
     loop = loop or compile_with(options=for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state))))
-    text, buffers = loop.as_text(), loop.memory_analysis()
+    text = loop.as_text()
+    buffers = loop.memory_analysis()
     if text is None or buffers is None:
         raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
@@ -185,7 +190,8 @@ def compile_loop(
     With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds. With a `chip` of
     `gpu_compiler`, it is for such GPUs in place of the available devices.
     """
-    key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
+    key = keys.unrolled(jax.random.key(0))
+    data = jax.eval_shape(lambda tree: tree, data)
     data = data if mesh is None else packing.shapes(data)
     state = jax.eval_shape(algorithm.init, key, params)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES

@@ -172,7 +172,8 @@ def launch(
             jax.block_until_ready(loop.cores())
         for leaf in donated:
             leaf.delete()
-        every, progress = options.checkpoint_every, options.progress
+        every = options.checkpoint_every
+        progress = options.progress
         written = layout.folder if processes.writes(layout.program.mesh) else None
         record_divergence(written, None)  # that of an earlier start, which may have had more steps
         if written is not None and loop.done < loop.num_steps:
@@ -264,7 +265,9 @@ def _lay_out(
     check_memory: Callable[..., None],
 ) -> Layout:
     """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
-    mesh, folder, check = options.mesh, options.run_dir, options.check
+    mesh = options.mesh
+    folder = options.run_dir
+    check = options.check
     start = (points[0], params) if points else params
     key, state = _first_state(algorithm, options.key, start)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
@@ -306,7 +309,8 @@ def _lay_out(
     program = Program(algorithm, measured, False, may_stop and (is_plain or not is_cheap), mesh, is_plain=is_plain)
     key, state, given = _first_step(program, options.key, start, feed.data)
 
-    strategy, shared = None if num_lanes is None else options.seed_strategy, None
+    strategy = None if num_lanes is None else options.seed_strategy
+    shared = None
     if strategy == "auto":  # checkpoints of the two strategies differ
         is_looped = mesh is not None or feed.is_by_seed
         strategy = "loop" if is_looped else _stored_strategy(folder) or ("loop" if is_plain else "auto")
@@ -322,7 +326,8 @@ def _lay_out(
     if strategy == "loop":  # each lane has buffers of the size that a batch has for all
         buffers = jax.eval_shape(partial(_program.make, program.metrics, given.values))
         check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
-    shared, is_checked = shared if strategy == "vmap" else None, may_stop and not is_cheap
+    shared = shared if strategy == "vmap" else None
+    is_checked = may_stop and not is_cheap
     return Layout(program, feed, key, state, given, num_lanes, strategy, folder, is_checked, shared)
 
 
@@ -404,7 +409,10 @@ def _opened(
     rules: Mapping[str, Any],
 ) -> Iterator[Checkpoints | None]:
     """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
-    folder, program, feed, mesh = layout.folder, layout.program, layout.feed, layout.program.mesh
+    folder = layout.folder
+    program = layout.program
+    feed = layout.feed
+    mesh = layout.program.mesh
     if folder is None:
         with together(mesh, None):
             yield None
@@ -456,12 +464,16 @@ def _begin(
     layout: Layout, of_seeds: list[Params], points: Sequence[PyTree], options: Options, *, is_resumed: bool
 ) -> Loop:
     """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
-    single, key, feed, is_batched = layout.program, layout.key, layout.feed, layout.strategy == "vmap"
+    single = layout.program
+    key = layout.key
+    feed = layout.feed
+    is_batched = layout.strategy == "vmap"
     is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
     apart = () if single.is_plain else separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
     program = single._replace(is_batched=is_batched, apart=apart, shared=layout.shared)
 
-    lane_shapes, num_seeds = layout.shapes, options.seeds or 1
+    lane_shapes = layout.shapes
+    num_seeds = options.seeds or 1
     if is_batched and num_seeds > MOST_STACKED:
         numbers = np.tile(np.arange(num_seeds, dtype=np.int32), len(points) or 1)
         lane_keys, init_keys = ([each] for each in _keys_of_seeds(key, numbers, options.share_schedule))
@@ -470,8 +482,10 @@ def _begin(
         lane_keys = seed_keys * (len(points) or 1)
         init_keys = [init_key(lane_key) for lane_key in lane_keys]
         if is_batched:
-            lane_keys, init_keys = [jnp.stack(lane_keys)], [jnp.stack(init_keys)]
-    params, axis = of_seeds[0], 0 if of_seeds[1:] else None
+            lane_keys = [jnp.stack(lane_keys)]
+            init_keys = [jnp.stack(init_keys)]
+    params = of_seeds[0]
+    axis = 0 if of_seeds[1:] else None
     of_seeds = of_seeds * (num_seeds // len(of_seeds))
     starts = [(point, start) for point in points for start in of_seeds] or of_seeds
     if is_batched:
@@ -484,7 +498,8 @@ def _begin(
         is_quick = False
     start = partial(start_lane, axes=(0, axis) if points else axis, is_small=is_quick, is_resumed=is_resumed)
     lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
-    path, writes = layout.folder and layout.folder / run_folder.METRICS, processes.writes(program.mesh)
+    path = layout.folder and layout.folder / run_folder.METRICS
+    writes = processes.writes(program.mesh)
     binary = [name for name, metric in program.metrics if options.scratch or isinstance(metric, Binary)]
     history = History(
         program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes, binary=binary

@@ -131,7 +131,8 @@ class Loop:
         end = min(limit, self.num_steps, self.done + self._next_length(), self._last_step_with_room())
         end = int(processes.exchange(self.program.mesh, (end,))[0, 0])  # timings, and so lengths, differ by process
         start = time.perf_counter()
-        begin, self.last_length = self.done, end - self.done
+        begin = self.done
+        self.last_length = end - self.done
         if self._windows is not None:
             self._advance_all(end)
             self.feed.pass_to(min(end, self.num_steps - 1))
@@ -148,7 +149,8 @@ class Loop:
 
     def drain(self) -> None:
         """Move the measurements since the last call from the buffers to the history."""
-        begin, end = self.drained, self.done
+        begin = self.drained
+        end = self.done
         for name, metric in self.program.metrics:
             first = _program.num_rows(metric.every, 0, begin) * metric.every
             steps = np.arange(first, end, metric.every, dtype=np.int64)
@@ -299,7 +301,9 @@ class Loop:
     def _bisect(self, number: int, start: LoopCarry, end: int) -> None:
         """Find the first step with a non-finite loss, from `start` to `end`."""
         lane = Lane(self.lanes[number].keys, _copy(start), self.lanes[number].buffers)
-        good, low, high = start, self.done, end
+        good = start
+        low = self.done
+        high = end
         bad = self._next_non_finite(lane)
         if bad is not None:
             high = low
@@ -308,7 +312,8 @@ class Loop:
             lane.core = _copy(good)
             self._advance(lane, middle)
             if self._next_non_finite(lane) is None:
-                good, low = lane.core, middle
+                good = lane.core
+                low = middle
             else:
                 high = middle
         lane.core = _copy(good)

@@ -47,7 +47,8 @@ def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyT
 def shortfalls(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
     """Yield what the arguments of a method keep it from doing in a run of this length."""
     given = base.hyper_parameters(algorithm)
-    period, warmup = _integer(given, "period"), _integer(given, "warmup_steps")
+    period = _integer(given, "period")
+    warmup = _integer(given, "warmup_steps")
     usual = period * (_integer(given, "global_period") or 1) // (_integer(given, "num_fragments") or 1)
     first = _integer(given, "first_exchange") or _integer(given, "first_averaging") or usual
     if num_steps <= warmup:
@@ -55,7 +56,8 @@ def shortfalls(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[
     elif num_steps < first:
         yield f"the run never completes a period: num_steps = {num_steps}, and the first one ends with step {first}"
 
-    lifetime, cause = num_steps, f"num_steps = {num_steps}"
+    lifetime = num_steps
+    cause = f"num_steps = {num_steps}"
     if "reset" in (given.get("opt_states_at_joining"), given.get("opt_states_at_averaging")) and period:
         longest = max(_integer(given, "period", max), first)
         lifetime, cause = min((lifetime, cause), (longest, f"it is reset after each period of {longest} steps"))
@@ -84,8 +86,10 @@ def doubts(algorithm: Algorithm, starts: Sequence[Params], result: Result, *, ma
 
 def _standstills(algorithm: Algorithm, starts: Sequence[Params], result: Result) -> Iterator[str]:
     """Yield a warning if a server's model has not moved, or most of a model in half precision; frozen leaves aside."""
-    model, optimizer = stored.model(result.state, result.params), base.hyper_parameters(algorithm).get("optimizer")
-    start, axis = starts[0], int(result.seed_strategy is not None)
+    model = stored.model(result.state, result.params)
+    optimizer = base.hyper_parameters(algorithm).get("optimizer")
+    start = starts[0]
+    axis = int(result.seed_strategy is not None)
     if jax.tree.map(lambda leaf: leaf.shape[axis:], model) != jax.tree.map(jnp.shape, start):
         return  # a user's `init` may take anything
     pairs = list(zip(jax.tree.leaves(start), jax.tree.leaves(model), strict=True))

@@ -77,14 +77,18 @@ def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
 
 def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: PyTree) -> tuple[PyTree, Info]:
     """Take step number `num_steps` of one run, or of all seeds."""
-    keys, one_step = _step_keys(program, keys, num_steps), traced_once(program.algorithm)
+    keys = _step_keys(program, keys, num_steps)
+    one_step = traced_once(program.algorithm)
     if not program.is_batched:
         return one_step(keys, state, data)
     if (shared := program.shared) is None:
         return jax.vmap(one_step, (0, 0, None))(keys, state, data)
-    given, is_shared = [keys], [shared.key]
+    given = [keys]
+    is_shared = [shared.key]
     if shared.schedule:
-        one_step, given, is_shared = _engine.batching.with_schedule_apart(one_step), [keys, keys], [True, False]
+        one_step = _engine.batching.with_schedule_apart(one_step)
+        given = [keys, keys]
+        is_shared = [True, False]
     return _engine.batching.vmap(lambda *own: one_step(*own, data), [*is_shared, *shared.state])(*given, state)
 
 
@@ -132,7 +136,8 @@ def separately_evaluated(
     """
     t = arrays.zeros((), jnp.int32)
     new_state, info = jax.eval_shape(partial(step, program), keys, t, state, data)
-    names, key = [], base.step_key(keys, t)
+    names = []
+    key = base.step_key(keys, t)
     for name, metric in program.metrics:
         value = partial(_value_of_one, program.algorithm, metric, t)
         is_condition_costly = metric.every >= APART and not program.is_checked
@@ -540,7 +545,8 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         plain = partial(_reference.step, program.algorithm, metrics, t, last)
         take_step = partial(jax.vmap(plain, (0, 0, None)) if program.is_batched else plain)
     (new_state, carried), values, info = take_step(keys, (core.state, carried), data)
-    totals, written = dict(carried), {}
+    totals = dict(carried)
+    written = {}
     for name, metric in metrics.items():
         value = values[name]
         if isinstance(metric.measure, Total):
@@ -570,9 +576,11 @@ def _measured_together(
     data: PyTree,
 ) -> tuple[_reference.Carry, dict[str, PyTree], Info]:
     """Return `_reference.step` of one run or of all seeds, with what they share computed once."""
-    (state, carried), values = carry, {}
+    state, carried = carry
+    values = {}
     new_state, info = step(program, keys, t, state, data)
-    carried, taken = dict(carried), (keys, state, new_state, info, data)
+    carried = dict(carried)
+    taken = (keys, state, new_state, info, data)
     for name, metric in metrics.items():
         if isinstance(metric.measure, Running):
             carried[name] = update_running(program, metric, t, carried[name], *taken, t == last)

@@ -101,10 +101,13 @@ def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
 
 def advance(program: Program, given: Given, draw: Draw, memory: Memory) -> Given:
     """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
-    done, end, length = int(given.core.num_steps), int(given.end), len(memory[0][0])
+    done = int(given.core.num_steps)
+    end = int(given.end)
+    length = len(memory[0][0])
     while True:
         predicted = jax.device_get(_prefetch(program, given))
-        start, stop = done, min(end, done + len(predicted[0]))
+        start = done
+        stop = min(end, done + len(predicted[0]))
         in_flight: deque[tuple[Array, int]] = deque()
         # a window without steps compiles the program
         for first, rows in zip(range(start, max(stop, start + 1), length), itertools.cycle(memory)):
@@ -150,7 +153,8 @@ def _workers(program: Program, given: Given) -> list[Array]:
     if traced.effects:  # they would happen twice
         raise _engine.rows_read.UnknownRowsError("effects")
     tables = [_engine.rows_read.Table([]) for _ in jax.tree.leaves(given.data)]
-    before, after = jax.tree.leaves(given[:3]), jax.tree.leaves(given[4:])
+    before = jax.tree.leaves(given[:3])
+    after = jax.tree.leaves(given[4:])
     if any(
         isinstance(each, _engine.rows_read.Table)
         for each in _engine.rows_read.follow(traced, [*before, *tables, *after])
@@ -162,7 +166,8 @@ def _workers(program: Program, given: Given) -> list[Array]:
 @partial(jax.jit, static_argnums=0)
 def _prefetch(program: Program, given: Given) -> list[Array]:
     """Return `_workers` of the steps up to `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
-    first, now = given.core.num_steps, _workers(program, given)
+    first = given.core.num_steps
+    now = _workers(program, given)
 
     def take_step(found: list[Array], core: LoopCarry, data: PyTree) -> tuple[list[Array], LoopCarry]:
         own = given._replace(core=core, data=data)
@@ -186,14 +191,16 @@ def _compiled(program: Program) -> Callable[..., Any]:
 
 def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, PyTree], PyTree, Array]:
     """Take the steps of a window while they read the predicted rows; return core, buffers, table and steps taken."""
-    given, window = Given(*arguments[:-1]), arguments[-1]
+    given = Given(*arguments[:-1])
+    window = arguments[-1]
 
     def of_step(core: LoopCarry, tree: PyTree) -> PyTree:
         place = core.num_steps - window.first
         return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, place, keepdims=False), tree)
 
     def should_continue(carry: tuple[LoopCarry, PyTree, PyTree]) -> Array:
-        core, t = carry[0], carry[0].num_steps
+        core = carry[0]
+        t = carry[0].num_steps
         found = _workers(program, given._replace(core=core))
         is_predicted = jnp.all(jnp.concatenate(found) == jnp.concatenate(of_step(core, window.workers)))
         has_rows = (t >= window.first) & (is_predicted | (t == window.certain))

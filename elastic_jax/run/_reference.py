@@ -47,10 +47,12 @@ def step(
     algorithm: Algorithm, metrics: Metrics, t: Array, last: Array | int, key: Array, carry: Carry, data: PyTree
 ) -> tuple[Carry, dict[str, PyTree], Info]:
     """Take step t; return the new carry, {metric: its value, or what the step adds to it}, and the step's `Info`."""
-    (state, carried), key = carry, base.step_key(key, t)
+    state, carried = carry
+    key = base.step_key(key, t)
     new_state, info = algorithm.step(key, state, data)
     moment = moment_of(algorithm, t, data, key, state, new_state, info)
-    carried, values = dict(carried), {}
+    carried = dict(carried)
+    values = {}
     for name, (measure, every) in metrics.items():
         if isinstance(measure, Running):
             carried[name] = measure.update(carried[name], moment._replace(is_last=t == last))

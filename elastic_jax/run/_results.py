@@ -97,7 +97,8 @@ class Diverged(FloatingPointError):  # noqa: N818  (it names what happened, as K
             f"the loss of worker {divergence.worker}{seed} is not finite at step {divergence.step}; a smaller "
             "step size may help. The run up to there is in .result"
         )
-        self.divergence, self.result = divergence, result
+        self.divergence = divergence
+        self.result = result
 
 
 class Interrupted(KeyboardInterrupt):

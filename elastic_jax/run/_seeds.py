@@ -98,9 +98,11 @@ def plan(
     leaves = zip(_engine.batching.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
     at_first = [differs or stacked.num_bytes(leaf) > SMALL_STATE_BYTES for differs, leaf in leaves]
 
-    step, of_keys = traced_once(algorithm), [not one_key]
+    step = traced_once(algorithm)
+    of_keys = [not one_key]
     if one_schedule:
-        step, of_keys = _engine.batching.with_schedule_apart(step), [False, True]
+        step = _engine.batching.with_schedule_apart(step)
+        of_keys = [False, True]
     program = jax.make_jaxpr(step)(*[keys] * len(of_keys), state, data).jaxpr
     given = [*of_keys, *at_first, *[False] * len(jax.tree.leaves(data))]
     flow = _engine.batching.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))

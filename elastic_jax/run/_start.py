@@ -46,7 +46,8 @@ def moment_of(
     algorithm: Algorithm, t: Array, data: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info
 ) -> Moment:
     """Return what metrics see of step t; in a sweep, they see the algorithm of their own point."""
-    params, new_params = algorithm.global_params(state), algorithm.global_params(new_state)
+    params = algorithm.global_params(state)
+    new_params = algorithm.global_params(new_state)
     if isinstance(state, Swept) and algorithm.variant is not None:
         algorithm = base.hyper_parameters(algorithm)["build"](**state.point)
     return Moment(t, params, new_params, info, state, new_state, data, key, algorithm)

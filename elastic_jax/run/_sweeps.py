@@ -144,7 +144,8 @@ def sweep(
     run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
     points = _points(build, grid)
     arguments.keys("key", key)
-    init, (params,) = params, starts_of(params, key)
+    init = params
+    (params,) = starts_of(params, key)
     first_folder = None if run_dir is None else run_dir / "0"
     if rules := old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
         old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
@@ -153,7 +154,8 @@ def sweep(
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
     numbers = [name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1]
-    dtype, traced = min(dtypes, key=str), _traceable(build, points[0].values, pytrees.shapes(params), data, numbers)
+    dtype = min(dtypes, key=str)
+    traced = _traceable(build, points[0].values, pytrees.shapes(params), data, numbers)
 
     swept: dict[tuple[Kind, bool], Algorithm] = {}
     compiled: set[tuple[Kind, int]] = set()
@@ -225,7 +227,8 @@ def sweep(
         if wider == grid:
             break
         tried = {point.texts for point in points}
-        grid, points = wider, _points(build, wider)
+        grid = wider
+        points = _points(build, wider)
         added = [point for point in points if point.texts not in tried]
         start_all(added, f"widening {widening}, program", is_first=False)
     ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _has_ends(pairs)}
@@ -305,7 +308,8 @@ def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[st
             programs.append(Program(folder, [left.pop(each) for each in texts], same))
     for number, group in enumerate(_by_program(points, traced).values()):
         if places := [point for point in group if point.texts in left]:
-            folder, texts = str(number), [each.texts for each in places]
+            folder = str(number)
+            texts = [each.texts for each in places]
             if not is_first or stored.get(folder, texts) != texts:  # process 0 may have listed these points already
                 # the same points have the same folder, whichever others were added before
                 folder = f"added-{zlib.crc32(repr(texts).encode()):08x}"

@@ -81,7 +81,8 @@ def _typical_count(counts: list[Any], num_steps: int) -> int:
 
 def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
     """Yield a warning for each schedule that has restarted, or has ended before the run with this last state."""
-    given, state = base.hyper_parameters(algorithm), stored.of_variant(state)
+    given = base.hyper_parameters(algorithm)
+    state = stored.of_variant(state)
     names = [name for name, value in given.items() if isinstance(value, optax.GradientTransformation)]
     fields = state._asdict() if hasattr(state, "_asdict") else {"": state}
     # `outer_opt_state` belongs to `outer_optimizer`, and a field without such a prefix to `optimizer`

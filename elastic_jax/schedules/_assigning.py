@@ -142,7 +142,8 @@ def _assigning(rule: str, num_workers: int, num_awaited: int, num_jobs: int | No
 def _start_assigned(
     key: Array, message_seconds: float, *, rule: str, clock: Clock, num_workers: int, num_jobs: int
 ) -> Assigned:
-    n, is_shuffled = num_workers, rule.startswith("shuffled")
+    n = num_workers
+    is_shuffled = rule.startswith("shuffled")
     key_order, key = jax.random.split(key)
     state = Assigned(
         workers=jnp.arange(num_jobs, dtype=jnp.int32),
@@ -162,10 +163,12 @@ def _next_round(
 ) -> tuple[Assigned, Round]:
     if num_awaited == 1:  # twice as fast as `first_done` here, at n = 64
         negative, first = lax.top_k(-state.remaining_times, 1)
-        slots, elapsed = first.astype(jnp.int32), -negative[0]
+        slots = first.astype(jnp.int32)
+        elapsed = -negative[0]
     else:
         slots, elapsed = first_done(state.remaining_times, num_awaited)
-    arrived, read_steps = state.workers[slots], state.read_steps[slots]
+    arrived = state.workers[slots]
+    read_steps = state.read_steps[slots]
     later = state._replace(
         # a job that finishes at the same time as the last one is left for the next update
         remaining_times=clock.snap_to_unit(state.remaining_times - elapsed, message_seconds),

@@ -97,5 +97,6 @@ def _next_in_groups(
     # the slot of a worker that rests is free, so that it can take what no other slot needs
     kept_slots = jnp.where(begins, jnp.arange(n, dtype=jnp.int32), worker)
     read_step = read_steps[worker][None]
-    next_reads, repeats = jnp.full(n, t, jnp.int32), jnp.zeros(1, jnp.int32)
+    next_reads = jnp.full(n, t, jnp.int32)
+    repeats = jnp.zeros(1, jnp.int32)
     return new_state, Round(worker[None], read_step, worker[None], kept_slots, next_reads, repeats, elapsed)

@@ -29,7 +29,8 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
     if (m := len(found.kept_slots)) > 2 * schedule.num_awaited:  # one for each worker who may read; most repeat a slot
         slots, places = layouts.for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
         last = jnp.full(schedule.num_slots, -1, jnp.int32).at[slots].max(places)
-        is_kept, is_new = last >= 0, found.next_reads[last] > t
+        is_kept = last >= 0
+        is_new = found.next_reads[last] > t
         # x_{t+1} first: it depends on the rows that were read, so that XLA need not keep a copy of them
         return stacked.fill_rows(stacked.fill_rows(snapshots, is_kept & is_new, new_params), is_kept & ~is_new, params)
 
@@ -48,7 +49,8 @@ def gradients(
     An oracle takes n gradients to be those of workers 0, ..., n - 1. If they may not be, it is called twice, with half
     of them each; or, if halves do not divide over a mesh, once with each of them twice.
     """
-    n, k = schedule.num_workers, schedule.num_awaited
+    n = schedule.num_workers
+    k = schedule.num_awaited
     keys = stacked.worker_keys(key, found.workers + n * found.repeats)
     if k != n or not schedule.may_repeat:
         return oracle(keys, views, data, found.workers)

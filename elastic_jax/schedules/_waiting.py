@@ -121,7 +121,8 @@ def k_batch_async(
 
 def _waiting(num_workers: int, num_awaited: int, clock: Clock | None, *, rule: str) -> Schedule:
     n = arguments.worker_count(num_workers)
-    may_repeat, goes_on = "batch" in rule, rule.endswith("_async")
+    may_repeat = "batch" in rule
+    goes_on = rule.endswith("_async")
     max_awaited = None if may_repeat else n
     k = arguments.integer("num_awaited", num_awaited, low=1, high=max_awaited)
     clock = clocks.check(clock, num_workers=n)
@@ -238,14 +239,16 @@ def _next_of_present(
     """Draw who is present; discard the jobs of those who left, and let those who return begin one at x_t."""
     (jobs, read_steps), was_present = state
     is_present = members.draw(key, t, was_present)
-    returns, n = is_present & ~was_present, is_present.shape[0]
+    returns = is_present & ~was_present
+    n = is_present.shape[0]
     jobs = begin(jax.random.fold_in(key, _RETURN), jobs, clock, returns, message_seconds=message_seconds)
     jobs = jobs._replace(remaining_times=jnp.where(is_present, jobs.remaining_times, jnp.inf))
     waiting, done = next_round(key, Waiting(jobs, jnp.where(returns, t, read_steps)), t, message_seconds)
 
     # where no worker returns, the slot of the first gradient takes x_t, which is then replaced
     slots = jnp.where(returns, jnp.arange(n, dtype=jnp.int32), done.kept_slots[0])
-    kept_slots, next_reads = jnp.append(slots, done.kept_slots), jnp.append(jnp.full(n, t), done.next_reads)
+    kept_slots = jnp.append(slots, done.kept_slots)
+    next_reads = jnp.append(jnp.full(n, t), done.next_reads)
     return Present(waiting, is_present), done._replace(kept_slots=kept_slots, next_reads=next_reads)
 
 

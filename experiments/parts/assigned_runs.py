@@ -176,7 +176,8 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
         found: the problem with S orders, whose gradients use all examples of a worker.
         weights: [n], which sum to 1.
     """
-    problem, n = found.problem, found.problem.num_workers
+    problem = found.problem
+    n = found.problem.num_workers
     start = np.asarray(problem.init(jax.random.key(0)), np.float64)
 
     @jax.jit

@@ -78,12 +78,14 @@ def cost_of_paper(entry: Mapping[str, Any]) -> tuple[str, str]:
     """Return hours and GB of size paper, in words."""
     if not (planned := entry["paper"]):
         return "–", "–"
-    hours, memory = planned["hours"], planned["memory_bytes"] / 1e9
+    hours = planned["hours"]
+    memory = planned["memory_bytes"] / 1e9
     least = "" if planned["is_complete"] else "≥ "
     return f"{least}{hours:,g}" if hours >= 0.1 or least else "< 0.1", f"{memory:g}" if memory >= 0.1 else "< 0.1"
 
 
 if __name__ == "__main__":
     for each in sys.argv[1:]:
-        paper, known = plan(each), read()
+        paper = plan(each)
+        known = read()
         write({**known, each: {**known[each], "paper": paper}})

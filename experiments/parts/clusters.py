@@ -25,5 +25,6 @@ def build(
     inputs = SPREAD * random.standard_normal((len(numbers), dim), np.float32)
     inputs += centres[numbers]
     targets = (numbers // clusters_per_class).astype(np.int32)
-    train, test = slice(num_examples), slice(num_examples, None)
+    train = slice(num_examples)
+    test = slice(num_examples, None)
     return data.Dataset("clusters", inputs[train], targets[train], inputs[test], targets[test], num_classes)

@@ -101,7 +101,8 @@ class Network(Images):
 
 def train(config: Network, shown: Mapping[str, Sequence[Run]], run_dir: Path) -> list[Result]:
     """Return a result for each curve of {figure: its runs}, with a `loss` [S, E] for each epoch."""
-    n, dataset = config.num_network_workers, config.load()
+    n = config.num_network_workers
+    dataset = config.load()
     network: dict[str, Any] = {"channels": config.channels, "norm": "batch", "is_augmented": config.is_augmented}
     problem = vgg.build(num_workers=n, dataset=dataset, batch_size=config.batch_size, **network)
     epoch_length = math.ceil(len(dataset.train_targets) / (n * config.batch_size))
@@ -175,7 +176,8 @@ def compared(results: Results) -> Results:
             continue
         value = "difference to the anchor" if row["figure"] == "4b" else "loss"
         for epochs in (each for each in STRETCHES if each.stop <= row["loss"].shape[1]):
-            what, ours = f"{value}, epochs {epochs[0]} to {epochs[-1]}", row["loss"][:, epochs].mean(axis=1)
+            what = f"{value}, epochs {epochs[0]} to {epochs[-1]}"
+            ours = row["loss"][:, epochs].mean(axis=1)
             points = published.at(theirs, [float(np.mean(epochs))]).y
             rows += [{**labels, "value": what, "ours": ours, "published": float(y)} for y in points]
         last = their_curve(ACCURACIES.get(row["figure"], ""), row["curve"])
@@ -191,7 +193,8 @@ def claims(results: Results) -> list[Claim]:
     for (figure, value), own in compared(results).by("figure", "value").items():
         name = f"figure {figure}, {value}"
         if figure in ACCURACIES.values():
-            text, rule = f"{name}: ours minus published, farthest for {{}}", near(0, POINTS)
+            text = f"{name}: ours minus published, farthest for {{}}"
+            rule = near(0, POINTS)
             judged.append(claim(text, own["ours"] - own["published"], rule, own["curve"].tolist(), source=PAPER))
             continue
         for family, some in own.by("family").items():  # gossip apart, since a miss may be that of our graph

@@ -28,7 +28,8 @@ def styled(style: str, font: str) -> AbstractContextManager[None]:
 
 def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any) -> list[Path]:
     """Draw a figure, and save it as PNG and PDF. After a change, its panels are not called figures of a paper."""
-    (style, font), changes = _look.get(), answer.changes_of(question, size, config)
+    style, font = _look.get()
+    changes = answer.changes_of(question, size, config)
     shown = {
         name.rpartition(".")[2]: settings.as_text(field.value)
         for name, field in settings.of(config).items()

@@ -45,7 +45,8 @@ def opened(question: str, size: str, config: Any, run_dir: Path) -> Answer | Non
     checksum = SET_UPS.get(script_of(question)[0], {}).get(size)
     if checksum is None or changes_of(question, size, config) or checksum != _checksum(run_dir / record.CONFIG):
         return None
-    console, is_finished = page(), (run_dir / "answer.json").exists()
+    console = page()
+    is_finished = (run_dir / "answer.json").exists()
     answer = _stored_answer(run_dir / "answer.json") if is_finished else Answer(question, size, (), 0.0)
     table = (run_dir / "table.md").read_text(encoding="utf-8") if (run_dir / "table.md").exists() else ""
     pieces = sorted(path.stem for path in (run_dir / record.PIECES).glob("*.npz"))

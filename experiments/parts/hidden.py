@@ -46,7 +46,8 @@ def _points(line: Line2D) -> np.ndarray:
 
 def _covers(upper: Line2D, lower: Line2D) -> bool:
     """Return whether a line is near another all along, and leaves no gaps in which that one shows."""
-    (x, y), (own_x, own_y) = _points(upper).T, _points(lower).T
+    x, y = _points(upper).T
+    own_x, own_y = _points(lower).T
     if upper.get_linestyle() not in ("-", lower.get_linestyle()) or upper.get_color() == lower.get_color():
         return False
     return bool(np.all(np.diff(x) >= 0) and np.all(np.abs(np.interp(own_x, x, y, np.inf, np.inf) - own_y) < NEAR))

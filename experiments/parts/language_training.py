@@ -139,9 +139,13 @@ def _swarm(oracle: base.Oracle, own: Setting, _: Server, inner: Mapping[str, Any
 
 
 OVERLAP = 5
-DATA_PARALLEL, DILOCO, STREAMING = "data-parallel AdamW", "DiLoCo", "streaming DiLoCo, 4 bits"
-ASYNCHRONOUS, DELAYED = "asynchronous DiLoCo", "asynchronous, delayed Nesterov"
-NOLOCO, SWARM = "NoLoCo", "SwarmSGD"
+DATA_PARALLEL = "data-parallel AdamW"
+DILOCO = "DiLoCo"
+STREAMING = "streaming DiLoCo, 4 bits"
+ASYNCHRONOUS = "asynchronous DiLoCo"
+DELAYED = "asynchronous, delayed Nesterov"
+NOLOCO = "NoLoCo"
+SWARM = "SwarmSGD"
 WAYS: Mapping[str, Way] = {
     DATA_PARALLEL: Way(_data_parallel),
     DILOCO: Way(diloco, 0.7),
@@ -309,7 +313,10 @@ class Trainer:
         ways: Mapping[str, Way] = WAYS,
     ) -> None:
         """Load the text; `servers` returns the compute and message times of a setting."""
-        self.sizes, self.servers, self.seed, self.ways = sizes, servers, seed, ways
+        self.sizes = sizes
+        self.servers = servers
+        self.seed = seed
+        self.ways = ways
         self.dataset = replace(sizes, num_test=2 * sizes.num_test).load()
         self.held_out = [as_shards(self.dataset, half) for half in (0, 1)]
         self.problem = lru_cache(maxsize=8)(self._problem)
@@ -326,7 +333,8 @@ class Trainer:
         )
 
     def _program(self, own: Setting, constant: float | None) -> Tunable:
-        problem, server = self.problem(own.num_workers, ALIKE, 0), self.servers(own)
+        problem = self.problem(own.num_workers, ALIKE, 0)
+        server = self.servers(own)
 
         def build(inner: Any, outer: Any = constant) -> base.Algorithm:
             adam = optax.adamw(inner, weight_decay=self.sizes.weight_decay)

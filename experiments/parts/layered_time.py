@@ -63,7 +63,9 @@ def elastic(layers: Layers, num_awaited: Sequence[int]) -> np.ndarray:
         layers: the seconds.
         num_awaited: int[T], each in [0, m]: number of layers of the round that must have arrived; m is plain.
     """
-    began, link_free, all_before = 0.0, 0.0, 0.0
+    began = 0.0
+    link_free = 0.0
+    all_before = 0.0
     durations = []
     for awaited in num_awaited:
         made = began + float(np.sum(layers.forward)) + made_at(layers)

@@ -17,7 +17,8 @@ OURS = "Our own questions"
 
 def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
     """Print the experiments of these papers, or all; return {papers: [{title, link, experiments: [...]}]}."""
-    entries, groups = catalogue.read(), [(each.title, each.link, each.experiments) for each in chosen or papers.PAPERS]
+    entries = catalogue.read()
+    groups = [(each.title, each.link, each.experiments) for each in chosen or papers.PAPERS]
     if not chosen:
         groups.append((OURS, "", {name: [] for name in experiments.names() if not papers.of_experiment(name)}))
     found = []
@@ -30,7 +31,8 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
         for heading in ("small:\ndata", "small:\nminutes", "paper:\nhours", "paper:\nGB"):
             table.add_column(heading, justify="right", no_wrap=True)
         for place, (name, rows) in enumerate(figures.items()):
-            shown, entry = name + "\n(the main one)" * (bool(link) and not place and len(figures) > 1), entries[name]
+            shown = name + "\n(the main one)" * (bool(link) and not place and len(figures) > 1)
+            entry = entries[name]
             costs = "\n".join(entry["data"]) or "–", str(entry["minutes"] or "–"), *catalogue.cost_of_paper(entry)
             table.add_row(shown, "\n".join(rows) or terms.spelled(entry["question"]), *costs)
         table.caption = next((each.caveat for each in papers.PAPERS if each.title == title), "")

@@ -242,13 +242,17 @@ def _simulate(events: list[Any], after_steps: _Handler, after_meeting: _Handler,
     num_workers = len(events)
     heapq.heapify(events)
     first, last = (num_workers * turn for turn in span.turns(num_steps))
-    num_turns, num_meetings, began, met_before = 0, 0, 0.0, 0
+    num_turns = 0
+    num_meetings = 0
+    began = 0.0
+    met_before = 0
     while True:
         now, worker, other = heapq.heappop(events)
         if other < 0:
             num_turns += 1
             if num_turns == first:
-                began, met_before = now, num_meetings
+                began = now
+                met_before = num_meetings
             if num_turns == last:
                 per_batch = (last - first) * num_steps / num_workers
                 return Timed((now - began) / per_batch, (num_meetings - met_before) / per_batch)

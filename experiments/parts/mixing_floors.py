@@ -70,7 +70,8 @@ def quadratic(config: Any, *, curvature_spread: float = 0.0, centre_spread: floa
 def of_quadratic(problem: base.Problem, cycle: tuple[Draws, ...], *, period: int, step_size: float) -> Mixed:
     """Describe a `problems.quadratic`, moved so that its minimum is 0; its noise is the same in all coordinates."""
     curvatures, centres = (np.asarray(problem.data[name], np.float64) for name in ("curvatures", "centres"))
-    dim, variance = curvatures.shape[1], problem.constants.grad_variance or 0.0
+    dim = curvatures.shape[1]
+    variance = problem.constants.grad_variance or 0.0
     away = centres - np.asarray(problem.constants.optimum, np.float64)
     return Mixed(curvatures, np.full(dim, variance / dim), cycle, period, step_size, away)
 
@@ -175,7 +176,8 @@ def _recursion(mixed: Mixed) -> tuple[np.ndarray, np.ndarray]:
     """Return D and α² s P: [d, r + 1, r + 1]."""
     num_workers, dim = mixed.curvatures.shape
     decays = np.tile(np.eye(len(mixed.cycle[0][0][1]) + 1), (dim, 1, 1))
-    added, rows = np.zeros_like(decays), np.arange(num_workers)
+    added = np.zeros_like(decays)
+    rows = np.arange(num_workers)
     decays[:, rows, rows] -= mixed.step_size * mixed.curvatures.T
     decays[:, rows, -1] = mixed.step_size * (mixed.curvatures * mixed.centres).T
     added[:, rows, rows] = mixed.step_size**2 * mixed.variances[:, None]
@@ -186,7 +188,8 @@ def _follow(mixed: Mixed, moments: np.ndarray, num_steps: int) -> Moments:
     """Follow the recursion from S_0 [d, r + 1, r + 1], which is right after a mixing or at the start."""
     decays, added = _recursion(mixed)
     cycle = [[(share, linalg.block_diag(matrix, 1)) for share, matrix in some] for some in mixed.cycle]
-    means, workers = [], []
+    means = []
+    workers = []
     for step in range(num_steps):
         means.append(moments[:, :-1, :-1].mean(axis=(1, 2)))
         workers.append(np.einsum("dii->di", moments)[:, : len(mixed.curvatures)].mean(axis=1))

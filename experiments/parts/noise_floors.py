@@ -82,7 +82,8 @@ def near_minimum(problem: Problem) -> Coordinates:
     def objective(params: Array) -> Array:
         return problem.objective(params, problem.data)
 
-    value_and_grad, hessian = jax.jit(jax.value_and_grad(objective)), jax.jit(jax.hessian(objective))
+    value_and_grad = jax.jit(jax.value_and_grad(objective))
+    hessian = jax.jit(jax.hessian(objective))
 
     def evaluate(flat: np.ndarray) -> tuple[float, np.ndarray]:
         value, grad = value_and_grad(jnp.asarray(flat, float))

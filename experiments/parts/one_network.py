@@ -164,7 +164,8 @@ def _params(network: Network, vector: np.ndarray) -> base.Params:
 
 def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> np.ndarray:
     """Return (1/n) Σ_i ‖∇f_i - ∇f‖² and ‖∇f‖² at `vector`, one of `PARAMS`: float64[2], gradient units squared."""
-    params, objective = _params(network, vector), network.problem.objective
+    params = _params(network, vector)
+    objective = network.problem.objective
     rows = np.stack(
         [
             _gradient(params, _of_one(shards, worker), objective=objective)

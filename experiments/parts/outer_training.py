@@ -23,7 +23,10 @@ from elastic_jax.run._tunable import Tunable
 from experiments.parts import jobs, one_network
 from experiments.parts.images import Images
 
-SYNCHRONOUS, AVERAGING, NESTEROV, PUBLISHED = "synchronous", "averaging", "Nesterov", "Nesterov, as published"
+SYNCHRONOUS = "synchronous"
+AVERAGING = "averaging"
+NESTEROV = "Nesterov"
+PUBLISHED = "Nesterov, as published"
 
 
 class Outer(NamedTuple):
@@ -44,7 +47,9 @@ OUTER: Mapping[str, Outer] = {
 
 STATES = ("states averaged", "states reset")
 """Alternatives to keeping the inner states when workers average."""
-FRAGMENTS, LATE, FOUR_BITS = "in fragments", "in fragments, late", "in fragments, late, 4 bits"
+FRAGMENTS = "in fragments"
+LATE = "in fragments, late"
+FOUR_BITS = "in fragments, late, 4 bits"
 STREAMING = (FRAGMENTS, LATE, FOUR_BITS)
 METRICS = {"losses": metrics.loss(1), "bits": metrics.bits_sent(1)}
 
@@ -112,7 +117,8 @@ class Trainer:
 
     def __init__(self, sizes: Sizes, alphas: tuple[float, ...], *, num_seeds: int, seed: int) -> None:
         """Load and split the data."""
-        self.sizes, self.seed = sizes, seed
+        self.sizes = sizes
+        self.seed = seed
         loaded = replace(sizes, num_test=2 * sizes.num_test)
         network = one_network.build(loaded, num_workers=sizes.num_workers, batch_size=sizes.batch_size)
         self.problem, self.other = (_problem(sizes, network.dataset, half) for half in (0, 1))

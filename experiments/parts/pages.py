@@ -44,7 +44,8 @@ def read_answers(root: Path) -> dict[str, dict[str, Any]]:
 
 def take(root: Path, name: str, run_dir: Path) -> None:
     """Copy the results of a run to the documentation; of size smoke, only the points."""
-    folder, answer = root / "docs" / "experiments", _read(run_dir, "answer")
+    folder = root / "docs" / "experiments"
+    answer = _read(run_dir, "answer")
     points = "metrics.csv" if (run_dir / "metrics.csv").exists() else "points.csv"
     files = {"answer.json": f"{name}.json", points: f"{name}.csv", "figure.png": f"{name}.png"}
     if answer["size"] == "smoke":
@@ -122,7 +123,8 @@ def _sources(name: str) -> str:
 
 def _configuration(name: str) -> str:
     """Return the cost of size paper, and the table of all fields."""
-    sizes, (hours, memory) = experiments.experiment(name).SIZES, catalogue.cost_of_paper(catalogue.read()[name])
+    sizes = experiments.experiment(name).SIZES
+    hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
     lines = [(f"`{field}`", *map(_escaped, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
     cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " * (hours != "–")

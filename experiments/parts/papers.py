@@ -451,7 +451,8 @@ def page(answers: Answers) -> str:
         lines = [line(row, answers) for row in paper.rows]
         headings = ("figure or statement", "experiment", "set-up", "agrees qualitatively", "agrees quantitatively")
         parts.append(f"## [{paper.title}]({paper.link}) ({paper.mark})\n\n{_table(headings, lines)}")
-    failing, differing = [], []
+    failing = []
+    differing = []
     for name, answer in answers.items():
         for claim in answer["claims"]:
             cells = _link(name), _plain(claim["claim"]), _plain(claim["expected"]), measured(claim)

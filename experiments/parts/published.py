@@ -80,7 +80,8 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
     """
     is_there = np.isfinite(runs).all(axis=0)
     distances = (runs[:, is_there] - theirs.y[is_there]).mean(axis=1)
-    number, error = len(distances), float(theirs.error[is_there].mean())
+    number = len(distances)
+    error = float(theirs.error[is_there].mean())
     reach = stats.t.ppf((1 + bands.LEVEL) / 2, number - 1) * distances.std(ddof=1) * (1 + 1 / number) ** 0.5
     middle = float(distances.mean())
     holds = abs(middle) <= reach + error

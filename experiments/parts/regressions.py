@@ -56,7 +56,9 @@ def repeat(
         return jax.vmap(lambda run: jax.lax.scan(lambda old, _: advance(old, given), run, length=size))(runs)
 
     is_dry = dry_run.recorder() is not None  # it has its own progress, and would execute pieces that are cheap
-    size, outputs, console = length if is_dry else -(-length // 50), [], Console(stderr=True)
+    size = length if is_dry else -(-length // 50)
+    outputs = []
+    console = Console(stderr=True)
     is_hidden = is_dry or not console.is_terminal
     for first in track(range(0, length, size), "steps", console=console, transient=True, disable=is_hidden):
         runs, output = jax.block_until_ready(piece(runs, given, min(size, length - first)))

@@ -50,8 +50,11 @@ class Relaxation:
 
 def relaxations() -> tuple[Relaxation, ...]:
     """Return all relaxations in the order of the figure."""
-    drop, top, stop = drops.random(0.2), compressors.top_k(0.05), barriers.own_norm_squared(0.5)
-    delay, sign = delays.uniform(4), compressors.scaled_sign()
+    drop = drops.random(0.2)
+    top = compressors.top_k(0.05)
+    stop = barriers.own_norm_squared(0.5)
+    delay = delays.uniform(4)
+    sign = compressors.scaled_sign()
     scheduler = {"barrier": stop, "leaf_order": "names"}  # the bounds hold for every order in which layers arrive
     return (
         Relaxation(

@@ -35,8 +35,10 @@ def together(computing: np.ndarray, sending: np.ndarray, *, overlap: int = 0) ->
         overlap: D >= 0, steps that are computed while a message is sent.
     """
     num_steps, num_workers = computing.shape
-    done, found = np.zeros(num_workers), np.zeros(num_steps)
-    is_free, arrivals = 0.0, np.zeros(num_steps + overlap)
+    done = np.zeros(num_workers)
+    found = np.zeros(num_steps)
+    is_free = 0.0
+    arrivals = np.zeros(num_steps + overlap)
     for step in range(num_steps):
         done += computing[step]
         if sending[step] > 0:
@@ -52,7 +54,8 @@ def in_pairs(computing: np.ndarray, sending: np.ndarray, *, seed: int) -> np.nda
     """Return the same if workers meet in pairs; if their number is odd, one is left out."""
     num_steps, num_workers = computing.shape
     rng = np.random.default_rng(seed)
-    done, found = np.zeros(num_workers), np.zeros(num_steps)
+    done = np.zeros(num_workers)
+    found = np.zeros(num_steps)
     for step in range(num_steps):
         done += computing[step]
         if sending[step] > 0:

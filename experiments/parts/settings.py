@@ -121,7 +121,8 @@ def changed(config: Config, given: Sequence[str]) -> Config:
     Raises:
         ValueError: naming the field, the value and what it must be; for an unknown name, the closest one.
     """
-    fields, done = of(config), set()
+    fields = of(config)
+    done = set()
     for text in given:
         short, value = assignments.split(text)
         if value is None:
@@ -163,7 +164,8 @@ def as_text(value: Any, separators: str = ",:") -> str:
 def label(changes: Mapping[str, Any]) -> str:
     """Return the end of a folder's name, which differs for other changes, and for another content of a named file."""
     whole = ",".join(f"{name.rpartition('.')[2]}={as_text(value)}" for name, value in changes.items())
-    short, crc = re.sub(r"[^\w=,.-]+", "_", whole, flags=re.ASCII)[:LONGEST_LABEL], zlib.crc32(ascii(changes).encode())
+    short = re.sub(r"[^\w=,.-]+", "_", whole, flags=re.ASCII)[:LONGEST_LABEL]
+    crc = zlib.crc32(ascii(changes).encode())
     files = [path for value in changes.values() if isinstance(value, str) and (path := Path(value)).is_file()]
     for path in files:
         with path.open("rb") as file:
@@ -232,7 +234,8 @@ def _checked(name: str, text: str, field: Field) -> Any:
 
 
 def _meaning(name: str, owner: type) -> str:
-    own, usual = field_docs.of(owner).get(name, ""), USUAL.get(name.replace("network_", ""), "")
+    own = field_docs.of(owner).get(name, "")
+    usual = USUAL.get(name.replace("network_", ""), "")
     if " " in own or not usual:
         return own
     usual = usual[:-1] + ", for the neural network." if "network_" in name else usual

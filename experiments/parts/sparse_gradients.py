@@ -35,7 +35,8 @@ class Blocks(NamedTuple):
 
 def of(problem: Problem, *, reg: float) -> Problem:
     """Return a binary `problems.logistic` with this `reg` in sparse form: its oracle must be asked for all workers."""
-    features, signs = finite_sum.shard_features(problem.data), 2 * np.asarray(problem.data.examples[1]) - 1
+    features = finite_sum.shard_features(problem.data)
+    signs = 2 * np.asarray(problem.data.examples[1]) - 1
     blocks = [sparse.csr_array(rows * own[: len(rows), None]) for rows, own in zip(features, signs, strict=True)]
     weighted = [block.T / block.shape[0] for block in blocks]
     means = [sparse.csr_array(np.full((1, len(rows)), 1 / len(rows))) for rows in features]

@@ -27,7 +27,9 @@ class Splits(Sequence[base.Shards]):
 
     def __init__(self, examples: tuple[np.ndarray, ...], parts: Sequence[list[np.ndarray]], length: int) -> None:
         """Take arrays [m, ...], and the numbers of each worker's examples for each seed; `length` >= all sizes."""
-        self._examples, self._parts, self._length = examples, parts, length
+        self._examples = examples
+        self._parts = parts
+        self._length = length
         num_bytes = len(parts[0]) * length * sum(leaf[0].nbytes for leaf in examples)
         self._shards = lru_cache(maxsize=max(1, KEPT_BYTES // num_bytes))(self._made)
 
@@ -82,6 +84,7 @@ def build(
 def of_features(config: Any, alphas: Sequence[float], batch_size: int) -> dict[float, Splits]:
     """Split `config.dataset` for a linear model: the splits that are reported, then those that choose step sizes."""
     found = finite_sum.examples(data.load(config.dataset), num_examples=1, dim=1, num_classes=2, seed=0)
-    examples, count = (found.features, found.targets), config.num_splits + config.num_tuning_splits
+    examples = (found.features, found.targets)
+    count = config.num_splits + config.num_tuning_splits
     sizes = {"num_workers": config.num_workers, "min_size": batch_size}
     return build(examples, found.targets, alphas, **sizes, num_seeds=count, seed=config.seed)

@@ -99,7 +99,8 @@ def topology(name: str, num_workers: int) -> topologies.Topology:
 
 def ring_with(zeta: float, num_workers: int) -> topologies.Topology:
     """Build a ring with this ζ in (0, 1): its matrix is blended with J to mix faster, or with I to mix more slowly."""
-    zeta, ring = arguments.real("zeta", zeta, above=0.0, below=1.0), topologies.ring(num_workers)
+    zeta = arguments.real("zeta", zeta, above=0.0, below=1.0)
+    ring = topologies.ring(num_workers)
     own = topologies.zeta(ring)
     if zeta >= own:
         return topologies.lazy(ring, (1 - zeta) / (1 - own))

@@ -149,7 +149,8 @@ class Watch:
     def __init__(self, checks: Sequence[Check], tell: Callable[[str], None] | None = None) -> None:
         """`tell(text)` receives each report; None issues a warning instead."""
         self._tell = partial(warnings.warn, stacklevel=2) if tell is None else tell
-        self._checks, self._reported = tuple(checks), set[str]()
+        self._checks = tuple(checks)
+        self._reported = set[str]()
 
     def __call__(self, num_steps: int, carried: dict[str, PyTree]) -> None:
         """Report new violations in `carried`, the values that metrics carry after `num_steps` steps, by name."""

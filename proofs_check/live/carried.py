@@ -176,7 +176,8 @@ def update(
     """Return the records after one more step, which `moment` describes."""
     so_far = carried["largest_grad"], carried["drift"]
     if plan is None:
-        step, ledger = rounding.measure_step(moment, *so_far), None
+        step = rounding.measure_step(moment, *so_far)
+        ledger = None
     else:
         step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *so_far)
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}

@@ -98,7 +98,8 @@ def _num_active(variant: Variant, problem: Problem | None) -> int:
         del keys, data
         return jnp.zeros(workers.shape, jnp.float32), views
 
-    step, data = partial(variant.algorithm.step, oracle=oracle), () if problem is None else problem.data
+    step = partial(variant.algorithm.step, oracle=oracle)
+    data = () if problem is None else problem.data
     try:
         return len(jax.eval_shape(step, jax.random.key(0), variant.state, data)[1].workers)
     except Exception:  # a step that reads the data itself, or takes no oracle; any k gives valid checks
@@ -112,7 +113,9 @@ def _unless(reason: str, id: str, what: str, measure: Callable[[Step], Compariso
 
 def _limits(variant: Variant) -> Iterator[Check]:
     """Check the weights, and the declared limits on ages, missing messages and crashed workers."""
-    algorithm, declared, module = variant.algorithm, variant.declared, module_of(variant.algorithm)
+    algorithm = variant.algorithm
+    declared = variant.declared
+    module = module_of(variant.algorithm)
     num_rows = None
     if view_gaps.UNMIXED in variant.reasons and "local_params" in variant.fields:  # x is the mean of all rows
         num_rows = stacked.num_rows(variant.state.local_params) + (view_gaps.ANCHORED in variant.reasons)
@@ -138,14 +141,16 @@ def _limits(variant: Variant) -> Iterator[Check]:
 
 def _updates(variant: Variant) -> Iterator[Check]:
     """Check how x moves by the updates, and how the updates follow from the gradients."""
-    declared, what = variant.declared, "u = -α g"
+    declared = variant.declared
+    what = "u = -α g"
     yield Check("EC:I1", "x moves by Σ w u", partial(steps.moves_by_updates, has_duals=_has_duals(variant)))
     if variant.algorithm.update_rule is not None:
         yield Check("updates", what, reason=f"the updates are {variant.algorithm.update_rule}")
     elif variant.not_sgd:
         yield Check("updates", what, reason=variant.not_sgd)
     elif "deadline" in declared:
-        deadline, num_layers = declared["deadline"], len(jax.tree.leaves(variant.params))
+        deadline = declared["deadline"]
+        num_layers = len(jax.tree.leaves(variant.params))
         is_scaled = declared["is_corrected"] and deadline.chances is not None
         chances = deadline.chances(variant.algorithm.num_workers, num_layers) if is_scaled else None
         what += " by the factor of each layer, and the seconds, with the deadline drawn again"
@@ -226,7 +231,8 @@ def _bounds(variant: Variant) -> Iterator[Check]:
 
 
 def _descent(problem: Problem | None) -> Check:
-    id, what = "EC:P1", "f(x') <= f(x) + ⟨∇f(x), x' - x⟩ + (L/2) ‖x' - x‖²"
+    id = "EC:P1"
+    what = "f(x') <= f(x) + ⟨∇f(x), x' - x⟩ + (L/2) ‖x' - x‖²"
     if problem is None or problem.constants.smoothness is None:
         return Check(id, what, reason="the smoothness L of the objective is unknown")
     num_numbers = sum(leaf.size for leaf in jax.tree.leaves(problem.data))

@@ -100,9 +100,11 @@ def fingerprint(row: Sequence[Array]) -> Array:
     A change of one float32 always changes it, any other change with a probability of about 1 - 2^-32. Zeros of either
     sign and subnormal numbers count as equal, and so do all NaNs: devices that exchange a row do not preserve them.
     """
-    total, first = jnp.zeros((), jnp.uint32), 0
+    total = jnp.zeros((), jnp.uint32)
+    first = 0
     for given in row:
-        leaf, limits = stacked.wide(given), jnp.finfo(given.dtype)
+        leaf = stacked.wide(given)
+        limits = jnp.finfo(given.dtype)
         # XLA may keep half precision in float32, and round it in one place but not in another
         if leaf.dtype != given.dtype:
             leaf = lax.reduce_precision(leaf, limits.nexp, limits.nmant)

@@ -42,7 +42,8 @@ def pending(step: Step) -> Comparison:
 
     The stand-in for a missing message must also grow by the worker's own update, and be 0 for all others.
     """
-    state, new_state = step.state, step.new_state
+    state = step.state
+    new_state = step.new_state
     missing = jax.vmap(stacked.worker_mean)(state.pendings)
     if not jax.tree.leaves(state.stand_ins):
         return differs_by(step, missing, drift=step.drift)
@@ -92,7 +93,8 @@ def unheard(step: Step) -> Comparison:
 
 def dropped(step: Step) -> Comparison:
     """For each worker i, x - y^i grows by the updates that are permanently lost in this step: `num_missing` grows."""
-    old, new = step.state.num_missing, step.new_state.num_missing
+    old = step.state.num_missing
+    new = step.new_state.num_missing
     added = _missing_updates(step, new > old)
     return rounding.worst(_is_received(step), _gap_grows_by(step, added, jnp.ones(old.shape[0], bool)))
 

@@ -65,13 +65,16 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
     if not isinstance(step_size, float):
         return skipped("the optimiser is not SGD with a constant step size")
     steps, values = history["objective"]
-    num_steps, has_seeds = int(steps[-1]), values.ndim == 2
+    num_steps = int(steps[-1])
+    has_seeds = values.ndim == 2
 
     def mean(each: str) -> np.ndarray:
         """Return a metric averaged over seeds, if there are any."""
         return np.asarray(history[each][1].mean(axis=0) if has_seeds else history[each][1])
 
-    (distance_sq, num_others), variance, means = mean(TERMS)[-1], mean("grad_variance")[-1], mean("objective")
+    distance_sq, num_others = mean(TERMS)[-1]
+    variance = mean("grad_variance")[-1]
+    means = mean("objective")
     if num_steps == 0:
         return skipped("the run has a single step")
     if num_others:
@@ -102,7 +105,8 @@ def _start() -> _Sums:
 
 
 def _update(sums: _Sums, moment: Moment) -> _Sums:
-    info, n = moment.info, moment.algorithm.num_workers if moment.algorithm else 0
+    info = moment.info
+    n = moment.algorithm.num_workers if moment.algorithm else 0
     distance_sq = jnp.mean(stacked.distances_sq(info.views, moment.params)).astype(sums.distance_sq.dtype)
     return _Sums(
         distance_sq=sums.distance_sq + distance_sq,

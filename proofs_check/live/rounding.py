@@ -151,7 +151,8 @@ def relative_to(step: Step, *trees: PyTree) -> Step:
 
 def num_terms(moment: Moment) -> float:
     """Return the number of terms in the sums for x_t, a view and the updates, each multiplied by its total weight."""
-    state, k = moment.state, moment.info.workers.shape[0]
+    state = moment.state
+    k = moment.info.workers.shape[0]
     number = float(k)
     if _has(state, "memories"):
         n = stacked.num_rows(state.memories)
@@ -176,7 +177,8 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
         num_terms: `num_terms(moment)` if a side sums over workers, messages or steps, otherwise 0.
         drift: parameter units; `step.drift` if a side is updated from step to step, otherwise 0.
     """
-    leaves, sizes = jax.tree.leaves(difference), jax.tree.leaves(step.sizes)
+    leaves = jax.tree.leaves(difference)
+    sizes = jax.tree.leaves(step.sizes)
     residuals = [_largest(leaf) for leaf in leaves]
     allowed = []
     for leaf, size in zip(leaves, sizes, strict=True):

@@ -60,7 +60,8 @@ def has_weights(
     (weights, has_equal_weights), (workers, is_of_one_worker) = (
         (values[:, 0], jnp.all(is_unused | (values == values[:, :1]))) for values in runs
     )
-    is_worker, is_zero = (workers >= -1) & (workers < num_workers), weights == 0
+    is_worker = (workers >= -1) & (workers < num_workers)
+    is_zero = weights == 0
     if is_of_present:
         is_right_sum = jnp.abs(jnp.sum(weights) - 1.0) < NEAR
     elif workers.shape[0] == num_workers:
@@ -95,7 +96,8 @@ def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
     tolerance grows with the number of steps.
     """
     moved = stacked.subtract(stacked.subtract(step.new_params, step.params), step.info.shift)
-    difference, drift = stacked.subtract(moved, _weighted_updates(step)), step.drift if has_duals else 0.0
+    difference = stacked.subtract(moved, _weighted_updates(step))
+    drift = step.drift if has_duals else 0.0
     return rounding.close(step, difference, num_terms=rounding.num_terms(step.moment), drift=drift)
 
 
@@ -116,7 +118,9 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
         step: the step.
         chances: [n, L], the probability that a worker reaches a layer; None if updates are not scaled.
     """
-    info, n, num_layers = step.info, step.info.workers.shape[0], len(jax.tree.leaves(step.params))
+    info = step.info
+    n = step.info.workers.shape[0]
+    num_layers = len(jax.tree.leaves(step.params))
     depths, seconds = step.deadline.draw(step.schedule_key, step.num_steps, n, num_layers)
     # back-propagation starts at the last layer, so that a worker of depth d reaches the last d layers
     layers = jnp.arange(num_layers, dtype=jnp.int32)
@@ -172,7 +176,9 @@ def is_contracted(step: Step) -> Comparison:
 
 def has_small_memories(step: Step) -> Comparison:
     """EC:P7. ‖e_{t+1}‖² <= γ ‖e_t + u_t‖² for workers that sent a message; the memories of the others do not change."""
-    workers, old, new = step.info.workers, step.state.memories, step.new_state.memories
+    workers = step.info.workers
+    old = step.state.memories
+    new = step.new_state.memories
     is_all = workers.shape[0] == stacked.num_rows(old)
     before, after = (rows if is_all else stacked.take_rows(rows, workers) for rows in (old, new))
     unsent = stacked.norms_sq(stacked.add(before, step.info.updates))
@@ -188,7 +194,8 @@ def has_near_estimates(step: Step) -> Comparison:
 
     If estimates are updated before the mixing, x^i stands for x_t^i + u_t^i, otherwise for x_{t+1}^i.
     """
-    state, new_state = step.state, step.new_state
+    state = step.state
+    new_state = step.new_state
     rows = stacked.add(state.local_params, step.info.updates) if step.quantize_first else new_state.local_params
     after, before = (stacked.norms_sq(stacked.subtract(rows, each.estimates)) for each in (new_state, state))
     return rounding.at_most(step, after, step.lost * before, scale=jnp.max(stacked.norms_sq(rows)))
@@ -199,7 +206,8 @@ def keeps_mass(step: Step) -> Comparison:
 
     y^i are the parameters with the updates that i has received.
     """
-    before, after = _params_with_missing(step.state), _params_with_missing(step.new_state)
+    before = _params_with_missing(step.state)
+    after = _params_with_missing(step.new_state)
     lost = jax.tree.map(lambda new, old, update: new - old - update[None], after, before, _weighted_updates(step))
     return rounding.close(step, lost, num_terms=rounding.num_terms(step.moment))
 
@@ -210,7 +218,8 @@ def has_mean_of_tables(step: Step) -> Comparison:
     It is updated in every step, so that rounding errors accumulate: at most two eps of the largest gradient per step.
     If the tables are large, the changes are those from one audit to the next.
     """
-    state, new_state = step.state, step.new_state
+    state = step.state
+    new_state = step.new_state
     n, q = jax.tree.leaves(state.tables)[0].shape[:2]
     largest = jnp.sqrt(step.largest_grad)
     per_step = 2 * rounding.eps(step.params) * largest

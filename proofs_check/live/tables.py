@@ -59,7 +59,8 @@ _in_any_seed.def_vmap(lambda _size, _is_batched, is_so: (_in_any_seed(jnp.any(is
 
 def measure_step(plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, drift: Array) -> tuple[Step, Ledger]:
     """Return `rounding.measure_step` without reading large tables, and the ledger with x_{t+1}, if that is carried."""
-    info, new = moment.info, old._replace(is_known=jnp.ones((), bool))
+    info = moment.info
+    new = old._replace(is_known=jnp.ones((), bool))
     is_regular = ((moment.num_steps + 1) % plan.period == 0) | _in_any_seed(~old.is_known)
     audit = Audit(plan, old, is_regular | _is_last(moment), is_regular)
     if not plan.has_mean:
@@ -160,7 +161,8 @@ def are_stored(
         return is_left.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(stored)), errors
 
     assert step.audit is not None
-    name, known = ledger.name(field, num_rows), step.audit.ledger
+    name = ledger.name(field, num_rows)
+    known = step.audit.ledger
     turn = (indices[0] + 1 if is_ring else step.num_steps) % num_rows
     is_visited = is_written | (every == turn) | _is_last(step.moment) | ~known.is_known
     start = is_visited, known.fingerprints[name], stacked.zeros(step.sizes)
@@ -175,5 +177,6 @@ def _of_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequenc
     structure: Any = jax.tree.structure(step.sizes)
     given = structure.flatten_up_to(rows)
     places = [place for place, leaf in enumerate(given) if leaf is not None]
-    sizes, table = jax.tree.leaves(step.sizes), jax.tree.leaves(getattr(step.state, field))
+    sizes = jax.tree.leaves(step.sizes)
+    table = jax.tree.leaves(getattr(step.state, field))
     return step._replace(sizes=[sizes[place] for place in places]), table[places[0]].shape[0], jax.tree.leaves(rows)

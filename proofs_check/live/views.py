@@ -108,7 +108,9 @@ def _of_undelivered(reasons: frozenset[str], fields: frozenset[str], declared: M
 
 def _past(step: Step) -> Comparison:
     """A view is the row of `history` for its staleness; the step stores x_{t+1} and changes no other row."""
-    t, ages, history = step.num_steps, step.info.staleness, step.state.history
+    t = step.num_steps
+    ages = step.info.staleness
+    history = step.state.history
     num_rows = stacked.num_rows(history)
     slots = jnp.where((ages >= 0) & (ages < num_rows) & (ages <= t), (t - ages) % num_rows, -1)
     kept = tables.are_stored(step, "history", ((t + 1) % num_rows)[None], lambda _: step.new_params, is_ring=True)
@@ -120,7 +122,10 @@ def _late_leaves(step: Step) -> Comparison:
 
     The step stores x_{t+1}, and what it has read as the new `older_params`.
     """
-    t, state, new_state, delays = step.num_steps, step.state, step.new_state, step.leaf_delays(step.params)
+    t = step.num_steps
+    state = step.state
+    new_state = step.new_state
+    delays = step.leaf_delays(step.params)
 
     def of_delay(delay: int, tree: PyTree, index: Array | None = None) -> PyTree:
         del index
@@ -148,7 +153,10 @@ def _late_leaves(step: Step) -> Comparison:
 
 def _snapshot(step: Step) -> Comparison:
     """A view is the x that its worker read `staleness` steps ago; workers that read in this step store x_{t+1}."""
-    t, workers, state, new_state = step.num_steps, step.info.workers, step.state, step.new_state
+    t = step.num_steps
+    workers = step.info.workers
+    state = step.state
+    new_state = step.new_state
     reads = new_state.read_steps == t + 1
     readers = jnp.where(reads, jnp.arange(len(reads), dtype=jnp.int32), -1)
     has_right_ages = jnp.all(t - stacked.take_rows(state.read_steps, workers) == step.info.staleness)
@@ -171,19 +179,24 @@ def _scheduled(step: Step, *, field: str = "snapshots", number: int | tuple[int,
         number: the number of successive local steps H, or one number per worker. After the first step, each view is
             the previous view plus its update. Slots for more steps than a worker takes are unused.
     """
-    schedule, info, t, params = step.schedule, step.info, step.num_steps, step.params
+    schedule = step.schedule
+    info = step.info
+    t = step.num_steps
+    params = step.params
     seconds = links.round_trip_seconds(step.link, params)
     _, done = schedule.next_round(step.schedule_key, step.state.schedule_state, t, seconds)
     max_number = int(np.max(number))
     numbers = jnp.broadcast_to(jnp.asarray(number, jnp.int32), schedule.num_workers)[done.workers]
     is_used = (jnp.arange(max_number, dtype=jnp.int32)[None] < numbers[:, None]).reshape(-1)
     workers, ages = (jnp.repeat(values, max_number) for values in (done.workers, t - done.read_steps))
-    workers, ages = jnp.where(is_used, workers, -1), jnp.where(is_used, ages, 0)
+    workers = jnp.where(is_used, workers, -1)
+    ages = jnp.where(is_used, ages, 0)
     is_on_schedule = jnp.all(workers == info.workers) & jnp.all(ages == info.staleness)
     comparisons = [rounding.holds(is_on_schedule & (done.elapsed == info.elapsed) & jnp.all(done.read_steps <= t))]
     views = stacked.broadcast(params, schedule.num_awaited)
     if schedule.num_slots:
-        is_old, firsts = done.read_steps < t, jax.tree.map(lambda leaf: leaf[::max_number], info.views)
+        is_old = done.read_steps < t
+        firsts = jax.tree.map(lambda leaf: leaf[::max_number], info.views)
         views = stacked.where_rows(is_old, firsts, views)
 
         def kept(slot: Array) -> PyTree:
@@ -209,7 +222,8 @@ def _successive_views(first: Array, reached: Array, *, number: int) -> Array:
 
 def _unsent(step: Step) -> Comparison:
     """x_t - v_t = (1/k) Σ_i e_t^i, for k active workers."""
-    k, memories = step.info.workers.shape[0], step.state.memories
+    k = step.info.workers.shape[0]
+    memories = step.state.memories
     held = stacked.weighted_sum(jnp.full(stacked.num_rows(memories), 1.0 / k), memories)
     return differs_by(step, stacked.broadcast(held, k))
 
@@ -237,7 +251,9 @@ def _unmixed(step: Step) -> Comparison:
 
     If these weights do not add up to 1, the anchor or the auxiliary rows have the rest.
     """
-    info, state, local = step.info, step.state, step.state.local_params
+    info = step.info
+    state = step.state
+    local = step.state.local_params
     num_rows = stacked.num_rows(local)
     if isinstance(getattr(state, "membership", None), membership.Membership):
         return _unmixed_of_present(step)
@@ -250,7 +266,8 @@ def _unmixed(step: Step) -> Comparison:
     weights = jnp.where(info.workers < 0, weight, info.weights) if is_all else jnp.broadcast_to(weight, (num_rows,))
 
     def mean_of(state: Any) -> PyTree:
-        mean, rest = stacked.weighted_sum(weights, state.local_params), 1.0 - jnp.sum(weights)
+        mean = stacked.weighted_sum(weights, state.local_params)
+        rest = 1.0 - jnp.sum(weights)
         if hasattr(state, "anchor_params"):
             mean = stacked.add(mean, stacked.scale(rest, state.anchor_params))
         if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
@@ -265,7 +282,8 @@ def _unmixed(step: Step) -> Comparison:
 
 def _unmixed_of_present(step: Step) -> Comparison:
     """Views are the rows of the workers that stay, and x is the mean of the rows that were present before the step."""
-    state, n = step.state, step.info.workers.shape[0]
+    state = step.state
+    n = step.info.workers.shape[0]
     weights = jnp.asarray(step.declared.get("worker_weights", (1.0 / n,) * n))
     mean = stacked.weighted_sum(membership.shares(state.membership, weights), state.local_params)
     stays = jnp.where(state.membership.is_present, step.info.workers, -1)
@@ -279,16 +297,21 @@ def _pushed(step: Step) -> Comparison:
     Weights are positive and add up to n. The shares are drawn again from the key of the step, and must turn the old
     weights into the new ones.
     """
-    state, weights = step.state, step.state.push_weights
-    n, total, mean = weights.shape[0], jnp.sum(weights), stacked.worker_mean(state.pushed_params)
+    state = step.state
+    weights = step.state.push_weights
+    n = weights.shape[0]
+    total = jnp.sum(weights)
+    mean = stacked.worker_mean(state.pushed_params)
     kept, arriving = step.shares.push(step.schedule_key, step.num_steps, weights)
     if jax.tree.leaves(state.messages):
         delay = state.message_weights.shape[0]
         total = total + jnp.sum(state.message_weights)
         in_flight = stacked.weighted_sum(jnp.full((delay, n), 1.0 / n), state.messages, num_axes=2)
-        mean, arriving = stacked.add(mean, in_flight), state.message_weights[step.num_steps % delay]
+        mean = stacked.add(mean, in_flight)
+        arriving = state.message_weights[step.num_steps % delay]
 
-    eps, t = float(jnp.finfo(weights.dtype).eps), step.num_steps.astype(weights.dtype)
+    eps = float(jnp.finfo(weights.dtype).eps)
+    t = step.num_steps.astype(weights.dtype)
     error = jnp.max(jnp.abs(step.new_state.push_weights - kept - arriving))
     # a weight is rounded at most four times per round, by half an eps each time
     has_right_sum = jnp.abs(total - n) <= (rounding.ALLOWANCE + 2 * t) * eps * n
@@ -306,8 +329,11 @@ def _unseen(step: Step) -> Comparison:
 
     The read model is drawn again from the key of the step. The ring buffer of writes must store the newest one.
     """
-    t, state, reads = step.num_steps, step.state, step.reads
-    num_rows, ages = stacked.num_rows(state.writes), jnp.arange(1, reads.max_delay + 1, dtype=jnp.int32)
+    t = step.num_steps
+    state = step.state
+    reads = step.reads
+    num_rows = stacked.num_rows(state.writes)
+    ages = jnp.arange(1, reads.max_delay + 1, dtype=jnp.int32)
     # the rows before this step, which overwrites the oldest one
     writes = stacked.take_rows(state.writes, (t - ages) % num_rows)
     hidden = reads.draw(step.schedule_key, t, writes)

@@ -51,10 +51,12 @@ def errors(
     with claims.as_numpy():
         keys = chosen.keys_of(seed + problems[:, 0] if seeds is None else seeds)[problems, rows]
         inputs = members, keys, np.asarray(chosen.signs(seed))[rows]
-        program, salts = partial(_shaken, statement, method, family), range(1 if is_rough else NUM_SALTS)
+        program = partial(_shaken, statement, method, family)
+        salts = range(1 if is_rough else NUM_SALTS)
         shaken = [evaluation.one_by_one(partial(program, salt), *inputs) for salt in salts]
     with np.errstate(invalid="ignore", over="ignore"):
-        left, right = found.left[problems, rows], found.right[problems, rows]
+        left = found.left[problems, rows]
+        right = found.right[problems, rows]
         moved = np.max([abs(each.left - left) + abs(each.right - right) for each in shaken], axis=0)
         return np.nan_to_num(np.einsum("r,mr...->m...", weights, moved), nan=np.inf, posinf=np.inf)
 

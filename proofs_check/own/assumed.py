@@ -38,7 +38,9 @@ class _Numbers:
     """The part of a run that `assume` can read: constants, and the arguments of its method."""
 
     def __init__(self, statement: Statement, method: Method, known: Mapping[str, Any]) -> None:
-        self._statement, self._method, self._known = statement, method, known
+        self._statement = statement
+        self._method = method
+        self._known = known
         self.given = method.given
 
     @property

@@ -149,7 +149,8 @@ class _Walk:
         return result if self.flag is None else jnp.where(self.flag, result, result)
 
     def _results(self, equation: JaxprEqn, operands: list[Any], program: Jaxpr) -> Sequence[Any]:
-        name, has_keys = equation.primitive.name, any(_is_key(atom) for atom in equation.invars)
+        name = equation.primitive.name
+        has_keys = any(_is_key(atom) for atom in equation.invars)
         has_uniform = any(isinstance(operand, _Uniform) for operand in operands)
         if not has_keys and not has_uniform:
             return bind(equation, operands)
@@ -204,7 +205,8 @@ class _Walk:
 
     def _of_uniform(self, equation: JaxprEqn, operands: list[Any], program: Jaxpr) -> Sequence[Any] | None:
         """Return the results of an operation that moves, compares or orders uniform numbers; None for any other."""
-        name, (first, *rest) = equation.primitive.name, operands
+        name = equation.primitive.name
+        first, *rest = operands
         uniform = [operand for operand in operands if isinstance(operand, _Uniform)]
         if name in (*_COMPARISONS, "eq", "ne") and len(uniform) == 2 and uniform[0][2:] == uniform[1][2:]:
             pairs = jnp.stack(jnp.broadcast_arrays(*(each.identities for each in uniform)), axis=-1)
@@ -290,7 +292,8 @@ class _Walk:
 
 def _divided(cells: Cells, most: int, identities: Array, limits: Array) -> Cells:
     """Divide each cell at the thresholds of its number, [N] each, and keep the part that its next digit names."""
-    low, high = cells.low[:, None], cells.high[:, None]
+    low = cells.low[:, None]
+    high = cells.high[:, None]
     is_its = (cells.identities[:, None] == identities) & (cells.digits[:, None] >= 0)
     cuts = jnp.where(is_its, jnp.clip(limits, low, high), high)
     cuts = jnp.min(cuts, axis=1, keepdims=True) if most == 1 else jnp.sort(cuts, axis=1)[:, :most]
@@ -325,7 +328,8 @@ def _readers(program: Jaxpr, variable: Any) -> list[JaxprEqn | None]:
 
 def _ordered(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
     """Return the kind of use and the axis, if an operation reads nothing but the order of its first operand."""
-    name, params = equation.primitive.name, equation.params
+    name = equation.primitive.name
+    params = equation.params
     if name in ("argmax", "argmin"):
         return "order", params["axes"][0]
     if name not in ("sort", "top_k") or _readers(program, equation.outvars[0]):
@@ -339,9 +343,12 @@ def _ordered(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
 
 def _only_marks(program: Jaxpr, indices: Any) -> bool:
     """Return whether indices [..., k] are used for nothing but `array.at[indices].set(one number)`."""
-    derived, constant, column = {indices}, set(), (*indices.aval.shape, 1)
+    derived = {indices}
+    constant = set()
+    column = (*indices.aval.shape, 1)
     for equation in program.eqns:
-        name, result = equation.primitive.name, equation.outvars[0] if equation.outvars else None
+        name = equation.primitive.name
+        result = equation.outvars[0] if equation.outvars else None
         read = [atom for atom in equation.invars if not isinstance(atom, Literal) and atom not in constant]
         if not read and name in ("broadcast_in_dim", "convert_element_type"):
             constant.add(result)

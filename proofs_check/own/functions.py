@@ -62,7 +62,8 @@ def _integrals(s: Array, number: int) -> tuple[Array, Array]:
     """Return F_j'(s) and F_j(s) for functions with F_j(0) = F_j'(0) = 0 whose F_j'' is 1 on interval j and else 0."""
     low, high = _intervals(number)
     # 0 is a knot: the interval lies on one side of it, at a distance of `near` to `far`
-    near, far = np.minimum(np.abs(low), np.abs(high)), np.maximum(np.abs(low), np.abs(high))
+    near = np.minimum(np.abs(low), np.abs(high))
+    far = np.maximum(np.abs(low), np.abs(high))
     side = np.where(high > 0, 1.0, -1.0)
     ramp = jnp.clip(side * s - near, 0.0, far - near)
     beyond = jnp.maximum(side * s - far, 0.0)
@@ -110,7 +111,8 @@ def _lowest(heights: Array) -> Array:
     low, high = _intervals(len(heights))
     ends = np.append(high[0], low[1:])  # the finite end of each interval
     slopes, values = jax.vmap(partial(_integrals, number=len(heights)))(jnp.asarray(ends))
-    slope, value = slopes @ heights, values @ heights
+    slope = slopes @ heights
+    value = values @ heights
     curvature = jnp.where(heights > 0, heights, 1.0)
     place = ends - slope / curvature
     is_within = (heights > 0) & (low <= place) & (place <= high)

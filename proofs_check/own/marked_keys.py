@@ -120,12 +120,17 @@ def _fold_in(key: Array, number: Array) -> Array:
 
 @functools.partial(_traced_once, static_argnums=(1, 2))
 def _bits(key: Array, width: int, shape: tuple[int, ...]) -> Array:
-    size, mark = math.prod(shape), key[0] ^ key[1]
+    size = math.prod(shape)
+    mark = key[0] ^ key[1]
     ordinary = jax.random.bits(_plain(key), (size,), f"uint{width}")
     if not size:
         return ordinary.reshape(shape)
-    number, places = (mark >> _SHIFT) - 1, lax.iota(jnp.uint32, size)
-    side, rate, is_graded, grouping = number % 3, number // 3 % 4, number // 12 % 2 == 1, number // 24
+    number = (mark >> _SHIFT) - 1
+    places = lax.iota(jnp.uint32, size)
+    side = number % 3
+    rate = number // 3 % 4
+    is_graded = number // 12 % 2 == 1
+    grouping = number // 24
 
     of_key = jax.random.bits(_plain(~key), (), jnp.uint32)
     choices = jax.random.bits(_plain(jnp.where(grouping == 1, mark, of_key)[None]), (size,), jnp.uint32)
@@ -133,7 +138,8 @@ def _bits(key: Array, width: int, shape: tuple[int, ...]) -> Array:
     is_extreme = (mark >> _SHIFT > 0) & (of_key >> 27 > 0) & (choice % 32 < jnp.asarray(_RATES)[rate])
     is_high = jnp.where(side == 2, choice >> 31, side) == 1
 
-    dtype, spare = ordinary.dtype, _SPARE[width]
+    dtype = ordinary.dtype
+    spare = _SPARE[width]
     ranks = ((places + of_key % size) % size).astype(dtype)
     fewest = min(spare + size.bit_length(), width - 1)  # with this shift, the product below does not overflow
     shifts = (fewest + (choice >> 8) % (width - fewest)).astype(dtype)

@@ -50,7 +50,9 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
     The rest of `kind` / 4 is 0 for a quadratic, 1 for a Huber function, or waves around it if f need not be
     convex, and 2 or 3 for any function.
     """
-    n, d, constants = statement.num_workers, statement.dim, statement.constants
+    n = statement.num_workers
+    d = statement.dim
+    constants = statement.constants
     direction = generator.standard_normal(d)
     direction /= np.linalg.norm(direction)
     drive = max(constants.grad_variance or 0.0, heterogeneity(statement) or 0.0)
@@ -63,14 +65,18 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
         return {"gradients": gradients, "start": start, "log_size": 0.0, "log_start": 0.0}
     is_convex = constants.strong_convexity is not None
     rows = min(d, MOST_DIRECTIONS) + 2 * is_convex  # a convex function can have more than it has parameters
-    directions, log_scales = generator.standard_normal((rows, d)), generator.uniform(-4.0, 1.0, rows)
+    directions = generator.standard_normal((rows, d))
+    log_scales = generator.uniform(-4.0, 1.0, rows)
     num_heights = len(KNOTS) + 1 if is_convex else NUM_WAVY
     heights = generator.uniform(0.0 if is_convex else -1.0, 1.0, (rows, num_heights))
     noise = generator.standard_normal((1 + d * (d <= MOST_DIRECTIONS), d))
     tilts = generator.standard_normal((n, d))
     if kind % 4 < 2:  # almost all in the direction of the start, in which the noise is constant
-        directions, noise = 0.01 * directions, 0.01 * noise
-        directions[0], noise[0], heights[:] = direction, direction, 1.0
+        directions = 0.01 * directions
+        noise = 0.01 * noise
+        directions[0] = direction
+        noise[0] = direction
+        heights[:] = 1.0
         if kind % 4 == 1 and is_convex:
             heights[:, [0, -1]] = 0.0
         elif kind % 4 == 1:
@@ -90,8 +96,10 @@ def unusual(
     The problem is 10^`decades` times as large as usual. Gradients of limited size only become smaller, so beyond that
     limit their start grows.
     """
-    free, (n, d) = raw(statement, num_steps, generator, kind), (statement.num_workers, statement.dim)
-    vector, log_size = _profile(d, generator), decades * np.log(10)
+    free = raw(statement, num_steps, generator, kind)
+    n, d = (statement.num_workers, statement.dim)
+    vector = _profile(d, generator)
+    log_size = decades * np.log(10)
     free["start"] = np.linalg.norm(free["start"]) * (_profile(d, generator) if kind % 4 == 3 else vector)
     if "gradients" in free:
         pattern = np.outer(_profile(num_steps, generator), _profile(n, generator))[..., None]
@@ -114,7 +122,8 @@ def unusual(
 
 def _profile(size: int, generator: np.random.Generator) -> np.ndarray:
     """Return a unit vector, float[size]: one entry, equal ones, alternating ones, two levels, a power law, or any."""
-    places, number = np.arange(size), np.floor(size ** generator.random())
+    places = np.arange(size)
+    number = np.floor(size ** generator.random())
     shapes = (
         places == 0,
         places == size - 1,
@@ -141,15 +150,21 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
 
     With a second moment M², the gradients at the start respect it. Those of the whole run depend on the method.
     """
-    constants, free = statement.constants, {name: jnp.asarray(value) for name, value in variables.items()}
-    zeros, unknown = jnp.zeros(statement.dim), jnp.full(statement.dim, jnp.nan)
-    L, c, moment = constants.smoothness, constants.strong_convexity, constants.grad_second_moment
+    constants = statement.constants
+    free = {name: jnp.asarray(value) for name, value in variables.items()}
+    zeros = jnp.zeros(statement.dim)
+    unknown = jnp.full(statement.dim, jnp.nan)
+    L = constants.smoothness
+    c = constants.strong_convexity
+    moment = constants.grad_second_moment
     if L is None:
         assert moment is not None
         norms = jnp.sqrt(jnp.maximum(jnp.sum(free["gradients"] ** 2, axis=-1, keepdims=True), 1.0))
         size = moment**0.5 * jnp.exp(jnp.minimum(free["log_size"], 0.0))
         return Member(size * free["gradients"] / norms, zeros, jnp.exp(free["log_start"]) * free["start"], unknown)
-    size, least, limit = jnp.exp(free["log_size"]), c or 0.0, heterogeneity(statement)
+    size = jnp.exp(free["log_size"])
+    least = c or 0.0
+    limit = heterogeneity(statement)
     most = least + (L - least) * jnp.exp(jnp.minimum(free["log_curvature"], 0.0))
     function = functions.ridges(
         *(free[name] for name in ("directions", "heights", "tilts")),
@@ -158,7 +173,8 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
         heterogeneity=L * size**2 * jnp.mean(jnp.sum(free["tilts"] ** 2, axis=1)) if limit is None else limit,
         scales=size * jnp.exp(free["log_scales"]),
     )
-    noise, variance = zeros, constants.grad_variance or 0.0
+    noise = zeros
+    variance = constants.grad_variance or 0.0
     if variance:
         first = free["noise"][0] * (variance / jnp.sum(free["noise"][0] ** 2)) ** 0.5
         others = free["noise"][1:] * (variance * L) ** 0.5 / size

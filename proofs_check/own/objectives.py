@@ -58,10 +58,12 @@ def joined(ridges: Member, objectives: Member) -> Member:
 
 def of_class(statement: Statement) -> tuple[Member, list[str]] | None:
     """Return those with a minimum that are in the class, as a batch, and their names; None if there are none."""
-    L, c = statement.constants.smoothness, statement.constants.strong_convexity
+    L = statement.constants.smoothness
+    c = statement.constants.strong_convexity
     if L is None or statement.dim != two_samples.NUM_COORDINATES:
         return None
-    batch, names = [], []
+    batch = []
+    names = []
     with float64_on_cpu():
         for name, objective in two_samples.objectives().items():
             known = objective.constants

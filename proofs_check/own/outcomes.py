@@ -51,9 +51,11 @@ class Outcomes(NamedTuple):
     def run(self, run: Callable[[Array], Any], keys: Array) -> tuple[Any, Array]:
         """Return `run(keys)` in the outcome whose number the keys have, and its probability. Differentiable."""
         digits = marked_keys.outcome(keys) // self.strides % self.radices
-        places, is_open = (digits, np.arange(len(self.identities))), np.isnan(self.values[0])
+        places = (digits, np.arange(len(self.identities)))
+        is_open = np.isnan(self.values[0])
         values = jnp.asarray(self.values)[places]
-        low, high = jnp.where(is_open, 0.0, values), jnp.where(is_open, 1.0, values)
+        low = jnp.where(is_open, 0.0, values)
+        high = jnp.where(is_open, 1.0, values)
         cells = draws.Cells(jnp.asarray(self.identities), low, high, jnp.where(is_open, digits, -1))
         result, cells = draws.within(cells, self.most_shared, run, keys)
         # digits that are left over name an outcome that another row has already
@@ -93,7 +95,8 @@ def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int)
     radices = np.array([len(group.values) for group in groups], np.int64)
     values, probabilities = np.ones((2, radices.max(initial=1), sizes.sum()))
     for group, start, size, radix in zip(groups, np.cumsum(sizes) - sizes, sizes, radices, strict=True):
-        values[:radix, start : start + size], probabilities[:radix, start] = group.values, group.probabilities
+        values[:radix, start : start + size] = group.values
+        probabilities[:radix, start] = group.probabilities
     identities = np.array([identity for group in groups for identity in group.identities], np.int64)
     strides = (np.cumprod(radices) // radices).repeat(sizes)
     shared = max((group.most_shared for group in groups), default=0)
@@ -108,7 +111,8 @@ def _at_most(number: int, most: int) -> int:
 
 def _uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
     """Return the uses in NumPy's arrays; `limits` and `is_needed` are None where they depend on the run."""
-    noted, arguments = jax.jit(partial(draws.uses, run)), (jnp.asarray(True), keys, inputs)
+    noted = jax.jit(partial(draws.uses, run))
+    arguments = (jnp.asarray(True), keys, inputs)
     degrees = traced.degrees(noted, arguments, (traced.ANY, 0, traced.ANY))
     if any(use.identities for use in degrees):  # then it is not known which numbers are the same
         raise _TooManyError
@@ -188,9 +192,11 @@ def _of_orders(uses: Sequence[Use], most: int) -> Iterator[_Group]:
         joined = set(row).union(*(group for group in groups if not group.isdisjoint(row)))
         groups = [*(group for group in groups if group.isdisjoint(row)), joined]
     for group in groups:
-        size, ((kind, k, row), *others) = len(group), [each for each in rows if each[2][0] in group]
+        size = len(group)
+        (kind, k, row), *others = [each for each in rows if each[2][0] in group]
         if others or kind == "order" or len(row) > size:
-            kind, k = "top", size
+            kind = "top"
+            k = size
         number = _at_most((math.comb if kind == "subset" else math.perm)(size, k), most)
         _at_most(number * size, 16 * most)  # the size of the table
         largest = np.array(

@@ -83,7 +83,8 @@ def _keys(chosen: Paths, seeds: Array, batch: Array) -> Array:
     def of_seed(seed: Array) -> Array:
         first = jax.random.split(quick_key(seed))
         fresh = lax.select(batch == 0, first, jax.vmap(jax.random.fold_in, (0, None))(first, batch))
-        schedule, samples = (fresh if chosen.has_own_schedules else first)[0], fresh[1]
+        schedule = (fresh if chosen.has_own_schedules else first)[0]
+        samples = fresh[1]
         mode = jnp.where(seed >= RARE, marked_keys.mode(seed - RARE), 0)
         if chosen.is_exact and chosen.num_outcomes > 1:
             numbers = jnp.arange(chosen.num_runs) // (chosen.num_runs // chosen.num_outcomes)

@@ -92,7 +92,8 @@ class Run(claims.Run):
 def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, functions: Functions) -> Run:
     """Return one run of `trajectory.roll`, leaves [T, ...], for the sides of a statement."""
     info = seen.info
-    views, params = flat(info.views, 2), flat(seen.params, 1)
+    views = flat(info.views, 2)
+    params = flat(seen.params, 1)
     constants = numbers(statement, method, algorithm, params)
 
     def read(name: str) -> Any:

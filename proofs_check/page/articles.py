@@ -70,9 +70,11 @@ def article(outcome: Outcome, by_id: Mapping[str, Outcome], source: Source) -> s
         source: its text and code.
     """
     title, parts = sections(source.text)
-    verdict, file = status(outcome), f"<code>{escape(source.file)}</code>"
+    verdict = status(outcome)
+    file = f"<code>{escape(source.file)}</code>"
     if source.is_own:
-        title, rest = source.sentence, source.text.partition("\n")[2].strip()
+        title = source.sentence
+        rest = source.text.partition("\n")[2].strip()
         text = f'<div class="wide"><h4>The file</h4><p class="typed small">{escape(rest)}</p>'
         text += f"<pre>{escape(source.code)}</pre></div>" if source.code else "</div>"
     else:
@@ -135,7 +137,8 @@ def sections(text: str) -> tuple[str, list[Section]]:
 
 def _section(section: Section, by_id: Mapping[str, Outcome]) -> str:
     tail = f' <span class="tail">{escape(section.tail)}</span>' if section.tail else ""
-    heading, linked = f"<h4>{section.heading}{tail}</h4>", _linked(escape(section.body), by_id)
+    heading = f"<h4>{section.heading}{tail}</h4>"
+    linked = _linked(escape(section.body), by_id)
     if section.heading == "Statement":
         return f'<div class="wide">{heading}<pre>{linked}</pre></div>'
     paragraphs = "".join(f"<p>{paragraph}</p>" for paragraph in linked.split("\n\n"))
@@ -158,7 +161,8 @@ def _linked(text: str, by_id: Mapping[str, Outcome]) -> str:
 
 def _figure(members: Sequence[Check]) -> str:
     """Return the figure for one form of the statement: verdict counts, the tightest setting, and the plot."""
-    tightest, state = report.closest(members), form_status(members)
+    tightest = report.closest(members)
+    state = form_status(members)
     told = [f"{len(members)} settings: {report.counts(members)}"] * (len(members) > 1)
     told += [] if tightest is None else [f"{escape(report.closest_call_of(tightest))}: {place(tightest)}"]
     mark = "" if state == "holds" else f" {badge(state)}"

@@ -11,7 +11,8 @@ import numpy as np
 
 from proofs_check.record import Check
 
-WIDTH, HEIGHT = 300, 150
+WIDTH = 300
+HEIGHT = 150
 LEFT, RIGHT, TOP, BOTTOM = 52, 8, 12, 26
 """Margins in user units, with the labels of the axes."""
 
@@ -56,7 +57,9 @@ def steps(values: Sequence[float], label: str) -> str:
         values: one number for each step, at least one.
         label: a description of the plot for screen readers.
     """
-    top, last, ground = max(values) or 1.0, max(len(values) - 1, 1), HEIGHT - BOTTOM
+    top = max(values) or 1.0
+    last = max(len(values) - 1, 1)
+    ground = HEIGHT - BOTTOM
     points = " ".join(
         f"{_x(step, last):.1f},{ground - (ground - TOP) * value / top:.1f}" for step, value in enumerate(values)
     )
@@ -73,7 +76,8 @@ def sides(curves: np.ndarray, marked: int, label: str, *, floor: float | None) -
         label: of the horizontal axis.
         floor: > 0 for a logarithmic axis, at whose lower end smaller values are drawn; None for a linear one.
     """
-    is_log, last = floor is not None, curves.shape[1] - 1
+    is_log = floor is not None
+    last = curves.shape[1] - 1
     scaled = curves if floor is None else np.log10(np.maximum(curves, 10 ** np.floor(np.log10(floor))))
     finite = scaled[np.isfinite(scaled)]
     low, high = (finite.min(), finite.max()) if finite.size else (0.0, 0.0)

@@ -65,9 +65,13 @@ def _measured(name: str, members: Sequence[Check]) -> str:
     tightest = report.closest(members)
     state = form_status(members)
     if tightest is None or state == "untested":
-        value, bar, at = badge("untested"), "<span></span>", ""
+        value = badge("untested")
+        bar = "<span></span>"
+        at = ""
     elif tightest.kind == "equality":
-        value, bar, at = "equal", "<span></span>", ""
+        value = "equal"
+        bar = "<span></span>"
+        at = ""
     else:
         ratio = report.ratio_of(tightest)
         is_over = state == "violated"

@@ -65,7 +65,8 @@ def anchor(id: str) -> str:
 
 def typeset(text: str) -> str:
     """Turn x_t, x^{t+1} and <= in escaped text into subscripts, superscripts and ≤."""
-    text, tags = text.replace("&lt;=", "≤").replace("&gt;=", "≥"), {"_": "sub", "^": "sup"}
+    text = text.replace("&lt;=", "≤").replace("&gt;=", "≥")
+    tags = {"_": "sub", "^": "sup"}
     for pattern in (r"([_^])()([A-Za-z\d\u0370-\u03ff]+|[½∞])", *[r"([_^])(\{)([^{}]*)\}"] * 2):  # innermost first
         text = re.sub(pattern, lambda match: f"<{tags[match[1]]}>{match[3]}</{tags[match[1]]}>", text)
     return text

@@ -37,7 +37,8 @@ class RecordedRun(runs.Run):
         """
         given = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
         super().__init__(self._find, _evaluate, _Given(given))
-        self._steps, self._noise = steps, noise
+        self._steps = steps
+        self._noise = noise
         self.names_read: set[str] = set()
         """The long names of the arrays and constants that have been read."""
         self.estimates_read: set[str] = set()
@@ -62,7 +63,8 @@ class RecordedRun(runs.Run):
 
     def _find(self, name: str) -> Any:
         """Return the value of an attribute that is not defined above."""
-        steps, name = self._steps, SHORT.get(name, name)
+        steps = self._steps
+        name = SHORT.get(name, name)
         self.names_read.add(name)
         if name in ("grad_variance", "heterogeneity"):
             return self._constant_of_noise(name)
@@ -73,7 +75,8 @@ class RecordedRun(runs.Run):
 
     def _constant_of_noise(self, name: str) -> float:
         """Return σ² or ζ² from the file, or else the estimate."""
-        run, noise = self._steps.run, self._noise
+        run = self._steps.run
+        noise = self._noise
         given = run.grad_variance if name == "grad_variance" else run.others.get(name)
         if given is not None:
             return float(given)

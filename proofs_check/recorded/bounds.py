@@ -109,7 +109,8 @@ def _bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
 def conditions(smoothness: float, *, num_active: int, has_same_data: bool = False) -> str:
     """Return what a theorem assumes beyond what was measured, to follow an "if"."""
     whose = "f" if num_active == 1 else "the f_i of every worker"
-    bounded, unbiased = f"the curvature of {whose} is at most L = {smoothness:.3g}", "gradients are unbiased"
+    bounded = f"the curvature of {whose} is at most L = {smoothness:.3g}"
+    unbiased = "gradients are unbiased"
     if has_same_data:
         return f"{bounded}, {unbiased} with independent noise, and all workers have the same data"
     return f"{bounded}, and {unbiased} with independent noise"
@@ -117,7 +118,8 @@ def conditions(smoothness: float, *, num_active: int, has_same_data: bool = Fals
 
 def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) -> Iterator[str]:
     """Yield the assumptions of a theorem that do not hold in this run."""
-    recorded, step_size = steps.run, run.step_size
+    recorded = steps.run
+    step_size = run.step_size
     grads = required(steps, "grads")
     if steps.first_overflow < recorded.num_steps:
         yield f"the run overflows at t = {steps.first_overflow}"
@@ -146,7 +148,9 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
 def _not_sgd(steps: Steps, grads: np.ndarray, step_size: float) -> int | None:
     """Return the first step in which x_{t+1} is not x_t - α Σ_i w^i g^i up to rounding; None if there is none."""
     for t in range(steps.run.num_steps):
-        old, new, moves = steps.params(t), steps.params(t + 1), step_size * steps.weights(t)[:, None] * grads[t]
+        old = steps.params(t)
+        new = steps.params(t + 1)
+        moves = step_size * steps.weights(t)[:, None] * grads[t]
         allowed = steps.rounding(params=abs(old) + abs(new), grads=abs(moves).sum(axis=0))
         if not np.all(abs(new - old + moves.sum(axis=0)) <= allowed):
             return t

@@ -101,7 +101,8 @@ def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
     total = float(steps.over(lambda t: np.abs(steps.weights(t)).sum()).max())
     yield Hypothesis("weights sum to at most 1", total <= 1 + 1e-5, f"they sum to {total:.4g}")
     if run.grad_second_moment is not None:
-        longest, given = steps.longest_gradient, run.grad_second_moment**0.5
+        longest = steps.longest_gradient
+        given = run.grad_second_moment**0.5
         holds = longest is None or longest <= given + float(steps.rounding(updates=given))
         yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {given:.4g}")
 
@@ -160,8 +161,12 @@ def _closest(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) ->
 
 def _moves_by_updates(steps: Steps, t: int) -> Sides:
     """x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i), with e = 0 without memories."""
-    old, new, weights, updates = steps.params(t), steps.params(t + 1), steps.weights(t)[:, None], steps.updates(t)
-    error, moves = new - old - (weights * updates).sum(axis=0), np.abs(weights * updates).sum(axis=0)
+    old = steps.params(t)
+    new = steps.params(t + 1)
+    weights = steps.weights(t)[:, None]
+    updates = steps.updates(t)
+    error = new - old - (weights * updates).sum(axis=0)
+    moves = np.abs(weights * updates).sum(axis=0)
     allowed = steps.rounding(params=np.abs(old) + np.abs(new), updates=moves)
     if steps.run.overlapped_writes is not None:  # x_t may be computed as x_0 plus a sum, whose terms are that large
         allowed += steps.rounding(params=steps.params(0))
@@ -174,14 +179,16 @@ def _moves_by_updates(steps: Steps, t: int) -> Sides:
 
 def _memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the memories of the workers that are active in step t, before and after it, both [k, d]."""
-    memories, workers = steps.run.memories, steps.run.workers[t]
+    memories = steps.run.memories
+    workers = steps.run.workers[t]
     assert memories is not None
     return memories[t][workers].astype(np.float64), memories[t + 1][workers].astype(np.float64)
 
 
 def _memory_contracts(steps: Steps, t: int) -> Sides:
     """‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
-    (before, after), updates = _memories(steps, t), steps.updates(t)
+    before, after = _memories(steps, t)
+    updates = steps.updates(t)
     given = steps.run.contraction_factor
     lost = 1.0 if given is None else 1 - given
     rounding = steps.rounding(memories=np.abs(before) + np.abs(after), updates=updates)
@@ -193,13 +200,15 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
     """v_t^i = x_{t-s}, where s is the staleness in the file."""
     run = steps.run
     assert run.staleness is not None
-    ages, views = run.staleness[t], steps.views(t)
+    ages = run.staleness[t]
+    views = steps.views(t)
     assert views is not None
     if np.any(ages < 0):
         return Sides(float("inf"), 0.0)
     if np.all(ages > t):
         return LEFT_OUT
-    views, expected = views[ages <= t], run.params[t - ages[ages <= t]].astype(np.float64)
+    views = views[ages <= t]
+    expected = run.params[t - ages[ages <= t]].astype(np.float64)
     later = run.params[t + 1 - ages[ages <= t]].astype(np.float64)
     return _equal(views - expected, steps.rounding(views=views, params=expected), later - expected)
 
@@ -220,7 +229,8 @@ def _is_within_ages(steps: Steps, t: int) -> Sides:
 def _view_has_writes(steps: Steps, t: int) -> Sides:
     """v_t = x_{t-s} + Σ_r D_{t,r} w_r, over the writes that the read overlapped; see `shared_memory`."""
     read = steps.shared_reads[t]
-    sides, write = Sides(*read.error), np.linalg.norm(steps.weights(t) @ steps.updates(t))
+    sides = Sides(*read.error)
+    write = np.linalg.norm(steps.weights(t) @ steps.updates(t))
     return LEFT_OUT if sides.measured <= sides.claimed and write <= read.slack else sides._replace(effect=float(write))
 
 
@@ -245,7 +255,8 @@ def _memory_constant(steps: Steps) -> float:
 
 def _is_within_memories(steps: Steps, t: int) -> Sides:
     """‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories; n/k times that if workers take turns."""
-    memories, held = steps.run.memories, _memory_constant(steps)
+    memories = steps.run.memories
+    held = _memory_constant(steps)
     assert memories is not None
     share = float(steps.weights(t).max()) * memories.shape[1]
     claimed = share * (held * steps.longest_update)
@@ -262,14 +273,18 @@ def _slack(steps: Steps, t: int) -> float:
 
 def _is_mean(steps: Steps, t: int) -> Sides:
     """x_t = (1/n) Σ_i x_t^i."""
-    rows, params = steps.rows(t), steps.params(t)
+    rows = steps.rows(t)
+    params = steps.params(t)
     allowed = steps.rounding(params=params, views=np.abs(rows).mean(axis=0))
     return _equal(params - rows.mean(axis=0), allowed, rows)
 
 
 def _keeps_mean(steps: Steps, t: int) -> Sides:
     """x_{t+1} = x_t + (1/n) Σ_i u_t^i, where x is the mean of all workers."""
-    old, new, rows, updates = steps.params(t), steps.params(t + 1), steps.rows(t), steps.updates(t)
+    old = steps.params(t)
+    new = steps.params(t + 1)
+    rows = steps.rows(t)
+    updates = steps.updates(t)
     allowed = steps.rounding(params=abs(old) + abs(new), views=abs(rows).mean(0), updates=abs(updates).mean(0))
     return _equal(new - old - updates.mean(axis=0), allowed, abs(updates) + abs(rows - old))
 
@@ -295,7 +310,8 @@ def _spread_contracts(steps: Steps, t: int) -> Sides:
     assert steps.run.mixing is not None
     matrix = steps.run.mixing[t].astype(np.float64)
     size = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
-    spread, moved = constant.spread(steps.rows(t)), constant.spread(steps.updates(t))
+    spread = constant.spread(steps.rows(t))
+    moved = constant.spread(steps.updates(t))
     claimed = size * spread + (1.0 if steps.combines_first else size) * moved
     rounding = float(np.linalg.norm(_mixing_error(steps, t, steps.mixed(t)[2])))
     return Sides(constant.spread(steps.rows(t + 1)), claimed, rounding)

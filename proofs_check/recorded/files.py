@@ -176,7 +176,8 @@ def _check_shared_memory(run: Recording, name: str) -> None:
             f"{name} has overlapped_writes, which are for a shared memory; it must have one update in each step, which "
             "is what was written, and neither memories nor mixing"
         )
-    ages, ones = run.staleness[:, 0], np.ones_like(overlaps)
+    ages = run.staleness[:, 0]
+    ones = np.ones_like(overlaps)
     ranges = [("staleness", ages, np.arange(run.num_steps), "t"), ("overlapped_writes", overlaps, ages, "staleness")]
     if run.write_collided is not None:
         ranges.append(("write_collided", run.write_collided, ones, "true"))

@@ -44,7 +44,9 @@ def measure_noise(steps: Steps) -> Noise | str:
         return f"they need the gradients of all workers, at least two, in a step; this run has {n} in each"
     if num_equal_steps(steps) == run.num_steps:
         return EQUAL
-    products, spreads, old = [], [], None
+    products = []
+    spreads = []
+    old = None
     for t in range(run.num_steps):
         if not _has_common_view(steps, t):
             continue
@@ -99,10 +101,12 @@ def has_exact_gradients(steps: Steps) -> bool:
     run = steps.run
     if run.grad_variance is not None or run.grads is None or run.slopes is None:
         return run.grad_variance == 0
-    grads, slopes = run.grads, run.slopes
+    grads = run.grads
+    slopes = run.slopes
 
     def is_exact(t: int) -> bool:
-        rows, slope = grads[t].astype(np.float64), slopes[t].astype(np.float64)
+        rows = grads[t].astype(np.float64)
+        slope = slopes[t].astype(np.float64)
         allowed = steps.rounding(grads=np.abs(rows).max(), slopes=np.abs(slope).max())
         return not np.any(np.abs(rows.mean(axis=0) - slope) > allowed)
 

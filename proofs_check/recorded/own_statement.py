@@ -90,17 +90,20 @@ def _covers(statement: Statement, steps: Steps, run: RecordedRun) -> str:
 
 def _doubts(statement: Statement, steps: Steps, run: RecordedRun) -> Iterator[str]:
     """Yield the reasons for which an excess in this run does not refute the statement."""
-    constants, recorded = statement.constants, steps.run
+    constants = statement.constants
+    recorded = steps.run
     if statement.averages_schedules or constants.grad_variance:
         yield "the claim is about means over runs"
     if constants.smoothness is not None and not has_exact_gradients(steps):
         yield "the claim is for exact gradients, which the file does not show; if they are, save grad_variance=0"
     for name in sorted(run.estimates_read):
         yield f"run.{name} is an estimate from this run; save it in the file if it is known"
-    longest, moment = as_run.longest_gradient(steps) or 0.0, recorded.grad_second_moment
+    longest = as_run.longest_gradient(steps) or 0.0
+    moment = recorded.grad_second_moment
     if moment is not None and longest > moment**0.5 + steps.rounding(grads=longest):
         yield "a gradient is longer than the file's M, which then limits only their mean"
-    L, c = recorded.smoothness, recorded.strong_convexity
+    L = recorded.smoothness
+    c = recorded.strong_convexity
     for name, letter, value, sign in (
         ("smoothness", "L", None if L is None else float(L.max()), 1),
         ("strong_convexity", "c", c, -1),

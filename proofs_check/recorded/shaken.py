@@ -50,7 +50,9 @@ class _Shaken(RecordedRun):
 
     def __init__(self, steps: Steps, noise: Noise | str, pattern: int, *, adds_up: bool, has_function: bool) -> None:
         super().__init__(steps, noise)
-        self._pattern, self._adds_up, self._has_function = pattern, adds_up, has_function
+        self._pattern = pattern
+        self._adds_up = adds_up
+        self._has_function = has_function
         self._changed: dict[str, Any] = {}
 
     @cached_property

@@ -58,18 +58,23 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
     assert run.views is not None
     assert run.staleness is not None
     assert run.overlapped_writes is not None
-    firsts, overlaps = np.arange(run.num_steps) - run.staleness[:, 0], run.overlapped_writes
-    memory, num_ended = run.params[0].astype(np.float64), 0
-    drift, collided = np.zeros_like(memory), _Doubtful.of(len(memory))
+    firsts = np.arange(run.num_steps) - run.staleness[:, 0]
+    overlaps = run.overlapped_writes
+    memory = run.params[0].astype(np.float64)
+    num_ended = 0
+    drift = np.zeros_like(memory)
+    collided = _Doubtful.of(len(memory))
     for t in np.lexsort((overlaps, firsts)).tolist():
         for r in range(num_ended, firsts[t]):
             memory = memory + write(r)
             if run.write_collided is not None and run.write_collided[r]:
                 collided = collided.plus(-write(r))
             drift = drift + eps * (np.abs(memory) + np.abs(write(r)) + collided.high - collided.low)
-        num_ended, view = firsts[t], run.views[t, 0].astype(np.float64)
+        num_ended = firsts[t]
+        view = run.views[t, 0].astype(np.float64)
 
-        doubtful, unseen = collided, [write(r) for r in range(num_ended, t)]
+        doubtful = collided
+        unseen = [write(r) for r in range(num_ended, t)]
         for overlapped in unseen[: overlaps[t]]:
             doubtful = doubtful.plus(overlapped)
         seen = doubtful.nearest(view - memory)
@@ -81,7 +86,8 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
             # the view is the memory, so take from it what loss and rounding explain, but no more
             num_lost = int(np.sum(np.abs(seen) > 2 * rounding))
             memory = memory + seen + np.clip(np.nan_to_num(error), -rounding, rounding)
-            drift, collided = np.zeros_like(memory), _Doubtful.of(len(memory))
+            drift = np.zeros_like(memory)
+            collided = _Doubtful.of(len(memory))
         window = collided.length + sum(float(np.linalg.norm(each)) for each in unseen)
         yield Read(t, error, rounding, memory + sum(unseen) - view, collided.number + len(unseen), window, num_lost)
 
@@ -105,7 +111,8 @@ class _Doubtful(NamedTuple):
 
     def plus(self, term: np.ndarray) -> _Doubtful:
         """Return these terms and one more."""
-        low, high = self.low + np.minimum(term, 0), self.high + np.maximum(term, 0)
+        low = self.low + np.minimum(term, 0)
+        high = self.high + np.maximum(term, 0)
         length = self.length + float(np.linalg.norm(term))
         return _Doubtful((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
 

@@ -41,7 +41,8 @@ def coverage(steps: Steps, checks: Sequence[Check], own: Sequence[Check] = ()) -
 
 def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
     """Return likely causes of a misleading result, in the recorded program or in its arrays, each with its remedy."""
-    run, found = steps.run, []
+    run = steps.run
+    found = []
     violated = {check.id for check in checks if check.verdict == "violated"}
     if (num_equal := num_equal_steps(steps)) >= min(NUM_BLOCKS, run.num_steps):
         found.append(

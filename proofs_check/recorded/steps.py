@@ -75,7 +75,9 @@ class Steps:
 
     def __init__(self, run: Recording) -> None:
         """Determine the precision of the run."""
-        self.run, self.num_active, self._finest = run, run.weights.shape[1], _limits_of_run(run)
+        self.run = run
+        self.num_active = run.weights.shape[1]
+        self._finest = _limits_of_run(run)
         self.eps = float(self._finest.eps)
         self._known_limits: dict[str, Any] = {}
 
@@ -93,7 +95,8 @@ class Steps:
 
         An array that is coarser than the run gets only what a sum of k terms needs, or it would hide mistakes.
         """
-        total, roundings = np.zeros(()), ALLOWANCE + self.num_active
+        total = np.zeros(())
+        roundings = ALLOWANCE + self.num_active
         for name, values in terms.items():
             limits = self.limits(name)
             relative = max(roundings * self.eps, (1 + self.num_active / 2) * float(limits.eps))
@@ -205,7 +208,8 @@ class Steps:
         """Return W_t (X_t + U_t), W_t X_t + U_t, and the sums of the absolute values of their terms, all [n, d]."""
         assert self.run.mixing is not None
         matrix = self.run.mixing[t].astype(np.float64)
-        rows, updates = self.rows(t), self.updates(t)[np.argsort(self.run.workers[t])]
+        rows = self.rows(t)
+        updates = self.updates(t)[np.argsort(self.run.workers[t])]
         sizes = np.abs(matrix) @ (np.abs(rows) + np.abs(updates)) + np.abs(updates)
         return matrix @ (rows + updates), matrix @ rows + updates, sizes
 

@@ -65,15 +65,19 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
         What was found. Its ratio is that of a new run, with new samples if expectations are estimated. Or a text, if a
         side reads what these problems do not have.
     """
-    paths, family = evaluation.paths_of(statement, method), members.family(statement)
+    paths = evaluation.paths_of(statement, method)
+    family = members.family(statement)
     sizes = sizes or _sizes(statement, paths)
     scanned = scans.scan(statement, method, seed, sizes.num_screened)
     if isinstance(scanned, str):
         return scanned
-    batch, seeds, best = scanned.members, scanned.seeds, scanned.worst
+    batch = scanned.members
+    seeds = scanned.seeds
+    best = scanned.worst
     if np.isfinite(scanned.heights).any():  # or else the sides are 0 or infinite everywhere, up to rounding
         chosen, places = _starts(scanned, sizes.num_climbed)
-        starts, seeds = scans.rows(scanned.variables, chosen), np.tile(seeds[chosen], 2)
+        starts = scans.rows(scanned.variables, chosen)
+        seeds = np.tile(seeds[chosen], 2)
         with claims.as_numpy():
             inputs = *batches(paths, scanned.seeds[chosen]), places.reshape(-1, *scanned.counts.shape)
             named = {"statement": statement, "method": method, "family": family, "num_ascents": sizes.num_ascents}
@@ -96,12 +100,15 @@ def _sizes(statement: Statement, paths: Paths) -> Sizes:
 def _starts(scanned: Scan, number: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the problems to start from, int[number], and the places that each follows, bool[number, places]."""
     heights = scanned.heights
-    problems, places = np.arange(len(heights)), np.flatnonzero(np.isfinite(heights).any(axis=0))
+    problems = np.arange(len(heights))
+    places = np.flatnonzero(np.isfinite(heights).any(axis=0))
     # The same number from each kind of start. Unusual ones are often special points that an ascent cannot leave, so
     # they are taken a third as often, unless one is clearly the worst.
-    is_unusual, tops = 2 * problems >= len(problems), heights.max(axis=1)
+    is_unusual = 2 * problems >= len(problems)
+    tops = heights.max(axis=1)
     kinds = problems % members.NUM_KINDS + members.NUM_KINDS * is_unusual
-    ordered, ranks = np.argsort(-tops, kind="stable"), np.empty(len(heights))
+    ordered = np.argsort(-tops, kind="stable")
+    ranks = np.empty(len(heights))
     for kind in np.unique(kinds):
         of_kind = ordered[kinds[ordered] == kind]
         ranks[of_kind] = np.arange(len(of_kind))
@@ -127,7 +134,8 @@ def measured(statement: Statement, method: Method, family: Family, member: Membe
 
     Return a text if they do not: the gradients of adaptive methods need not become smaller with the problem.
     """
-    limit, way = statement.constants.grad_second_moment, f"gradient ascent over {family.name}"
+    limit = statement.constants.grad_second_moment
+    way = f"gradient ascent over {family.name}"
     if limit is None or family.evaluate is None:
         return scans.measured(statement, method, family, member, seed, way)
     paths = evaluation.paths_of(statement, method)
@@ -145,11 +153,13 @@ def batches(paths: Paths, seeds: np.ndarray) -> tuple[Array, Array]:
     """Return the keys of the runs for each ascent step, key[B, m, S, T + 1, 2], and their signs float[B, S, T, n]."""
     if paths.num_runs > BATCH and not paths.is_exact:
         paths = paths._replace(num_runs=NUM_BATCHES * BATCH)
-    keys, signs = paths.keys_of(seeds).swapaxes(0, 1), paths.signs(int(seeds[0]))
+    keys = paths.keys_of(seeds).swapaxes(0, 1)
+    signs = paths.signs(int(seeds[0]))
     size = min(paths.num_runs, BATCH)
     if paths.is_exact:  # the last batch is filled up with runs of the first
         rows = np.resize(np.random.default_rng(0).permutation(paths.num_runs), -(-paths.num_runs // size) * size)
-        keys, signs = keys[rows], signs[rows]
+        keys = keys[rows]
+        signs = signs[rows]
     return keys.reshape(-1, size, *keys.shape[1:]).swapaxes(1, 2), signs.reshape(-1, size, *signs.shape[1:])
 
 

@@ -106,7 +106,8 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Stall | No
 
 def covers(statement: Statement) -> str:
     """Return what the result of `search` is about."""
-    chosen, dim = class_of(statement), min(steepest.DIM, statement.dim)
+    chosen = class_of(statement)
+    dim = min(steepest.DIM, statement.dim)
     sizes = f"n = {statement.num_workers}, d = {statement.dim}"
     if isinstance(chosen, str):
         return sizes
@@ -118,7 +119,9 @@ def covers(statement: Statement) -> str:
 def class_of(statement: Statement) -> Class | str:
     """Return F(c + δ, L - δ) for F, such that every f_i is in the class of a statement; the reason if there is none."""
     constants = statement.constants
-    L, c, δ = constants.smoothness, constants.strong_convexity, constants.hessian_heterogeneity
+    L = constants.smoothness
+    c = constants.strong_convexity
+    δ = constants.hessian_heterogeneity
     if L is None:
         return "CONSTANTS does not have a smoothness"
     if constants.grad_variance or constants.grad_second_moment is not None:
@@ -142,7 +145,8 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
         member, params, value, slope = jax.device_get(
             _run(data, chosen=chosen, algorithm=algorithm, length=cycle.length)
         )
-        inputs, slope_sq = (member, np.zeros(algorithm.num_workers)), float(slope @ slope)
+        inputs = (member, np.zeros(algorithm.num_workers))
+        slope_sq = float(slope @ slope)
         if cycle.has_memory:
             points = np.asarray(data.points)
             around = np.ptp(points, axis=0).max()
@@ -160,14 +164,16 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
             instance = _instance(statement, method, member._replace(start=ended.start))
             point = _padded(ended.point, statement.dim)
             return Stall(ended.grad_norm_sq, ended.value, point, ended.length, None, ended.radius, instance)
-        starts, extent = params[:: cycle.length], np.ptp(params[: cycle.length + 1], axis=0).max()
+        starts = params[:: cycle.length]
+        extent = np.ptp(params[: cycle.length + 1], axis=0).max()
         has_left = ~(np.abs(starts - starts[0]).max(axis=1) <= SAME * extent)
         num_repeats = int(np.argmax(np.append(has_left, True))) - 1
         earlier, later = np.triu_indices(max(num_repeats + 1, 0), 1)  # last digits can have a longer period
         gaps = np.abs(starts[later] - starts[earlier]).max(axis=1)
         if not np.any(gaps <= CLOSED * extent):
             return NoStall("the cycle found does not repeat in a new run")
-        state, length = algorithm.init(quick_key(0), jnp.asarray(member.start)), cycle.length
+        state = algorithm.init(quick_key(0), jnp.asarray(member.start))
+        length = cycle.length
         if doubt := lasting.doubt(algorithm, inputs, state, step=0, length=length, window=2 * length, is_closed=False):
             return stalls.undecided(slope_sq, doubt)
     instance = _instance(statement, method, member)
@@ -176,7 +182,8 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
 
 def _instance(statement: Statement, method: Method, member: Member) -> Instance:
     """Return the problem in the statement's dimension. It is in the same class, and further coordinates stay at 0."""
-    pad, function = partial(_padded, dim=statement.dim), member.function
+    pad = partial(_padded, dim=statement.dim)
+    function = member.function
     function = function._replace(mean_centres=pad(function.mean_centres), centres=pad(function.centres))
     return Instance(statement.name, method.name, SIMILAR, Member(function, *map(pad, member[1:])), seed=0)
 

@@ -73,7 +73,8 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
         algorithm: built with `ledger.oracle`.
         length: c.
     """
-    n, num_cycles = algorithm.num_workers, 2 + -(-FADING // length)
+    n = algorithm.num_workers
+    num_cycles = 2 + -(-FADING // length)
     seen = ledger.record(algorithm, num_steps=num_cycles * length)
     if isinstance(seen, str):
         return seen

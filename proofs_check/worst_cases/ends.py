@@ -219,7 +219,8 @@ def _evaluate(
     points: Array, data: PyTree, seed: Array, *, algorithm: Algorithm, unravel: Callable[[Array], Params]
 ) -> tuple[Array, Array]:
     """Return f = (1/n) Σ_i f_i and ‖∇f‖² at points float64[m, d]: float64[m] each."""
-    oracle, workers = base.oracle_of(algorithm), jnp.arange(algorithm.num_workers, dtype=jnp.int32)
+    oracle = base.oracle_of(algorithm)
+    workers = jnp.arange(algorithm.num_workers, dtype=jnp.int32)
     assert oracle is not None
     keys = stacked.worker_keys(quick_key(seed), workers)
 

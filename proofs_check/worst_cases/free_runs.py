@@ -113,15 +113,19 @@ def limit(statement: Statement) -> float:
 
 def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
     """Run the method on the gradients, and evaluate the sides on the values; `change` is that of `kinks.call`."""
-    statement, layout, (L, c) = problem.statement, problem.layout, (problem.smoothness, problem.convexity)
-    start, is_shared = jnp.asarray(variables.start), len(layout.functions) == 1
+    statement = problem.statement
+    layout = problem.layout
+    L, c = (problem.smoothness, problem.convexity)
+    start = jnp.asarray(variables.start)
+    is_shared = len(layout.functions) == 1
     size = start.size
     tilts = jnp.zeros((statement.num_workers, size))
     if has_tilts(statement):
         tilts = L * jnp.concatenate([variables.tilts, -jnp.sum(variables.tilts, axis=0, keepdims=True)])
     slopes = jnp.concatenate([L * variables.slopes, jnp.zeros((1, size)) if is_shared else tilts])
     values = jnp.concatenate([L * variables.values, jnp.zeros(len(layout.functions))])
-    at_optimum, tilts = tilts, tilts if is_shared else jnp.zeros_like(tilts)
+    at_optimum = tilts
+    tilts = tilts if is_shared else jnp.zeros_like(tilts)
     asked: list[Array] = []
 
     def mean(points: Array) -> tuple[Array, Array]:
@@ -131,7 +135,8 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
         return jnp.mean(values[rows], axis=0), jnp.mean(slopes[rows], axis=0)
 
     def of_views(views: Array, _: Array) -> tuple[Array, Array]:
-        rows, tilt = layout.of_views[np.arange(len(views))[:, None], problem.workers], tilts[problem.workers]
+        rows = layout.of_views[np.arange(len(views))[:, None], problem.workers]
+        tilt = tilts[problem.workers]
         return values[rows] + jnp.sum(tilt * views, axis=-1), slopes[rows] + tilt
 
     is_convex = statement.constants.strong_convexity is not None
@@ -143,7 +148,9 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
     (left, right), at = kinks.call(lambda: (runs.sides(statement, ran), list(asked)), change)
 
     points = jnp.concatenate([ran.views.reshape(-1, size), *at])[layout.distinct]
-    functions, margins, first = [], [], 0
+    functions = []
+    margins = []
+    first = 0
     for number, places in enumerate(layout.functions):
         rows = np.append(np.arange(first, first + len(places)), layout.num_rows + number)
         first += len(places)

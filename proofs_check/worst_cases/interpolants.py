@@ -41,7 +41,8 @@ def of(functions: Sequence[Interpolant], tilts: Array) -> Interpolants:
         functions: h_i with equal L and c, one for each worker or one for all; only one if they are not convex.
         tilts: b_i, float[n, d].
     """
-    (smoothness, convexity, *_), most = functions[0], max(len(each.offsets) for each in functions)
+    smoothness, convexity, *_ = functions[0]
+    most = max(len(each.offsets) for each in functions)
     # a centre that is repeated changes nothing
     places = [jnp.minimum(jnp.arange(most), len(each.offsets) - 1) for each in functions]
     centres = jnp.stack([each.centres[place] for each, place in zip(functions, places, strict=True)])
@@ -74,14 +75,16 @@ def _evaluate(function: Interpolants, worker: Array, x: Array) -> tuple[Array, A
 
     # one after the other: a batch takes as many steps as its slowest function, for all
     values, slopes = lax.map(lambda arrays: one(*arrays), (function.centres, function.offsets))
-    is_mean, place = worker < 0, jnp.minimum(worker, len(values) - 1)
+    is_mean = worker < 0
+    place = jnp.minimum(worker, len(values) - 1)
     value = jnp.where(is_mean, jnp.mean(values), values[place])
     slope = jnp.where(is_mean, jnp.mean(slopes, axis=0), slopes[place])
     tilt = jnp.where(is_mean, jnp.mean(function.tilts, axis=0), function.tilts[worker])
     return value + tilt @ x - function.lowest, slope + tilt
 
 
-_at_once, _lowest = jit_fast_compile(_evaluate), jit_fast_compile(interpolation.lowest)
+_at_once = jit_fast_compile(_evaluate)
+_lowest = jit_fast_compile(interpolation.lowest)
 
 INTERPOLANTS = Family("functions through points", _evaluate)
 FAMILIES: dict[Family, Any] = {INTERPOLANTS: Interpolants}

@@ -27,7 +27,8 @@ WORK = 200_000_000
 def judged(statement: Statement, instance: Instance, setting: str, tests: Sequence[Hypothesis] = ()) -> Check:
     """Run an instance, in its own dimension, and return its record. `tests` are further hypotheses."""
     statement, sides = saved.sized(statement, instance), saved.run(statement, instance)
-    method, chosen = saved.method_of(statement, instance), saved.batches(statement, instance)[0]
+    method = saved.method_of(statement, instance)
+    chosen = saved.batches(statement, instance)[0]
 
     @functools.cache
     def rounding() -> np.ndarray:
@@ -54,7 +55,8 @@ def _is_open(check: Check) -> bool:
 
 def outcome(statement: Statement, files: Sequence[Path]) -> Outcome:
     """Check a statement on saved problems alone."""
-    started_at, records = time.perf_counter(), []
+    started_at = time.perf_counter()
+    records = []
     for file in files:
         instance = saved.load(file)
         sized = saved.sized(statement, instance)

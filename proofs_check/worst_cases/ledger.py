@@ -79,7 +79,8 @@ class Ledger(NamedTuple):
         size = np.abs(self.params[:, 1:]).max()
         if self.workers.shape[1] > 1 or not size:
             return None
-        applied, seen = -self.params / size, -self.views[:, 0] / size
+        applied = -self.params / size
+        seen = -self.views[:, 0] / size
         for weights in (applied, seen):
             if np.minimum(np.abs(weights[:, 1:]), np.abs(weights[:, 1:] - 1)).max() > ROUNDING:
                 return None
@@ -200,7 +201,8 @@ def num_slots(algorithm: Algorithm, num_layers: int = 1) -> int:
 @functools.lru_cache(maxsize=64)
 def _compiled(algorithm: Algorithm, keys: jax.ShapeDtypeStruct, num_layers: int) -> Callable[..., _Points] | str:
     """Compile `_run`; return the reason as text if a step calls the oracle more than once, or is not linear."""
-    run, num_steps = partial(_run, algorithm=algorithm, num_layers=num_layers), len(keys) - 1
+    run = partial(_run, algorithm=algorithm, num_layers=num_layers)
+    num_steps = len(keys) - 1
     vectors = _vectors(1 + num_steps * num_slots(algorithm, num_layers))[0]
     options = xla.with_users_flags(xla.known_options(xla.QUICK))
     program = jax.jit(run, compiler_options=options).trace(keys, vectors)

@@ -83,7 +83,8 @@ def verify(
     given = np.concatenate([points, minimizer[None]])
     least, most, reachable, extent = measure(evaluate, given, smoothness=smoothness, seed=seed)
     at_given, slopes_at_given = evaluate(given)
-    height, steepness = smoothness * extent**2, smoothness * extent
+    height = smoothness * extent**2
+    steepness = smoothness * extent
 
     def equal(name: str, measured: np.ndarray, claimed: np.ndarray, scale: float) -> Measurement:
         error = float(np.abs(measured - claimed).max())

@@ -53,7 +53,8 @@ def figure(case: Case, *, headline: str) -> Figure:
     or the last x_t where that is unknown; and the gradients of the first run.
     """
     table = case.gradients(most_rows=12, most_columns=8)
-    above, below = _above(case, headline), _below(case, table)
+    above = _above(case, headline)
+    below = _below(case, table)
     heights = [LINE * len(above), PLOTS, LINE * (len(table.steps) + 1), LINE * len(below)]
     whole, axes = figures.panels(4, 2, height=sum(heights) + 0.3, height_ratios=heights)
     for row, lines in ((0, above), (3, below)):
@@ -73,7 +74,8 @@ def _lines(text: str, width: int, **style: Any) -> list[Line]:
 
 
 def _above(case: Case, headline: str) -> list[Line]:
-    statement, color = case.statement, RED if case.check.verdict == "violated" else "black"
+    statement = case.statement
+    color = RED if case.check.verdict == "violated" else "black"
     lines = _lines(headline, 100, weight="bold", color=color) + _lines(f"Claim: {statement.claim}", 110)
     sides = (("measured", statement.left, "left"), ("≤ claimed", statement.right, "right"))
     for (label, side, name), its_color in zip(sides, figures.COLORS, strict=False):
@@ -97,7 +99,8 @@ def _write(axis: Axes, lines: list[Line]) -> None:
 
 
 def _draw_sides(axis: Axes, case: Case) -> None:
-    curves, check = case.curves(), case.check
+    curves = case.curves()
+    check = case.check
     names = ["measured", "claimed bound"]
     values = report.apart(check.measured, check.claimed) if check.measured is not None else ("", "")
     if curves.shape[1] == 1:
@@ -108,7 +111,8 @@ def _draw_sides(axis: Axes, case: Case) -> None:
         for curve, name, style in zip(curves, names, figures.CURVES, strict=False):
             axis.plot(curve, label=name, marker="." if len(curve) <= 50 else "", **style)
         if check.measured is not None:
-            t, is_violated = case.place[0], check.verdict == "violated"
+            t = case.place[0]
+            is_violated = check.verdict == "violated"
             label = f"violated: {' > '.join(values)}" if is_violated else f"closest: {' and '.join(values)}"
             ring: dict[str, Any] = {
                 "marker": "o",
@@ -142,13 +146,15 @@ def _values(member: Member, points: Array, *, family: Family) -> Array:
 
 def _draw_function(axis: Axes, case: Case) -> None:
     """Draw f on a line, with the points of the first run projected onto it."""
-    instance, params = case.instance, case.params[np.isfinite(case.params).all(axis=1)]
+    instance = case.instance
+    params = case.params[np.isfinite(case.params).all(axis=1)]
     optimum = np.asarray(instance.member.optimum)
     origin, name = (params[-1], "x_T") if np.isnan(optimum).any() else (optimum, "x^*")
     length = float(np.linalg.norm(params[0] - origin)) or 1.0
     direction = (params[0] - origin) / length
     places = (params - origin) @ direction
-    low, high = min(places.min(), 0.0), max(places.max(), 0.0)
+    low = min(places.min(), 0.0)
+    high = max(places.max(), 0.0)
     grid = np.linspace(low - 0.1 * (high - low), high + 0.1 * (high - low), 200)
     points = np.concatenate([origin + grid[:, None] * direction, params])
     with claims.as_numpy():

@@ -53,7 +53,8 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
     if chosen.num_runs > 1:
         return f"expectations need {chosen.num_runs} runs, and this search follows one"
     with float64_on_cpu(), claims.as_numpy():
-        keys, signs = chosen.keys(seed)[0], chosen.signs(seed)[0]
+        keys = chosen.keys(seed)[0]
+        signs = chosen.signs(seed)[0]
         try:
             random = queries.random(statement, method, keys, signs, number=NUM_RANDOM, seed=seed)
         except claims.UnknownError as unknown:
@@ -101,12 +102,14 @@ def _starts(problem: Problem, random: Queries) -> Iterator[Variables]:
 
 def _data(problem: Problem, random: Queries, number: int) -> Variables:
     """Return the values and gradients of a random function, slightly changed."""
-    L, layout = problem.smoothness, problem.layout
+    L = problem.smoothness
+    layout = problem.layout
     start, tilts, points, values, slopes = (array[number] for array in random[:5])
     if problem.convexity < 0:  # x* is unknown: put it where a gradient step from the best point leads
         reached = values - np.sum(slopes**2, axis=1) / (2 * L)
         best = reached.argmin()
-        start, values = start - points[best] + slopes[best] / L, values - reached[best]
+        start = start - points[best] + slopes[best] / L
+        values = values - reached[best]
     own = tilts if len(layout.functions) > 1 else np.zeros((1, start.size))
     rows = [(layout.distinct[places], tilt) for places, tilt in zip(layout.functions, own, strict=True)]
     free = Variables(
@@ -125,7 +128,8 @@ def _data(problem: Problem, random: Queries, number: int) -> Variables:
 def _run_again(problem: Problem, outcome: Outcome, seed: int) -> Found:
     """Run the method on functions through the points that were found."""
     through = [interpolation.through(*data, problem.smoothness, problem.convexity) for data in outcome.functions]
-    zeros, limit = jnp.zeros_like(outcome.start), free_runs.limit(problem.statement)
+    zeros = jnp.zeros_like(outcome.start)
+    limit = free_runs.limit(problem.statement)
     function = interpolants.limited(interpolants.of(through, outcome.tilts), limit)
     member = Member(function, zeros, outcome.start, zeros if problem.convexity >= 0 else zeros + jnp.nan)
     way = "search over functions through points"

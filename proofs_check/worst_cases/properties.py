@@ -28,7 +28,9 @@ MOST_WORKERS = 4
 
 def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     """Return the properties of a problem's functions; [] for gradients without functions."""
-    family, member, constants = instance.family, instance.member, statement.constants
+    family = instance.family
+    member = instance.member
+    constants = statement.constants
     if family.evaluate is None or constants.smoothness is None:
         return []
     L = constants.smoothness
@@ -48,7 +50,8 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     workers = range(min(statement.num_workers, MOST_WORKERS))
     of_each = [membership.measure(partial(evaluate, worker), params, smoothness=L) for worker in workers]
     of_mean = membership.measure(partial(evaluate, -1), params, smoothness=L)
-    least, most = min(each.least for each in of_each), max(each.most for each in of_each)
+    least = min(each.least for each in of_each)
+    most = max(each.most for each in of_each)
     height = L * of_mean.extent**2
     tests = [
         Hypothesis("largest curvature", most <= L * (1 + TOLERANCE), f"{most:.6g}, claimed <= {L:.6g}"),

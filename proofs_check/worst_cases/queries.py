@@ -109,7 +109,8 @@ def lay_out(queries: Queries, num_functions: int, is_needed: np.ndarray | None =
         num_functions: K.
         is_needed: bool[m] for the rows of the layout without this argument; the others are left out.
     """
-    points, (_, num_steps, num_active) = queries.points, queries.workers.shape
+    points = queries.points
+    _, num_steps, num_active = queries.workers.shape
     distances = np.abs(points[:, :, None] - points[:, None]).max(axis=3)
     is_same = (distances <= EQUAL * np.abs(points).max(axis=(1, 2), keepdims=True)).all(axis=0)
     distinct, of_points = np.unique(is_same.argmax(axis=1), return_inverse=True)

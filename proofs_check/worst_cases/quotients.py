@@ -99,7 +99,8 @@ def examine(problem: Problem, variables: Variables) -> Structure:
     program = jit_fast_compile(lambda variables, additions: _plain(problem, variables, additions)[0])
     none = np.zeros(len(signs))
 
-    ends, moves = [], []
+    ends = []
+    moves = []
     for row in range(problem.layout.num_rows):  # whatever depends on a NaN is one
         slopes, values = (jnp.asarray(leaf).at[row].set(jnp.nan) for leaf in (variables.slopes, variables.values))
         outcome = program(variables._replace(slopes=slopes, values=values), none)
@@ -110,7 +111,8 @@ def examine(problem: Problem, variables: Variables) -> Structure:
         is_needed |= np.array(moves) @ is_needed
 
     before = _ratios(program(variables, none))
-    place, kinks = before.argmax(), []
+    place = before.argmax()
+    kinks = []
     for number, sign in enumerate(signs):
         additions = np.where(np.arange(len(signs)) == number, 1e-4, 0.0)
         growth = _ratios(program(variables, additions))[place] - before[place]
@@ -138,12 +140,15 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
         return results, slopes
 
     def climb(start: Variables, distance: float) -> Outcome | None:
-        candidates, growth = _scaled(start), GROWTH
+        candidates = _scaled(start)
+        growth = GROWTH
         edge = _edge([height(plain(each)[0]) for each in candidates])
         variables = candidates[len(candidates) // 2] if edge is None else candidates[edge].times(distance)
         outcome, extrema = plain(variables)
         # the start can violate conditions, and be better than all functions of the class
-        best, quotient, num_failures = None, UNDERSTATED * height(outcome), 0
+        best = None
+        quotient = UNDERSTATED * height(outcome)
+        num_failures = 0
         for _ in range(NUM_ROUNDS):
             place = int(_ratios(outcome).argmax())
             limit = growth * float(_oriented(outcome)[1][place])
@@ -189,7 +194,8 @@ def _plain(problem: Problem, variables: Variables, additions: Array | None = Non
 
 def _oriented(outcome: Outcome) -> tuple[Array, Array]:
     """Return both sides with right >= 0: the claim left <= right is also -right <= -left."""
-    left, right = outcome.left, outcome.right
+    left = outcome.left
+    right = outcome.right
     return jnp.where(right < 0, -right, left), jnp.where(right < 0, -left, right)
 
 
@@ -217,7 +223,8 @@ def _objective_and_margins(
     problem: Problem, kinks: Sequence[Kink], variables: Variables, free: Sequence[Array], numbers: Numbers
 ) -> Array:
     """Return left - q right, in its unit, and then everything that must be >= 0."""
-    extrema, others = zip(free, numbers.extrema, strict=True), iter(kinks)
+    extrema = zip(free, numbers.extrema, strict=True)
+    others = iter(kinks)
     margins: list[Array] = []
 
     def change(sign: int, operands: Sequence[Array], result: Array) -> Array:
@@ -229,7 +236,8 @@ def _objective_and_margins(
 
     outcome = free_runs.run(problem, variables.times(numbers.length), change)
     left, right = (side[numbers.place] for side in _oriented(outcome))
-    objective, room = (left - numbers.quotient * right) / numbers.scale, 1 - right / numbers.limit
+    objective = (left - numbers.quotient * right) / numbers.scale
+    room = 1 - right / numbers.limit
     return jnp.concatenate(
         [jnp.stack([objective, room]), outcome.margins / (problem.smoothness * numbers.length**2), *margins]
     )

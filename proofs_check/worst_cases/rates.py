@@ -74,7 +74,9 @@ class Named(claims.Run):
 def statement(rate: Rate) -> Statement:
     """Return a rate as a statement of one's own, with a single method."""
     method = Method(f"{rate.variant}, n = {rate.num_workers}", algorithms.variant(rate.variant), rate.given)
-    left, right, name = rate.left, rate.right, str(rate.form)
+    left = rate.left
+    right = rate.right
+    name = str(rate.form)
     if isinstance(rate.form, int):
         claim = proofs_check.statement(rate.id).CLAIMS[rate.form]
         name = claim.name if isinstance(claim.name, str) else f"form {rate.form + 1}"
@@ -148,7 +150,8 @@ def last_value(run: runs.Run) -> Array:
 
 def contracted_value(run: runs.Run) -> Array:
     """Return E + (1 - α c)^T (f(x_0) - f* - E), E = α L σ²/(2 c K), for K = n."""
-    a, c = run.step_size, run.c
+    a = run.step_size
+    c = run.c
     floor = a * run.L * run.variance / (2 * c * run.num_workers)
     return floor + (1 - a * c) ** run.num_steps * (run.values[0] - floor)
 
@@ -166,14 +169,16 @@ def spread(run: runs.Run) -> Array:
 
 def closed_spread(run: runs.Run) -> Array:
     """Return (16 r²/λ₂² + 4 r/λ₂) n (α H M)² for a complete graph, where r = n - 1 and λ₂ = n."""
-    n, ratio = run.num_workers, (run.num_workers - 1) / run.num_workers
+    n = run.num_workers
+    ratio = (run.num_workers - 1) / run.num_workers
     moved = run.step_size * run.given["local_steps"]
     return (16 * ratio**2 + 4 * ratio) * n * moved**2 * run.second_moment
 
 
 def spread_of_paper(run: runs.Run) -> Array:
     """Return (80 r²/λ₂² + 40 r/λ₂) n (α H M)² for a complete graph."""
-    n, ratio = run.num_workers, (run.num_workers - 1) / run.num_workers
+    n = run.num_workers
+    ratio = (run.num_workers - 1) / run.num_workers
     moved = run.step_size * run.given["local_steps"]
     return (80 * ratio**2 + 40 * ratio) * n * moved**2 * run.second_moment
 
@@ -192,7 +197,8 @@ def swarm_measured(run: runs.Run) -> Array:
 
 def fallen(run: runs.Run) -> Array:
     """Return n (f(x_0) - f*)/(α T) + 2 α L M²/n."""
-    a, n = run.step_size, run.num_workers
+    a = run.step_size
+    n = run.num_workers
     return n * run.values[0] / (a * run.num_steps) + 2 * a * run.L * run.second_moment / n
 
 

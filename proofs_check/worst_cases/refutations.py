@@ -35,7 +35,8 @@ def section(case: Case) -> str:
 
 def _inequality(case: Case) -> str:
     """Return the code of both sides with the claimed sign, above their values with the sign that was found."""
-    statement, (measured, claimed) = case.statement, report.apart(case.check.measured, case.check.claimed)
+    statement = case.statement
+    measured, claimed = report.apart(case.check.measured, case.check.claimed)
     mean = ", mean over runs" * (case.check.seeds > 1)
     left, right = (
         f'<div><span class="soft small">{label}: <code>{name}(run)</code>{mean}</span>'

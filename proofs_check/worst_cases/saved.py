@@ -72,7 +72,8 @@ def save(instance: Instance, folder: Path) -> Path:
     """Save an instance as STATEMENT_METHOD.npz in `folder`, which is created if necessary. Return the path."""
     files.check_local("folder", folder)
     folder.mkdir(parents=True, exist_ok=True)
-    path, member = path_of(instance.statement, instance.method, folder), instance.member
+    path = path_of(instance.statement, instance.method, folder)
+    member = instance.member
     fields = {"format": FORMAT, "statement": instance.statement, "method": instance.method, "seed": instance.seed}
     fields |= {"family": instance.family.name, "has_jax_keys": instance.has_jax_keys, "notes": dict(instance.notes)}
     function = member.function._asdict() if hasattr(member.function, "_asdict") else {"": member.function}
@@ -127,7 +128,8 @@ def with_delays(method: Method, table: np.ndarray) -> Method:
 @cache
 def _with_delays(method: Method, table: tuple[tuple[int, ...], ...]) -> Method:
     """Return the same object for the same delays, so that it is compiled once."""
-    chosen, drawn = delays.trace(table), method.given.get("delays")
+    chosen = delays.trace(table)
+    drawn = method.given.get("delays")
     if isinstance(drawn, delays.DelayModel):  # the method and the sides may read these, and the claim is about them
         chosen = chosen._replace(max_delay=max(drawn.max_delay, chosen.max_delay), mean=drawn.mean)
     return replace(method, given={**method.given, "delays": chosen})
@@ -180,7 +182,8 @@ def first_steps(statement: Statement, instance: Instance) -> tuple[np.ndarray, .
     statement, chosen = sized(statement, instance), batches(statement, instance)[0]
     method = method_of(statement, instance)
     with claims.as_numpy():
-        keys, signs = chosen.keys(instance.seed)[0], chosen.signs(instance.seed)[0]
+        keys = chosen.keys(instance.seed)[0]
+        signs = chosen.signs(instance.seed)[0]
         found = _steps(instance.member, keys, signs, statement=statement, method=method, family=instance.family)
         return tuple(map(np.asarray, found))
 

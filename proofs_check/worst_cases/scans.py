@@ -26,7 +26,8 @@ from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import Found
 from proofs_check.worst_cases.climbing import Variables
 
-MOST_PROBLEMS, FEWEST_PROBLEMS = 1024, 48
+MOST_PROBLEMS = 1024
+FEWEST_PROBLEMS = 48
 WORK = 12_000_000
 """The number of entries in all gradients of a scan, which decides how many problems it has."""
 NEARER = 1e-4
@@ -70,9 +71,11 @@ def work(statement: Statement, chosen: Paths) -> int:
 @functools.lru_cache(maxsize=4)  # several searches start from it
 def scan(statement: Statement, method: Method, seed: int = 0, number: int | None = None) -> Scan | str:
     """Run a method on `number` random problems, by default as many as take a few seconds; or say why it cannot."""
-    chosen, family = evaluation.paths_of(statement, method), members.family(statement)
+    chosen = evaluation.paths_of(statement, method)
+    family = members.family(statement)
     number = number or int(np.clip(WORK // work(statement, chosen), FEWEST_PROBLEMS, MOST_PROBLEMS))
-    generator, num_far = np.random.default_rng(seed), 3 * number // 8
+    generator = np.random.default_rng(seed)
+    num_far = 3 * number // 8
     decades = np.append(np.zeros(number - num_far), np.linspace(-members.FARTHEST, members.FARTHEST, num_far))
     drawn = [
         members.raw(statement, chosen.num_steps, generator, kind)
@@ -102,7 +105,8 @@ def measure(
     found = evaluation.of_members(statement, method, family, batch, chosen, seeds=seeds)
     errors = accuracy.errors(statement, method, family, batch, chosen, found, seeds=seeds, is_rough=True)
     with claims.as_numpy(), np.errstate(all="ignore"):
-        left, right = found.left.mean(axis=1), found.right.mean(axis=1)
+        left = found.left.mean(axis=1)
+        right = found.right.mean(axis=1)
         ratios = np.asarray(_ratios(statement, left - errors, right + errors, found.second_moment))
         return np.where((np.maximum(abs(left), abs(right)) > 100 * errors) | (ratios > 1), ratios, -np.inf)
 

@@ -75,11 +75,13 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
         What was found. Its ratio is that of a new run with `delays.trace`. Or a text, if the method does not have
         delays to choose, or a side reads what random functions do not have.
     """
-    paths, family = evaluation.paths_of(statement, method), members.family(statement)
+    paths = evaluation.paths_of(statement, method)
+    family = members.family(statement)
     allowed = _allowed(statement, method)
     if isinstance(allowed, str):
         return allowed
-    generator, shape = np.random.default_rng(seed), (paths.num_steps, statement.num_workers)
+    generator = np.random.default_rng(seed)
+    shape = (paths.num_steps, statement.num_workers)
     runs = min(paths.num_runs, ascent.BATCH)
     is_complete = len(allowed) ** (shape[0] * shape[1]) * runs <= MAX_RUNS
     tables = _every(allowed, shape) if is_complete else _first(allowed, shape, generator, max(16, 128 // runs))
@@ -95,7 +97,8 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
         heights = np.nan_to_num(_screen(tables, starts, keys[0, 0], signs[0], problem=problem), nan=-np.inf)
         if is_complete:  # tables with the same heights differ only in delays without an effect
             different = np.unique(heights.round(12), axis=0, return_index=True)[1]
-            tables, heights = tables[different], heights[different]
+            tables = tables[different]
+            heights = heights[different]
         variables = scans.rows(starts, heights.argmax(axis=1))
         climb = partial(_climb, keys=keys[:, 0], signs=signs, problem=problem, num_ascents=sizes.num_ascents)
         best = _Best(tables, *jax.device_get(climb(variables, tables)))

@@ -98,7 +98,8 @@ class Case(NamedTuple):
     def floor(self) -> float | None:
         """Return the lower end of a logarithmic axis for `curves`, > 0; None if a linear axis shows `place` well."""
         curves = self.curves()
-        marked, values = curves[:, self.place[0] if self.place else 0], curves[~np.isnan(curves)]
+        marked = curves[:, self.place[0] if self.place else 0]
+        values = curves[~np.isnan(curves)]
         if not (marked > 0).any() or values.min() < -np.nanmax(marked) or values.max() < WIDE * np.nanmax(marked):
             return None
         return float(max(values.min(), DEPTH * marked[marked > 0].min()))
@@ -114,7 +115,8 @@ class Case(NamedTuple):
 
     def gradients(self, *, most_rows: int, most_columns: int) -> Gradients:
         """Return the gradients of the first steps and of those up to `place`, in their largest coordinates."""
-        (num_steps, num_active, dim), place = self.grads.shape, (*self.place, None, None)
+        num_steps, num_active, dim = self.grads.shape
+        place = (*self.place, None, None)
         slots = np.arange(min(num_active, MOST_WORKERS))
         if place[1] is not None and len(slots) <= place[1] < num_active:
             slots[-1] = place[1]
@@ -133,7 +135,8 @@ class Case(NamedTuple):
         cut = ", ".join(text for text, is_cut in parts.items() if is_cut)
         notes = [f"These are the gradients of one run; both sides are means over {self.check.seeds:,}."]
         note = " ".join(notes * (self.check.seeds > 1) + [f"Shown: {cut}."] * bool(cut))
-        ages, norms = self.staleness[t, slot], np.linalg.norm(rows, axis=1)
+        ages = self.staleness[t, slot]
+        norms = np.linalg.norm(rows, axis=1)
         return Gradients(t, self.workers[t, slot], ages, coordinates, rows[:, coordinates], norms, note)
 
 
@@ -155,9 +158,11 @@ def case(statement: Statement, instance: Instance, check: Check, sides: tuple[An
 
 def of_problem(statement: Statement, problem: Problem, check: Check) -> Case:
     """Return the case of a problem that `prove` tried, with the record that it got."""
-    family, member = problem.family, jax.tree.map(itemgetter(problem.place), problem.batch)
+    family = problem.family
+    member = jax.tree.map(itemgetter(problem.place), problem.batch)
     if family is objectives.EITHER and not member.function[-1]:  # a random function, in the family that can be saved
-        family, member = functions.RIDGES, member._replace(function=member.function[0])
+        family = functions.RIDGES
+        member = member._replace(function=member.function[0])
     return case(statement, Instance(check.id, check.name, family, member, problem.seed), check, problem.sides)
 
 

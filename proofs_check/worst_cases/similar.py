@@ -47,7 +47,8 @@ def of(mean: Interpolant, difference: Interpolant, lowest: Array, num_workers: i
 
 
 def _evaluate(function: Similar, worker: Array, x: Array) -> tuple[Any, Any]:
-    mean, difference = Interpolant(*function[:4]), Interpolant(*function[4:8])
+    mean = Interpolant(*function[:4])
+    difference = Interpolant(*function[4:8])
     sign = jnp.where(worker >= 0, function.signs[worker], 0.0)
     value, slope = interpolation.value_and_slope(mean, x)
     more, steeper = interpolation.value_and_slope(difference, x)

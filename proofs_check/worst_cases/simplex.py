@@ -49,8 +49,10 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
         offsets: d_i, float[N].
         curvature: M > 0, float[].
     """
-    rays, offsets = centres - point[None], offsets - jnp.min(offsets)
-    places, epsilon = jnp.arange(len(offsets)), jnp.finfo(offsets.dtype).eps
+    rays = centres - point[None]
+    offsets = offsets - jnp.min(offsets)
+    places = jnp.arange(len(offsets))
+    epsilon = jnp.finfo(offsets.dtype).eps
     squares = curvature * jnp.sum(rays**2, axis=1)
     tolerance = 4 * epsilon * (jnp.max(squares) + jnp.max(offsets))
 
@@ -61,7 +63,8 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
         return jnp.where(is_active, 0, heights - top)
 
     def change(state: _Active) -> _Active:
-        is_active, entering = state.is_active, state.entering
+        is_active = state.is_active
+        entering = state.entering
         # ρ: the affine combination of active centres that is closest to c_p
         equal = jnp.where(is_active, 1 / jnp.sum(is_active, dtype=offsets.dtype), 0)
         middle = equal @ rays

@@ -181,12 +181,16 @@ def search(
             smallest=smallest,
         )
         diagonal = float(np.linalg.norm(highest - lowest))
-        pairs, num_runs, num_unsettled, num_diverged = None, 0, 0, 0
+        pairs = None
+        num_runs = 0
+        num_unsettled = 0
+        num_diverged = 0
         doubts: list[NoStall] = []
         while len(doubts) < MOST_DOUBTS and (pairs is None or pairs.are_apart(SAME_PLACE * diagonal)):
             starts = starts if pairs is None else pairs.starts.mean(axis=0)
             reached = run(starts)
-            num_runs, num_unsettled = num_runs + num_starts, num_unsettled + int(np.sum(~reached.has_settled))
+            num_runs = num_runs + num_starts
+            num_unsettled = num_unsettled + int(np.sum(~reached.has_settled))
             num_diverged += int(np.sum(~np.isfinite(reached.places).all(axis=1)))
             if pairs is None and not reached.has_settled.any():
                 return NoStall(
@@ -210,7 +214,8 @@ def search(
 
 def _confirmed(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> Cycle | NoStall | None:
     """Return the cycle that a run from `start` keeps, or the reason to doubt it; None if it ends without one."""
-    (algorithm, data), given = run.args, run.keywords
+    algorithm, data = run.args
+    given = run.keywords
     if lasting.is_random(algorithm, given["unravel"](jnp.asarray(start)), data):
         return undecided(proposed.grad_norm_sq, _DRAWS)
     reached = run(start[None], num_steps=LONGER * given["num_steps"], is_strict=True)
@@ -220,7 +225,8 @@ def _confirmed(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> C
         return undecided(proposed.grad_norm_sq, slow)
     if cycle is None:
         return None
-    state, window = pytrees.take(reached.states, 0), 2 * given["longest_cycle"]
+    state = pytrees.take(reached.states, 0)
+    window = 2 * given["longest_cycle"]
     doubt = lasting.doubt(algorithm, data, state, step=reached.num_steps, length=len(cycle.points), window=window)
     return undecided(cycle.grad_norm_sq, doubt) if doubt else cycle
 
@@ -330,10 +336,12 @@ def _stall(
 
 def _corners(low: Params, high: Params) -> tuple[np.ndarray, np.ndarray, Callable[[Array], Params]]:
     """Return both corners of the box as float64[d], and the function that lays out [d] as they are."""
-    low, high = arguments.float_params("low", low), arguments.float_params("high", high)
+    low = arguments.float_params("low", low)
+    high = arguments.float_params("high", high)
     arguments.like("high", high, low, "low")
     first, unravel = ravel_pytree(jax.tree.map(lambda leaf: leaf.astype(jnp.float64), low))
-    lowest, highest = np.asarray(first, np.float64), np.asarray(ravel_pytree(high)[0], np.float64)
+    lowest = np.asarray(first, np.float64)
+    highest = np.asarray(ravel_pytree(high)[0], np.float64)
     if not (np.isfinite([lowest, highest]).all() and np.all(lowest < highest)):
         raise ValueError(f"high = {high} must be finite and > low = {low} in every entry")
     return lowest, highest, unravel

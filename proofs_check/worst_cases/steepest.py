@@ -79,7 +79,8 @@ class Layout(NamedTuple):
 
     def data(self, variables: Array) -> Data:
         """Lay out float64[num_variables]."""
-        num_points, rank = self.weights.shape[0], self.basis.shape[1]
+        num_points = self.weights.shape[0]
+        rank = self.basis.shape[1]
         slopes = jnp.asarray(self.basis) @ variables[: rank * self.dim].reshape(rank, self.dim)
         values = variables[rank * self.dim :].reshape(2, num_points)
         first = slopes[self.first]
@@ -98,8 +99,10 @@ def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: 
     layout = _layout(cycle, has_difference=chosen.dissimilarity > 0)._replace(dim=dim)
     margins = partial(_margins, layout=layout, chosen=chosen)
     slope = _numpy(jax.value_and_grad(lambda variables: -layout.data(variables).slope_sq))
-    allowed, jacobian = _numpy(margins), _numpy(jax.jacfwd(margins))
-    best, smallest = None, SMALLEST * chosen.smoothness
+    allowed = _numpy(margins)
+    jacobian = _numpy(jax.jacfwd(margins))
+    best = None
+    smallest = SMALLEST * chosen.smoothness
     for _ in range(NUM_STARTS):
         result = minimize(
             slope,
@@ -121,7 +124,8 @@ def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: 
 
 def _layout(cycle: Cycle, *, has_difference: bool) -> Layout:
     """Replace the gradients of the workers by ∇F + s_i ∇h; without h, its gradients get no variables."""
-    signs, num_points = similar.signs(cycle.weights.shape[1]), len(cycle.weights)
+    signs = similar.signs(cycle.weights.shape[1])
+    num_points = len(cycle.weights)
     parts = np.stack([np.ones_like(signs), signs * has_difference])
     weights, closing = (
         np.einsum("pjq,kj->pkq", each, parts).reshape(-1, 2 * num_points) for each in (cycle.weights, cycle.closing)

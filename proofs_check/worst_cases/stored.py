@@ -53,12 +53,14 @@ def closest(rate: Rate) -> Closest | None:
 
 def search(rate: Rate, *, seed: int = 0) -> str:
     """Search for the worst case of a rate, store it if it is closer than the stored one, and return a line on it."""
-    known, statement = closest(rate), rates.statement(rate)
+    known = closest(rate)
+    statement = rates.statement(rate)
     [method] = statement.methods.values()
     found = attack.worst(statement, method, seed=seed)
     if found.instance is None or found.check is None or found.check.ratio is None:
         return f"{statement.name}: {found.verdict}: {found.reason}"
-    before, instance = 0.0, found.instance
+    before = 0.0
+    instance = found.instance
     if known is not None and known.check.verdict != "skipped":
         before = known.check.ratio or 0.0
         instance = saved.load(known.path) if found.check.ratio <= before else instance

@@ -57,31 +57,38 @@ def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_wo
     is_tilted = num_workers > 1 and bool(constants.heterogeneity)
     num_functions = 1 if num_workers == 1 or constants.heterogeneity is not None else num_workers
     most = 1 + num_workers + num_functions * (len(needed) + 1)
-    free, num_free, num_values = np.eye(most), 1, 0
+    free = np.eye(most)
+    num_free = 1
+    num_values = 0
 
     tilts = np.zeros((num_workers, most))
     if is_tilted:  # Σ b_i = 0
         tilts[:-1] = free[1:num_workers]
-        tilts[-1], num_free = -tilts.sum(axis=0), num_workers
+        tilts[-1] = -tilts.sum(axis=0)
+        num_free = num_workers
     functions: list[list[Evaluation]] = [[] for _ in range(num_functions)]
     if constants.strong_convexity is not None:  # Σ ∇f_i(x*) = 0
         at_optimum = np.zeros((num_functions, most))
         at_optimum[:-1] = free[num_free : num_free + num_functions - 1]
-        at_optimum[-1], num_free = -at_optimum.sum(axis=0), num_free + num_functions - 1
+        at_optimum[-1] = -at_optimum.sum(axis=0)
+        num_free = num_free + num_functions - 1
         for function, slope in zip(functions, at_optimum, strict=True):
             function.append(Evaluation(np.zeros(most), slope, None))
 
-    vectors, products = np.zeros((len(found.points) + 1, most)), np.zeros((len(found.points), most, most))
+    vectors = np.zeros((len(found.points) + 1, most))
+    products = np.zeros((len(found.points), most, most))
     values = np.zeros((len(found.points), most))
     vectors[0, 0] = 1.0
     for place in needed:
-        point, worker = found.points[place] @ vectors, found.workers[place]
+        point = found.points[place] @ vectors
+        worker = found.workers[place]
         asked = functions if worker < 0 or num_functions == 1 else [functions[worker]]
         for function in asked:
             evaluation = next((each for each in function if _are_equal(each.point, point)), None)
             if evaluation is None:
                 function.append(evaluation := Evaluation(point, free[num_free], num_values))
-                num_free, num_values = num_free + 1, num_values + 1
+                num_free = num_free + 1
+                num_values = num_values + 1
             vectors[place + 1] += evaluation.slope / len(asked)
             if evaluation.value is not None:
                 values[place, evaluation.value] += 1 / len(asked)

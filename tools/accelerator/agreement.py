@@ -53,7 +53,8 @@ def variants(size: str) -> Iterator[Finding]:
 
             def compare(case: str = case) -> Finding:
                 nonlocal num_different
-                run, reference = here(case), on_cpu(case)
+                run = here(case)
+                reference = on_cpu(case)
                 num_different += schedule_differences(run, reference)
                 return compared(f"{relaxed.CASES[case][0]} ({case})", run, reference, VARIANT_LIMIT)
 
@@ -89,7 +90,8 @@ def model(size: str, name: str) -> Iterator[Finding]:
 
 def options(size: str) -> Iterator[Finding]:
     """Compare the results and times of runs with and without each option, in one process after the other."""
-    cases, flags = TIMED[: 1 if size == "small" else None], os.environ.get("XLA_FLAGS", "")
+    cases = TIMED[: 1 if size == "small" else None]
+    flags = os.environ.get("XLA_FLAGS", "")
     with sides.computing(size, cases, {}) as usual:
         references = {case: usual(case) for case in cases}
     for name, option in UNCONFIRMED.items():
@@ -101,7 +103,8 @@ def options(size: str) -> Iterator[Finding]:
 
 def compared(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:
     """Return the distance after the last step, with that after the first in the note."""
-    first, last = distance(run, reference, 1), distance(run, reference)
+    first = distance(run, reference, 1)
+    last = distance(run, reference)
     note = f"{first:.1e} after step 1; {len(reference.params) - 1} steps"
     return Finding(case, last, "relative", limit, note, details={"after_first_step": first})
 

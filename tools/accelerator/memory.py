@@ -34,12 +34,14 @@ def state(label: str, dim: int) -> Finding:
     variant, parts = relaxed.CASES[label]
     problem = quadratic.build(num_workers=relaxed.NUM_WORKERS, dim=dim)
     algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=relaxed.NUM_WORKERS, **parts)
-    params, key = problem.init(jax.random.key(0)), jax.random.key(1)
+    params = problem.init(jax.random.key(0))
+    key = jax.random.key(1)
     step = jax.jit(lambda key, state, data: algorithm.step(key, state, data)[0], donate_argnums=1)
     before = bytes_in_use()
     held = jax.block_until_ready(step(key, algorithm.init(key, params), problem.data))
     after = bytes_in_use()
-    formula, counted = metrics.promised_state_bytes(algorithm, params), stacked.num_bytes(held)
+    formula = metrics.promised_state_bytes(algorithm, params)
+    counted = stacked.num_bytes(held)
     measured = counted if before is None or after is None else after - before
     note = f"{measured / 1e6:.2f} MB; the formula says {formula / 1e6:.2f} MB"
     if before is None:

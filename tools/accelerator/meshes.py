@@ -20,7 +20,10 @@ from elastic_jax.problems import language_model
 from tools.accelerator import agreement, memory
 from tools.accelerator.findings import Finding, attempt
 
-NUM_VIRTUAL, NUM_WORKERS, NUM_STEPS, BATCH_SIZE = 4, 2, 4, 16
+NUM_VIRTUAL = 4
+NUM_WORKERS = 2
+NUM_STEPS = 4
+BATCH_SIZE = 16
 COMPARED: Mapping[str, Mapping[str, Any]] = {
     "outer_optimizer_sgd": {"period": 2},
     "parameter_server_sgd": {},  # one active worker, whose gradient all devices compute together
@@ -59,10 +62,14 @@ def held(case: str, mesh: Mesh, size: str) -> Finding:
     peak = peak_bytes(mesh)
     if peak is None:
         measured = sum(max(part.data.nbytes for part in leaf.addressable_shards) for leaf in jax.tree.leaves(state))
-        planned, limit = expected.state, memory.LIMIT
+        planned = expected.state
+        limit = memory.LIMIT
         remark = "; these devices do not count their memory, so only the state is compared"
     else:
-        measured, planned, limit, remark = peak, expected.memory, PEAK_LIMIT, ""
+        measured = peak
+        planned = expected.memory
+        limit = PEAK_LIMIT
+        remark = ""
     note = f"{measured / 1e6:.2f} MB; the footprint is {planned / 1e6:.2f} MB{remark}"
     details = {"measured_bytes": measured, "footprint": expected._asdict()}
     return Finding(case, measured / planned, "of the footprint", limit, note, details=details)

@@ -56,7 +56,8 @@ class Part(NamedTuple):
         arguments = (each.format(size=size, platform=platform) for each in self.arguments)
         start = time.monotonic()
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            file, log = Path(folder) / "findings", Path(folder) / "log"
+            file = Path(folder) / "findings"
+            log = Path(folder) / "log"
             file.touch()
             with log.open("wb") as output, file.open(encoding="utf-8") as lines:
                 process = subprocess.Popen(

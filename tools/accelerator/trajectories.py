@@ -29,7 +29,9 @@ PIXEL_SIDE = {"small": 1, "full": 4}
 """Each pixel of the 8x8 digits becomes a square with this side."""
 STRATEGY = {"small": "map", "full": "auto"}
 """Strategy of the oracle for each size; in a loop, the model is compiled only once for all of them."""
-VARIANT_STEPS, MODEL_STEPS, MODEL_BATCH = 50, 4, 8
+VARIANT_STEPS = 50
+MODEL_STEPS = 4
+MODEL_BATCH = 8
 
 
 def follow(case: str, size: str) -> Trajectory:
@@ -56,18 +58,21 @@ def follow(case: str, size: str) -> Trajectory:
 
 def _timed(variant: str, size: str) -> Trajectory:
     problem = problems.problem("mlp").build(num_workers=8, widths=(8,) if size == "small" else (2048, 2048))
-    algorithm, key = algorithms.variant(variant).build(problem.oracle, num_workers=8), jax.random.key(0)
+    algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=8)
+    key = jax.random.key(0)
     train = partial(run.run, algorithm, start := problem.init(key), problem.data, key=key, progress=False)
     with jax.default_matmul_precision("highest"):
         results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
-    ends, unknown = np.stack([_flat(start), _flat(results[0].params)]), np.zeros((0, 0), np.int32)
+    ends = np.stack([_flat(start), _flat(results[0].params)])
+    unknown = np.zeros((0, 0), np.int32)
     return Trajectory(ends, unknown, unknown, float(np.median([each.seconds for each in results])))
 
 
 def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
     own = dict(MODELS[name][size])
     if name != "language_model":
-        digits, square = data.load("digits"), np.ones((1, PIXEL_SIDE[size], PIXEL_SIDE[size], 1), np.uint8)
+        digits = data.load("digits")
+        square = np.ones((1, PIXEL_SIDE[size], PIXEL_SIDE[size], 1), np.uint8)
         own["dataset"] = digits._replace(
             train_inputs=np.kron(digits.train_inputs, square), test_inputs=np.kron(digits.test_inputs, square)
         )
@@ -79,7 +84,8 @@ def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
 def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, size: str) -> Trajectory:
     params = problem.init(jax.random.key(0))
     # the kind of keys that `run.run` uses
-    state, key = algorithm.init(jax.random.key(1), params), keys.unrolled(jax.random.key(2))
+    state = algorithm.init(jax.random.key(1), params)
+    key = keys.unrolled(jax.random.key(2))
 
     @(xla.jit_fast_compile if size == "small" else jax.jit)
     def steps(state: Any, data: Any, key: Array) -> Any:

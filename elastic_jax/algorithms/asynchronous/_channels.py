@@ -28,7 +28,8 @@ def due(state: Any) -> PyTree:
     About n² messages are due, however many slots there are. With many slots, a CPU therefore adds these one by one. An
     accelerator would wait for the host after each, and a mesh might send each to all devices.
     """
-    is_due, messages = state.due_steps == state.num_steps, state.messages
+    is_due = state.due_steps == state.num_steps
+    messages = state.messages
     is_large = len(is_due) > FEW_SLOTS and stacked.num_elements(state.received_params) > FEW_ENTRIES * len(is_due[0])
     is_on_one_cpu = platforms.is_cpu() and layouts.mesh_of(messages) is None
     return _one_by_one(is_due, messages) if is_large and is_on_one_cpu else _by_product(is_due, messages)
@@ -48,7 +49,8 @@ def stand_ins(state: Any) -> PyTree:
 
 def staleness(state: Any) -> Array:
     """Return int32[n], steps: the age of the oldest message in flight to each worker."""
-    t, num_slots = state.num_steps, len(state.due_steps)
+    t = state.num_steps
+    num_slots = len(state.due_steps)
     ages = (t - jnp.arange(num_slots, dtype=jnp.int32) - 1) % num_slots + 1
     return jnp.max(jnp.where(jnp.any(state.due_steps > t, axis=2), ages[:, None], 0), axis=0)
 
@@ -65,14 +67,17 @@ def lose(key: Array, state: Any, messages: PyTree, *, drops: DropModel, max_lost
     """
     if not can_drop(drops):
         return state
-    t, (num_slots, n, _) = state.num_steps - 1, state.due_steps.shape
+    t = state.num_steps - 1
+    num_slots, n, _ = state.due_steps.shape
     is_lost = ~drops.draw(key, t, n)
     if max_lost is not None:  # by sender, until the receiver has lost `max_lost`
         is_lost &= state.num_lost[:, None] + jnp.cumsum(is_lost.astype(jnp.int32), axis=1) <= max_lost
-    received, shares = state.received_params, jnp.where(is_lost, 1.0 / n, 0.0)
+    received = state.received_params
+    shares = jnp.where(is_lost, 1.0 / n, 0.0)
     if substitute:
         own_shares = jnp.diag(jnp.sum(shares, axis=1))
-        received, shares = stacked.add(received, stacked.pooled_sum(own_shares, messages)), shares - own_shares
+        received = stacked.add(received, stacked.pooled_sum(own_shares, messages))
+        shares = shares - own_shares
     due = jnp.where(is_lost, -1, stacked.take_row(state.due_steps, t % num_slots))
     return state._replace(
         due_steps=stacked.put_row(state.due_steps, t % num_slots, due),
@@ -89,7 +94,8 @@ def _by_product(is_due: Array, messages: PyTree) -> PyTree:
 
 @jax.custom_jvp
 def _one_by_one(is_due: Array, messages: PyTree) -> PyTree:
-    number, (slots, receivers, senders) = jnp.sum(is_due), jnp.nonzero(is_due, size=is_due.size)
+    number = jnp.sum(is_due)
+    slots, receivers, senders = jnp.nonzero(is_due, size=is_due.size)
 
     def add(k: Array, sums: Array, ring: Array) -> Array:
         message = jnp.where(k < number, ring[slots[k], senders[k]], 0).astype(sums.dtype)

@@ -127,7 +127,9 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One arrival: the equations of the module, in order."""
-    keys, x, is_late = base.split_key(key), state.params, waiting.endswith("_async")
+    keys = base.split_key(key)
+    x = state.params
+    is_late = waiting.endswith("_async")
 
     # read: i = argmin r, v = s^i
     arrival = arrivals.earliest(state, is_late=is_late)
@@ -135,28 +137,33 @@ def step(
 
     # compute: g = g_i(v, ξ), b = b + g, m = m + 1
     losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
-    grad_sum, num_come = stacked.add(state.grad_sum, stacked.first(grads)), state.num_come + 1
+    grad_sum = stacked.add(state.grad_sum, stacked.first(grads))
+    num_come = state.num_come + 1
 
     # apply: x = x - (α/K) b and b = m = 0, if m = K
-    is_full, share = num_come >= state.num_awaited, 1 / state.num_awaited.astype(float)
+    is_full = num_come >= state.num_awaited
+    share = 1 / state.num_awaited.astype(float)
     update_of = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=x, loss=losses[0])
     update, opt_state = update_of(stacked.like(stacked.scale(share, grad_sum), x))
     new_x, opt_state = stacked.where(is_full, (stacked.add(x, update), opt_state), (x, state.opt_state))
     grad_sum, num_come = stacked.where(is_full, (stacked.zeros(grad_sum), 0), (grad_sum, num_come))
 
     # adapt: K = max(K, K(F(x_0)/F(x))), at the first update after each window
-    is_first, seconds = state.num_steps == 0, state.window_seconds + arrival.elapsed
+    is_first = state.num_steps == 0
+    seconds = state.window_seconds + arrival.elapsed
     is_over = is_full & (seconds >= window) & ~is_first
     loss_at = partial(_loss, oracle, stacked.where(is_first, x, new_x), data, num_workers)
     loss = lax.cond(is_first | is_over, loss_at, lambda: jnp.float32(jnp.nan))
     first_loss = jnp.where(is_first, loss, state.first_loss)
-    num_awaited, seconds = growth.awaited(first_loss, loss, state.num_awaited), jnp.where(is_over, 0.0, seconds)
+    num_awaited = growth.awaited(first_loss, loss, state.num_awaited)
+    seconds = jnp.where(is_over, 0.0, seconds)
 
     # read again: as the rule of waiting says
     new_state = state._replace(num_awaited=num_awaited, first_loss=first_loss, window_seconds=seconds)
     new_state = new_state._replace(params=new_x, opt_state=opt_state, grad_sum=grad_sum, num_come=num_come)
     new_state = _read_again(keys.schedule, new_state, arrival, is_full, clock=clock, link=link, waiting=waiting)
-    updates, weight = jax.vmap(lambda grad: update_of(grad)[0])(grads), jnp.where(is_full, share, 0.0)
+    updates = jax.vmap(lambda grad: update_of(grad)[0])(grads)
+    weight = jnp.where(is_full, share, 0.0)
     applied = stacked.where(is_full, update, stacked.scale(0.0, update))
     shift = stacked.subtract(applied, stacked.weighted_sum(weight[None], updates))  # exactly 0 if K = 1
     taken = arrivals.Step(new_x, opt_state, stacked.first(updates), weight, shift)
@@ -174,7 +181,8 @@ def _read_again(
     waiting: str,
 ) -> State:
     """End the step: the workers that the table of the module names read x_{t+1} and start a new gradient."""
-    n, seconds = len(state.read_steps), links.round_trip_seconds(link, state.params)
+    n = len(state.read_steps)
+    seconds = links.round_trip_seconds(link, state.params)
     jobs = stopped = schedules.wait(state.jobs, arrival.elapsed)
     is_begun = jnp.arange(n, dtype=jnp.int32) == arrival.worker
     if waiting.startswith("k_batch"):
@@ -186,7 +194,8 @@ def _read_again(
         all_begin = partial(
             schedules.begin, jax.random.fold_in(key, n), stopped, clock, resting, message_seconds=seconds
         )
-        is_begun, jobs = is_full & resting, lax.cond(is_full, all_begin, lambda: jobs)
+        is_begun = is_full & resting
+        jobs = lax.cond(is_full, all_begin, lambda: jobs)
     return state._replace(
         num_steps=state.num_steps + 1,
         snapshots=stacked.fill_rows(state.snapshots, is_begun, state.params) if waiting.endswith("_async") else (),
@@ -287,7 +296,8 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     waiting = arguments.one_of("waiting", waiting, schedules.growing.RULES)
     window = arguments.positive_real("window", window)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     growth = schedules.growth(clock, num_workers, num_awaited, rule=waiting)
     return base.bind(
         (init, step, global_params, consistency_bound),

@@ -131,7 +131,8 @@ def step(
 
     # read: i = argmin r, v = s^i, j
     arrival = arrivals.earliest(state)
-    worker, views = arrival.worker, stacked.take_rows(state.snapshots, arrival.workers)
+    worker = arrival.worker
+    views = stacked.take_rows(state.snapshots, arrival.workers)
     function = jax.random.randint(jax.random.fold_in(keys.samples, _FUNCTION), (), 0, num_functions, jnp.int32)
 
     # compute: g = ∇f_ij(v)
@@ -186,7 +187,8 @@ def consistency_bound(
         return 0.0
     if moment is None or (clock.order != "in turn" and link.takes_time):
         return None
-    s, total = moment**0.5, num_workers * num_functions
+    s = moment**0.5
+    total = num_workers * num_functions
     missing = 3 * s - s * (s + 1) / total if s <= total - 0.5 else s + total - 1 + 1 / (4 * total)
     return bounds.of_missing_updates(missing, step_size, constants)
 
@@ -240,7 +242,8 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     num_functions = arguments.positive_integer("num_functions", num_functions)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -109,7 +109,9 @@ def step(
     staleness_exponent: float,
 ) -> tuple[State, Info]:
     """One update: the equations of the module, in order."""
-    keys, t, params = base.split_key(key), state.num_steps, state.params
+    keys = base.split_key(key)
+    t = state.num_steps
+    params = state.params
 
     # read: i_k, s_k, y_k^0 = x_{s_k}
     message_seconds = links.round_trip_seconds(link, params)
@@ -184,7 +186,8 @@ def _take_steps(
         moves = updates if lengths is None else stacked.only_rows(number < lengths, updates)
         return (stacked.add(views, moves), stacked.add(total, moves), opt_states), (views, losses, grads, updates)
 
-    job, numbers = (starts, stacked.zeros(starts), opt_states), jnp.arange(most, dtype=jnp.int32)
+    job = (starts, stacked.zeros(starts), opt_states)
+    numbers = jnp.arange(most, dtype=jnp.int32)
     (_, changes, _), steps = lax.scan(advance, job, numbers, unroll=most if most <= MOST_UNROLLED else 1)
     return _Jobs(changes, steps, lengths)
 
@@ -209,7 +212,8 @@ def consistency_bound(
     size (1 for the outer one), or if M is unknown.
     """
     del params
-    moment, most = schedule.staleness_second_moment, local_steps if isinstance(local_steps, int) else max(local_steps)
+    moment = schedule.staleness_second_moment
+    most = local_steps if isinstance(local_steps, int) else max(local_steps)
     if moment == 0 and most == 1:
         return 0.0
     if moment is None or not is_plain:
@@ -277,7 +281,8 @@ def build(
     outer_optimizer = arguments.optimizer("outer_optimizer", outer_optimizer)
     own_steps = arguments.one_or_each("local_steps", local_steps, num_workers=num_workers, high=limits.MOST_IN_STEP)
     staleness_exponent = arguments.non_negative_real("staleness_exponent", staleness_exponent)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     job = clocks.in_a_row(clock, own_steps)
     schedule = schedules.k_batch_async(num_workers, num_awaited, clock=job, members=members).with_link(link)
     return base.bind(

@@ -118,7 +118,8 @@ def step(
 
     # read: i = argmin r, v = s^i
     arrival = arrivals.earliest(state)
-    worker, views = arrival.worker, stacked.take_rows(state.snapshots, arrival.workers)
+    worker = arrival.worker
+    views = stacked.take_rows(state.snapshots, arrival.workers)
 
     # compute: g = g_i(v, ξ)
     losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
@@ -131,7 +132,8 @@ def step(
     mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / num_workers, change))
 
     # apply: x = x - α ḡ, if every worker has arrived
-    is_complete, weight = jnp.all(has_old.at[worker].set(True)), 1.0 / num_workers
+    is_complete = jnp.all(has_old.at[worker].set(True))
+    weight = 1.0 / num_workers
     taken = arrivals.take_step(optimizer, state, is_complete, mean_grad, grad=grad, weight=weight, loss=losses[0])
     new_state = state._replace(params=taken.params, opt_state=taken.opt_state, mean_grad=mean_grad, old_grads=old_grads)
 
@@ -211,7 +213,8 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

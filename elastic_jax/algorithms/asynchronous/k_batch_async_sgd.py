@@ -90,7 +90,8 @@ def step(
 ) -> tuple[State, Info]:
     """One update: the equations of the module, in order."""
     key_schedule, key_samples, _ = base.split_key(key)
-    t, params = state.num_steps, state.params
+    t = state.num_steps
+    params = state.params
 
     # read: i_k, v^k = s^{i_k}, or x for workers that already arrived during this update
     message_seconds = links.round_trip_seconds(link, params)

@@ -108,7 +108,8 @@ def step(
 
     # read: i = argmin r, v = x
     arrival = arrivals.earliest(state, is_late=False)
-    worker, views = arrival.worker, stacked.broadcast(state.params, 1)
+    worker = arrival.worker
+    views = stacked.broadcast(state.params, 1)
 
     # compute: g = g_i(v, ξ)
     losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
@@ -201,7 +202,8 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     batch_size = num_workers if batch_size is None else arguments.positive_integer("batch_size", batch_size)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

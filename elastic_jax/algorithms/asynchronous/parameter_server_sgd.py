@@ -102,7 +102,8 @@ def step(
     )
 
     # apply: x = x + u, s^i = x, r = r - r^i and a new compute time for i
-    later, message_seconds = schedules.wait(state.jobs, elapsed), links.round_trip_seconds(link, update)
+    later = schedules.wait(state.jobs, elapsed)
+    message_seconds = links.round_trip_seconds(link, update)
     new_params = stacked.add(state.params, update)
     new_state = State(
         num_steps=state.num_steps + 1,
@@ -196,7 +197,8 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -99,7 +99,8 @@ def step(
     """One step of all n workers: the equations of the module, in order."""
     _, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    t, params = state.num_steps, global_params(state)
+    t = state.num_steps
+    params = global_params(state)
 
     # read: v_ℓ = x_{s,ℓ} + p τ_ℓ (x_{s,ℓ} - x_{s-1,ℓ}); x_s is the oldest entry, which x_{t+1} will replace
     old_params = _entries(state.history, t + 1)

@@ -132,16 +132,19 @@ def step(
 
     # read: i = argmin r, v = s^i
     arrival = arrivals.earliest(state)
-    worker, views = arrival.worker, stacked.take_rows(state.snapshots, arrival.workers)
+    worker = arrival.worker
+    views = stacked.take_rows(state.snapshots, arrival.workers)
 
     # compute: g = g_i(v, ξ)
     losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, data, arrival.workers)
     grad = stacked.first(grads)
 
     # communicate: m^i, and m̄ of this round or of the next one
-    num_grads, has_read = state.num_grads.at[worker].add(1), state.has_read[worker]
+    num_grads = state.num_grads.at[worker].add(1)
+    has_read = state.has_read[worker]
     grad_means, change = mean_grads.add_grad(state.grad_means, worker, grad, num_grads[worker])
-    share, next_share = jnp.where(has_read, 0.0, 1.0 / num_workers), jnp.where(has_read, 1.0 / num_workers, 0.0)
+    share = jnp.where(has_read, 0.0, 1.0 / num_workers)
+    next_share = jnp.where(has_read, 1.0 / num_workers, 0.0)
     mean_grad = stacked.add(state.mean_grad, stacked.scale(share, change))
     next_mean_grad = stacked.add(state.next_mean_grad, stacked.scale(next_share, change))
 
@@ -235,7 +238,8 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -78,7 +78,8 @@ def exchange(
     """
     sent = swap(messages, partners)
     is_met = partners != jnp.arange(partners.shape[0], dtype=jnp.int32)
-    received, num_failures = sent, jnp.zeros(partners.shape, jnp.int32)
+    received = sent
+    num_failures = jnp.zeros(partners.shape, jnp.int32)
     if quantizer is not None:
         apart = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
         received, num_failures = _of_each(

@@ -79,11 +79,13 @@ def edges(topology: topologies.Topology) -> Meetings:
     after each meeting: c = H - 1.
     """
     topologies.check(topology)
-    n, pairs = topologies.num_workers(topology), topologies.edges(topology)
+    n = topologies.num_workers(topology)
+    pairs = topologies.edges(topology)
     _check_someone(topology)
     # two workers are all workers, whose order is fixed
     table = pairs if n == 2 else np.concatenate([pairs, pairs[:, ::-1]])
-    most, m = int(topologies.degrees(topology).max()), len(pairs)
+    most = int(topologies.degrees(topology).max())
+    m = len(pairs)
     contraction = topologies.laplacian_lambda_2(topology) / (2 * m)
     apart = partial(_apart_by_edges, num_workers=n, contraction=contraction, share=most / (2 * m))
     return Meetings(

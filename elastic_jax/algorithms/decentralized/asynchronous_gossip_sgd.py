@@ -129,7 +129,8 @@ def step(
 
     # apply: x^i = (x^i + x^j)/2 + u, x^j = (x^i + x^j)/2, r = r - r^i, and i starts a new gradient
     own = stacked.add(mean, stacked.first(updates))
-    later, message_seconds = schedules.wait(state.jobs, elapsed), links.round_trip_seconds(link, own)
+    later = schedules.wait(state.jobs, elapsed)
+    message_seconds = links.round_trip_seconds(link, own)
     local_params = stacked.put_row(stacked.put_row(state.local_params, partner, mean), workers[0], own)
     new_state = State(
         num_steps=state.num_steps + 1,
@@ -210,7 +211,8 @@ def build(
     num_workers = arguments.integer("num_workers", num_workers, low=2)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -248,7 +248,8 @@ def _step_sizes(
     """Return γ and η for parameters [...] of these shapes."""
     if consensus_step_size is not None and reference_step_size is not None:
         return consensus_step_size, reference_step_size
-    variance, kept = compressor.variance_factor(params), compressor.contraction_factor(params)
+    variance = compressor.variance_factor(params)
+    kept = compressor.contraction_factor(params)
     if variance is not None:
         defaults = 1 / (1 + 3 * variance), 1 / (1 + variance)
     elif kept is not None:

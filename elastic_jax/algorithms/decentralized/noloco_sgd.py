@@ -98,7 +98,8 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the outer step at the end of a round: the equations of the module."""
-    keys, workers = base.split_key(key), jnp.arange(num_workers, dtype=jnp.int32)
+    keys = base.split_key(key)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
     num_rounds = timetables.num_exchanges(state.num_steps, period, first_exchange)
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
 
@@ -218,7 +219,8 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
-    pairs, period = mixings.matchings(topology), arguments.positive_integer("period", period)
+    pairs = mixings.matchings(topology)
+    period = arguments.positive_integer("period", period)
     first_exchange = timetables.check(first_exchange)
     return base.bind(
         (init, step, global_params, consistency_bound),

@@ -106,8 +106,10 @@ def step(
     kept, arriving = shares.push(key_schedule, state.num_steps, (stepped_params, state.push_weights))
     in_flight = state.messages, state.message_weights
     if delay:
-        slot, sent = state.num_steps % delay, arriving
-        arriving, in_flight = stacked.take_row(in_flight, slot), stacked.put_row(in_flight, slot, sent)
+        slot = state.num_steps % delay
+        sent = arriving
+        arriving = stacked.take_row(in_flight, slot)
+        in_flight = stacked.put_row(in_flight, slot, sent)
 
     # apply
     pushed_params, push_weights = stacked.add(kept, arriving)

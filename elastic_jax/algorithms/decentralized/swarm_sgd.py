@@ -147,7 +147,9 @@ def step(
     step_weights: tuple[float, ...] | None = None,
 ) -> tuple[State, Info]:
     """One local step of each worker that meets next, and the meeting when all are done: the equations of the module."""
-    keys, workers, partners = base.split_key(key), state.next_workers, state.next_partners
+    keys = base.split_key(key)
+    workers = state.next_workers
+    partners = state.next_partners
     is_active, is_due, upcoming = _meetings.advance(keys.schedule, state, meeting, local_steps, distribution)
     resend = resend and _exchanges.has_distances(quantizer)
 
@@ -367,7 +369,8 @@ def _merged(key: Array, own: State, average: PyTree, mode: str) -> State:
 
 def _messages(moment: Any) -> sparse_matrices.Entries:
     """Return 0 for the partner of each worker, which sends only when they meet."""
-    workers, partners = moment.state.next_workers, moment.state.next_partners
+    workers = moment.state.next_workers
+    partners = moment.state.next_partners
     return sparse_matrices.Entries(workers, workers[partners], jnp.zeros_like(workers))
 
 

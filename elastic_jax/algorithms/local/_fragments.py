@@ -49,7 +49,8 @@ class Stream(NamedTuple):
             state: after the local step, which `num_steps` counts.
             due: the end of the round.
         """
-        shift, bits_sent = stacked.zeros(state.outer_params, is_wide=False), jnp.zeros((), jnp.float32)
+        shift = stacked.zeros(state.outer_params, is_wide=False)
+        bits_sent = jnp.zeros((), jnp.float32)
         opt_states = list(state.outer_opt_states)
         for index, pieces in enumerate(cuts.pieces(state.outer_params, self.fragments, self.num_fragments)):
             is_sent, has_arrived = self._times(index, state.num_steps, due)
@@ -64,7 +65,8 @@ class Stream(NamedTuple):
                 local_params=_put(state.local_params, pieces, x, axis=1),
                 outer_memories=_put(state.outer_memories, pieces, e, axis=1),
             )
-            shift, bits_sent = _put(shift, pieces, moves), bits_sent + jnp.where(is_sent, float(self.bits(z)), 0.0)
+            shift = _put(shift, pieces, moves)
+            bits_sent = bits_sent + jnp.where(is_sent, float(self.bits(z)), 0.0)
         return state._replace(outer_opt_states=tuple(opt_states)), shift, bits_sent
 
     def _times(self, index: int, num_steps: Array, due: Due) -> tuple[Array, Array]:
@@ -120,13 +122,15 @@ def _update(
 
 def _take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
     """Return these pieces, whose rows are along `axis`; none of an empty tree."""
-    leaves, before = jax.tree.leaves(tree), (slice(None),) * axis
+    leaves = jax.tree.leaves(tree)
+    before = (slice(None),) * axis
     return [leaves[index] if rows is None else leaves[index][*before, rows] for index, rows in pieces.items() if leaves]
 
 
 def _put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) -> PyTree:
     """Replace these pieces, whose rows are along `axis`; an empty tree stays empty."""
-    (leaves, treedef), before = jax.tree.flatten(tree), (slice(None),) * axis
+    leaves, treedef = jax.tree.flatten(tree)
+    before = (slice(None),) * axis
     for (index, rows), value in zip(pieces.items(), values, strict=bool(leaves)):
         leaves[index] = value if rows is None else jnp.asarray(leaves[index]).at[*before, rows].set(value)
     return jax.tree.unflatten(treedef, leaves)

@@ -51,7 +51,8 @@ def around_local_step(
     """Take a step of local SGD with the gradients ḡ^i; the record has the g^i, and the updates from each alone."""
     if not warmup_steps and group_size == 1:
         return step(key, state, data)
-    views, workers = state.local_params, jnp.arange(len(worker_weights), dtype=jnp.int32)
+    views = state.local_params
+    workers = jnp.arange(len(worker_weights), dtype=jnp.int32)
     losses, grads = oracle(stacked.worker_keys(base.split_key(key).samples, workers), views, data, workers)
 
     # losses are averaged too: an optimiser that reads them must not tell the workers of a group apart

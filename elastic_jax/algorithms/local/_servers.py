@@ -57,14 +57,17 @@ def around_round(
     """Take a step of federated averaging; after a round with the average ȳ, all start from z = z + server(z - ȳ)."""
     new, info = step(key, state, data)
     if jax.tree.leaves(state.last_average):
-        is_due, mean = timetables.is_due(new.num_steps, period, first_exchange), pooling.common_row(new.local_params)
+        is_due = timetables.is_due(new.num_steps, period, first_exchange)
+        mean = pooling.common_row(new.local_params)
         return new._replace(last_average=stacked.where(is_due, mean, state.last_average)), info
     if not jax.tree.leaves(state.server_params):
         return new, info
-    z, mean = state.server_params, pooling.common_row(new.local_params)
+    z = state.server_params
+    mean = pooling.common_row(new.local_params)
 
     def serve() -> tuple[Params, PyTree, PyTree, Params]:
-        moved, opt_state = mean, state.server_opt_state
+        moved = mean
+        opt_state = state.server_opt_state
         if server_optimizer is not None:
             loss = jnp.mean(info.losses)
             update, opt_state = stacked.update_optimizer(

@@ -229,7 +229,8 @@ def build(
     given = 0.9 / num_workers if elasticity is None else elasticity
     elasticity = arguments.real("elasticity", given, above=0.0, below=1.0)
     period = arguments.positive_integer("period", period)
-    clock, link = clocks.check(clock, num_workers=num_workers), links.check(link)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,

@@ -120,9 +120,12 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    keys, workers, t = base.split_key(key), state.participants, state.num_steps
+    keys = base.split_key(key)
+    workers = state.participants
+    t = state.num_steps
     was_due, is_due = (timetables.is_due(steps, period, first_exchange) for steps in (t, t + 1))
-    rows, weights = None if num_sampled == num_workers else workers, _shares(workers, worker_weights)
+    rows = None if num_sampled == num_workers else workers
+    weights = _shares(workers, worker_weights)
 
     # read: v^i = x^i
     views = state.local_params

@@ -137,8 +137,10 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of all n workers, and the steps of groups when they are due: the equations of the module."""
-    key_samples, workers = base.split_key(key).samples, jnp.arange(num_workers, dtype=jnp.int32)
-    num_steps, size = state.num_steps + 1, num_workers // num_groups
+    key_samples = base.split_key(key).samples
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    num_steps = state.num_steps + 1
+    size = num_workers // num_groups
     is_due = timetables.is_due(num_steps, period, first_group_exchange)
     is_global = timetables.is_due(num_steps, period * global_period, first_exchange)
 
@@ -152,7 +154,8 @@ def step(
 
     # communicate, every H₁ steps: z_q = z_q + group(z_q - the mean of y^i in q), and at the end x^i = z_q
     def in_groups(now: State) -> State:
-        starts, y = stacked.take_slots(stacked.wide(now.group_params), workers // size), stacked.pool(now.local_params)
+        starts = stacked.take_slots(stacked.wide(now.group_params), workers // size)
+        y = stacked.pool(now.local_params)
         deltas = _group_means(stacked.subtract(starts, y), num_groups)  # exactly 0 where nothing moved
         moves, new_states = stacked.update_optimizers(group_optimizer, deltas, now.group_opt_states, now.group_params)
         now = now._replace(group_params=stacked.add(now.group_params, moves), group_opt_states=new_states)
@@ -334,7 +337,8 @@ def _first_in_groups(given: int | None, first_exchange: int | None, period: int,
 
 def _levels(moment: Any, *, size: int, every: int, first: int | None) -> list[tuple[int, Array]]:
     """Return `Communication.levels`: an all-reduce in each group, then one of their first workers, which all await."""
-    bits, is_first = moment.info.bits_sent, moment.info.workers % size == 0
+    bits = moment.info.bits_sent
+    is_first = moment.info.workers % size == 0
     between = jnp.where(is_first & timetables.is_due(moment.num_steps + 1, every, first), bits / 2, 0)
     return [(size, bits - between), (len(bits), between)]
 

@@ -157,7 +157,8 @@ def consistency_bound(
     del params
     if anchor_decay > 0:
         return None
-    n, period = num_workers, timetables.longest(period, first_exchange)
+    n = num_workers
+    period = timetables.longest(period, first_exchange)
     in_round = 1 - (1 - pull) / n + (n - 1) * (1 - pull) / n
     missing = (period - 1) * in_round + 2 * period * (1 - 1 / n) * (1 - pull) / pull
     return bounds.of_missing_updates(missing, step_size, constants)

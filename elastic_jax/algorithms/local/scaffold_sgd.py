@@ -115,12 +115,14 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    keys, workers = base.split_key(key), state.participants
+    keys = base.split_key(key)
+    workers = state.participants
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     rows = None if num_sampled == num_workers else workers
 
     # read: v^i = x^i
-    views, own_states = state.local_params, stacked.take_rows(state.opt_states, rows)
+    views = state.local_params
+    own_states = stacked.take_rows(state.opt_states, rows)
     own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i + α (q^i - q)

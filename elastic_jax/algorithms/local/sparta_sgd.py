@@ -96,7 +96,8 @@ def step(
     moved = stacked.add(state.local_params, updates)
 
     # communicate: x^i = (1/n) Σ_j y^j where an entry is drawn, y^i elsewhere
-    means, selection = stacked.worker_mean(moved), compressors.random_k(fraction)
+    means = stacked.worker_mean(moved)
+    selection = compressors.random_k(fraction)
     is_drawn = compressors.compress(selection, key_schedule, jax.tree.map(jnp.ones_like, means))
     local_params = jax.tree.map(
         lambda rows, mean, is_mean: jnp.where(is_mean[None] != 0, mean[None], rows), moved, means, is_drawn

@@ -42,7 +42,8 @@ def average(key: Array, rows: PyTree, state: Any, compressor: Compressor, warmup
         if own.all_reduce is None:
             workers = jnp.arange(stacked.num_rows(rows), dtype=jnp.int32)
             sent = compressors.compress_rows(own, stacked.worker_keys(key, workers), rows)
-            mean, factors = stacked.worker_mean(sent), state.factors
+            mean = stacked.worker_mean(sent)
+            factors = state.factors
         else:
             mean, sent, factors = own.all_reduce.mean(rows, state.factors, state.num_steps)
         return Averaged(stacked.like(mean, state.params), sent, factors, jnp.float32(own.bits(state.params)))

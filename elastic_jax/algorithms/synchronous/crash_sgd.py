@@ -179,7 +179,8 @@ def consistency_bound(
     bounds = []
     if constants.grad_second_moment is not None:
         bounds.append((1 + substitute) ** 2 * constants.grad_second_moment)
-    smoothness, variance = constants.smoothness, constants.grad_variance
+    smoothness = constants.smoothness
+    variance = constants.grad_variance
     is_identical = constants.heterogeneity == 0 and not crashes.is_adaptive
     if substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
         if 6 * step_size * smoothness * lost <= 1:

@@ -90,7 +90,8 @@ def step(
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     _, key_samples, key_messages = base.split_key(key)
-    workers, weights = jnp.arange(num_workers, dtype=jnp.int32), jnp.full(num_workers, 1.0 / num_workers)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    weights = jnp.full(num_workers, 1.0 / num_workers)
 
     # read: v^i = x
     views = stacked.broadcast(state.params, num_workers)

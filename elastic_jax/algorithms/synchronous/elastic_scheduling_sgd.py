@@ -159,8 +159,10 @@ def consistency_bound(
         return 0.0
     if not isinstance(step_size, float):
         return None
-    over_layers, square = barrier.over == "layers", constants.grad_second_moment
-    drift, variance = None, constants.grad_variance
+    over_layers = barrier.over == "layers"
+    square = constants.grad_second_moment
+    drift = None
+    variance = constants.grad_variance
     if constants.heterogeneity == 0 and constants.smoothness is not None:
         drift = 2 * constants.smoothness * step_size * others  # times B: the maximum distance of ∇f at the views
     bounds = []

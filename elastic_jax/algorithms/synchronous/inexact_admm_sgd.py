@@ -95,7 +95,8 @@ def step(
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     key_samples = base.split_key(key).samples
-    workers, weights = jnp.arange(num_workers, dtype=jnp.int32), arrays.of_numbers(worker_weights)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    weights = arrays.of_numbers(worker_weights)
     sigma, new_sigma = (_penalty(t, step_size, penalty) for t in (state.num_steps, state.num_steps + 1))
 
     # read: v^i = x
@@ -114,7 +115,8 @@ def step(
         shares = _shares(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
         moves = jax.tree.map(lambda share, left: -share * left, shares, residuals)
     else:
-        second_moments, moves = (), stacked.scale(-1.0 / sigma, residuals)
+        second_moments = ()
+        moves = stacked.scale(-1.0 / sigma, residuals)
     duals = stacked.add(state.duals, stacked.scale(sigma, moves))
 
     # communicate: m^i = σ' w^i + π^i

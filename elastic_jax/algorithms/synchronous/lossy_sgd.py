@@ -125,7 +125,8 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
-    keys, workers = base.split_key(key), jnp.arange(num_workers, dtype=jnp.int32)
+    keys = base.split_key(key)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
 
     # read: v^i = y^i + (1/n) Σ_j S^ij
     views = state.received_params
@@ -161,7 +162,8 @@ def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, subst
     """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
     shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
     # two sums, so that P^ij + u^j is computed only once, to be stored
-    resent, sent = jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.pooled_sum(shares, updates)
+    resent = jax.vmap(stacked.weighted_sum)(shares, state.pendings)
+    sent = stacked.pooled_sum(shares, updates)
     pendings = jax.tree.map(lambda old, new: old + new[None], state.pendings, updates)
     stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates) if substitute else ()
     return state._replace(
@@ -232,7 +234,8 @@ def consistency_bound(
     bounds = []
     if squares and constants.grad_second_moment is not None:
         bounds.append((1 + substitute) ** 2 * min(squares) * constants.grad_second_moment)
-    smoothness, variance = constants.smoothness, constants.grad_variance
+    smoothness = constants.smoothness
+    variance = constants.grad_variance
     is_identical = constants.heterogeneity == 0 and not drops.is_adaptive
     if max_numbers and substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
         if 6 * step_size * smoothness * min(max_numbers) <= num_workers:

@@ -74,7 +74,9 @@ def of_functions(
         params: [...]; as of the other arrays, only their shapes matter.
         data: the data that a step gets.
     """
-    algorithm, data, of_jax = program.algorithm, packing.shapes(data), f"jax {jax.__version__}"
+    algorithm = program.algorithm
+    data = packing.shapes(data)
+    of_jax = f"jax {jax.__version__}"
     with jax.disable_jit(False):
         key = keys.unrolled(key)  # as the run has traced its functions
         traced, state = jax.make_jaxpr(algorithm.init, return_shape=True)(init_key(key), start)

@@ -85,8 +85,10 @@ class Checkpoints:
             OSError: the folder cannot be written to.
         """
         folder = self.folder = files.expanded(folder, "folder").resolve()
-        self._mesh, self._is_apart = mesh, processes.num_in(mesh) == 1 < jax.process_count()
-        self._num_kept, self._in_flight = num_kept, FEW_BYTES
+        self._mesh = mesh
+        self._is_apart = processes.num_in(mesh) == 1 < jax.process_count()
+        self._num_kept = num_kept
+        self._in_flight = FEW_BYTES
         self._unreadable_steps: list[int] = []
         if processes.writes(mesh):
             _check_writable(folder)
@@ -251,14 +253,16 @@ class Checkpoints:
         failure: Exception | None = None
         self._unreadable_steps = []
         for num_steps in reversed(steps):
-            found, reason = None, "another process cannot"
+            found = None
+            reason = "another process cannot"
             try:
                 with told_once():
                     found = self._read(num_steps, template)
             except NewerFormat:
                 raise
             except Exception as error:  # orbax passes on the errors of its storage, which have many types
-                failure, reason = error, type(error).__name__
+                failure = error
+                reason = type(error).__name__
             # processes compute checksums together, so all must have read their pieces
             if processes.exchange(self._mesh, (found is not None,)).all() and found is not None:
                 damaged = _damaged(found.leaves, found.metadata)
@@ -321,7 +325,8 @@ class _Found(NamedTuple):
 
     def tree(self) -> PyTree:
         """Return the template with the saved values; each leaf is released as soon as it is converted."""
-        wanted, found = by_path(self.template), {}
+        wanted = by_path(self.template)
+        found = {}
         for name, path in self.paths.items():
             found[path] = _as_wide_as(self.leaves.pop(name), wanted[path])
             if str(wanted[path].dtype) == _FAST:
@@ -441,11 +446,13 @@ def _with_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTree]:
     if not isinstance(tree, (list, tuple)):
         return tree, is_found
     both = [_with_added_fields(*pair) for pair in zip(tree, is_found, strict=True)]
-    values, flags = [pair[0] for pair in both], [pair[1] for pair in both]
+    values = [pair[0] for pair in both]
+    flags = [pair[1] for pair in both]
     kind: Any = type(tree)
     if not hasattr(tree, "_fields"):
         return kind(values), kind(flags)
-    node, is_found = kind._make(values), kind._make(flags)
+    node = kind._make(values)
+    is_found = kind._make(flags)
     for field, function in getattr(sys.modules[kind.__module__], "ADDED", {}).items():
         missing = jax.tree.leaves(getattr(is_found, field, ()))
         if missing and not any(missing):

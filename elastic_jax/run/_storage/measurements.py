@@ -59,7 +59,8 @@ class History:
         total = jax.ShapeDtypeStruct((), np.dtype(np.float64))
         self._shapes = {name: total if isinstance(metric.measure, Total) else values[name] for name, metric in metrics}
         self.num_seeds = num_seeds
-        self._path, self._writes = path, writes
+        self._path = path
+        self._writes = writes
         self._steps: dict[str, list[np.ndarray]] = {name: [] for name in self._metrics}
         self._values: dict[str, list[list[np.ndarray]]] = {name: [] for name in self._metrics}
         self._unwritten: list[tuple[str, np.ndarray, list[np.ndarray]]] = []
@@ -178,7 +179,8 @@ class History:
         mark = None if index is None else index.saved.get(span.done)
         if index is None or mark is None or index.leaves != self._columns.leaves:
             return False
-        stored, columns = rows_of(path, index, mark), self._empty_columns(span)
+        stored = rows_of(path, index, mark)
+        columns = self._empty_columns(span)
         if stored is None or len(stored) != len(columns):  # two leaves share a name, which `read` reports
             return False
         kept = [
@@ -207,7 +209,8 @@ class History:
         first = 0
         for name, leaves in self._leaves.items():
             if leaves and len(steps[first]):
-                self._steps[name], self._values[name] = [steps[first]], [values[first : first + len(leaves)]]
+                self._steps[name] = [steps[first]]
+                self._values[name] = [values[first : first + len(leaves)]]
             first += len(leaves)
 
     def read(self) -> dict[str, tuple[np.ndarray, PyTree]]:
@@ -346,7 +349,8 @@ def of_file(path: Path, *, start: int = 0) -> Curves:
         if not is_whole[:-1].all():
             raise changed(path, f"has {counts[~is_whole][0]} rows of {label} at step {steps[~is_whole][0]}")
         kept = is_whole[np.searchsorted(steps, indices[:, 0])]
-        indices, numbers = indices[kept], np.asarray(values)[kept]
+        indices = indices[kept]
+        numbers = np.asarray(values)[kept]
         order = np.lexsort((indices[:, 2], indices[:, 0], indices[:, 1]))
         curves[label] = steps[is_whole], numbers[order].reshape(num_seeds, -1, num_entries)
     return curves
@@ -458,7 +462,8 @@ class Columns:
 
     def __init__(self, table: Path, leaves: Sequence[Leaf]) -> None:
         """Prepare for a table; nothing is written yet."""
-        self._folder, self.leaves = table.parent / FOLDER, tuple(leaves)
+        self._folder = table.parent / FOLDER
+        self.leaves = tuple(leaves)
         self._labels = [leaf.label for leaf in leaves]
         self._saved: dict[int, Mark] = {}
         self._newest: Mark | None = None
@@ -492,7 +497,9 @@ class Columns:
         if mark is None or mark.size != size:
             self._remove_index()
             return
-        counts, checksums, step = list(mark.counts), list(mark.checksums), mark.step
+        counts = list(mark.counts)
+        checksums = list(mark.checksums)
+        step = mark.step
         try:
             for label, steps, values in blocks:
                 number = self._labels.index(label)
@@ -668,7 +675,8 @@ class Column:
 
     def __init__(self, leaf: Leaf, every: int, span: Span) -> None:
         """Allocate room for every measurement that the table may have."""
-        self.leaf, self.every = leaf, every
+        self.leaf = leaf
+        self.every = every
         self.steps = np.arange(0, span.done, every, dtype=np.int64)
         self._num_due = len(self.steps)
         if span.last < span.done and span.last % every:
@@ -676,12 +684,14 @@ class Column:
         self._num_seeds = leaf.num_seeds or 1
         self._num_entries = int(np.prod(leaf.shape)) // self._num_seeds
         size = len(self.steps) * self._num_seeds * self._num_entries
-        self._values, self._counts = np.empty(size, leaf.dtype), np.zeros(size, np.int8)
+        self._values = np.empty(size, leaf.dtype)
+        self._counts = np.zeros(size, np.int8)
         self._parse: Callable[[str], Any] = int if self._values.dtype.kind in "iub" else float
 
     def put(self, path: Path, row: Sequence[str], step: int) -> None:
         """Store the number of a row."""
-        seed, entry = int(row[1]), int(row[3])
+        seed = int(row[1])
+        entry = int(row[3])
         place = self._num_due if step % self.every else step // self.every
         try:
             if seed >= self._num_seeds or entry >= self._num_entries:
@@ -696,7 +706,8 @@ class Column:
         """Return all values, [m, ...]; raise a `ValueError` unless each was stored exactly once."""
         counts = self._counts.reshape(len(self.steps), -1)
         if len(self.steps) > self._num_due and not counts[-1].any():
-            self.steps, counts = self.steps[:-1], counts[:-1]
+            self.steps = self.steps[:-1]
+            counts = counts[:-1]
         if np.any(counts != 1):
             step, number = np.argwhere(counts != 1)[0]
             count = "twice" if counts[step, number] else "no"

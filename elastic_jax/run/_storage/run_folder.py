@@ -83,7 +83,8 @@ def held(folder: Path) -> Iterator[None]:
     import filelock  # here, so that a run without a folder does not need it
 
     folder.mkdir(parents=True, exist_ok=True)
-    has_flock, owner = files.has_flock(folder), folder / OWNER
+    has_flock = files.has_flock(folder)
+    owner = folder / OWNER
     lock = (
         filelock.FileLock(folder / LOCK, timeout=0) if has_flock else filelock.SoftFileLock(folder / _HELD, timeout=0)
     )
@@ -149,7 +150,8 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     if own := _users_files(records.config):
         environment["files"] = own
     record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
-    stored, sums = read_config(path), records.checksums if isinstance(records, Records) else {}
+    stored = read_config(path)
+    sums = records.checksums if isinstance(records, Records) else {}
     old_sums = {} if stored is None else stored.get("checksums", {})
     record["checksums"] = changes.kept(old_sums, sums)
     if stored is not None:
@@ -174,7 +176,9 @@ def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
 
 def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Records | Plain) -> list[str]:
     """Return the differences between a stored configuration and `run`, which is the record of `records`."""
-    old, new, number = stored["run"], plain(run), stored.get("format", 1)
+    old = stored["run"]
+    new = plain(run)
+    number = stored.get("format", 1)
     if isinstance(records, Records):
         old, new = (
             map(identifying, (old, new))
@@ -289,7 +293,8 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
                 f"{name} has been edited since it was used for {folder}, whose results are kept; if it computes "
                 "something else, delete that folder or give another --run-dir"
             )
-    before, now = old["environment"].get("versions", {}), new["environment"]["versions"]
+    before = old["environment"].get("versions", {})
+    now = new["environment"]["versions"]
     changed = [f"{name} {before[name]} -> {now[name]}" for name in NUMERIC if before.get(name, now[name]) != now[name]]
     for name, unit in (("num_devices", "devices"), ("devices_per_worker", "devices per worker")):
         first, second = (record["run"].get(name) or 1 for record in (old, new))

@@ -171,7 +171,8 @@ def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
 
 def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
     """Do the same; for a user's variant, whose `build` can be edited, all that is bound counts as an argument."""
-    bound, told = base.hyper_parameters(algorithm), algorithm.arguments
+    bound = base.hyper_parameters(algorithm)
+    told = algorithm.arguments
     later = {name: value for name, value in bound.items() if told and (name not in told or value is not told[name])}
     known = {"num_workers": algorithm.num_workers, **bound, **algorithm.asked, **later}
     if (names := names_in_build(algorithm)) and names <= known.keys():
@@ -215,7 +216,8 @@ def _responses(params: Params) -> Describe:
 def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
     """Return the variant with default arguments; None if it has no `build`, or one that requires more arguments."""
     module = base.module_of(algorithm)
-    build, old_rules = getattr(module, "build", None), getattr(module, "CORRECTED", {})
+    build = getattr(module, "build", None)
+    old_rules = getattr(module, "CORRECTED", {})
     try:
         return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers, **old_rules) if build else None
     except (TypeError, ValueError):

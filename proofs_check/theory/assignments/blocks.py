@@ -171,7 +171,8 @@ def theorem(run: Runs) -> np.ndarray:
 
 def in_turn(run: Runs) -> np.ndarray:
     """Return the bound with Φ = 0 and what is known of s and ν."""
-    n, steps = NUM_WORKERS, np.arange(NUM_WORKERS)
+    n = NUM_WORKERS
+    steps = np.arange(NUM_WORKERS)
     prefixes_sq = n * runs.heterogeneity(run.targets) * np.minimum(steps, n - steps).mean()
     largest = largest_biases(run.targets)[run.job_workers[:, run.first, None]]
     return _closed(run, 0.0, prefixes_sq + norms_sq(run.in_flight(largest)).mean(axis=1))

@@ -68,7 +68,9 @@ def num_in_flight(run: Runs) -> np.ndarray:
 
 def declared_in_flight(run: Runs) -> np.ndarray:
     """Return m for the first c jobs and c - b + (m - c) mod b for the others."""
-    numbers, c, b = np.arange(run.job_workers.shape[1]), run.num_jobs, run.num_awaited
+    numbers = np.arange(run.job_workers.shape[1])
+    c = run.num_jobs
+    b = run.num_awaited
     return np.where(numbers < c, numbers, c - b + (numbers - c) % b)
 
 
@@ -91,7 +93,8 @@ def moments(run: Runs) -> np.ndarray:
 
 def finished(run: Runs) -> np.ndarray:
     """Return C_m."""
-    table, done = times(), np.zeros(run.job_workers.shape)
+    table = times()
+    done = np.zeros(run.job_workers.shape)
     begun = np.take_along_axis(moments(run), run.read_steps, axis=1)
     for worker, seconds in enumerate(table):
         for s, own in enumerate(run.job_workers == worker):

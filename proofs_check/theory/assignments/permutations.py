@@ -111,7 +111,8 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant workers drawn independently for each job, blocks in order of arrival, and draws with replacement."""
-    random, right = partial(planted.as_rule, rule="random"), runs.case("shuffled")
+    random = partial(planted.as_rule, rule="random")
+    right = runs.case("shuffled")
     by_arrival = _each_has_one(
         lambda run: np.take_along_axis(run.job_workers, np.argsort(run.places, kind="stable"), 1)
     )

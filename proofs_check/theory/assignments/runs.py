@@ -205,7 +205,8 @@ def case(
         seed: for schedules and samples.
         **known: further values that statements read, such as `num_measured`.
     """
-    setting, targets = {**SETTINGS, **ALONE}[label], drawn_targets() if targets is None else targets
+    setting = {**SETTINGS, **ALONE}[label]
+    targets = drawn_targets() if targets is None else targets
     algorithm = _built(setting, clock, oracle or bounded_grads, len(targets), step_size)
     with float64_on_cpu():
         key_schedule, key_samples = trajectory.split_key(quick_key(seed), number=2)

@@ -74,7 +74,8 @@ def _case(label: str, plant: Plant | None = None, *, seed: int = 0) -> Recording
 
 def _both(smaller: str, larger: str, plant: Plant | None = None) -> Recording:
     """Return runs of two rules, with a bug in the first."""
-    first, second = _case(smaller, plant, seed=1), _case(larger, seed=1)
+    first = _case(smaller, plant, seed=1)
+    second = _case(larger, seed=1)
     return first._replace(runs=(first.runs, second.runs), claims=("order",))
 
 

@@ -98,7 +98,8 @@ def tried() -> list[Recording]:
 
 def bugs() -> Bugs:
     """Plant signs with the wrong scale, random-k declared for all draws, and the factor of k + 1 entries for k."""
-    scaled, top = compressors.scaled_sign(scope="model"), compressors.top_k(0.25, scope="model")
+    scaled = compressors.scaled_sign(scope="model")
+    top = compressors.top_k(0.25, scope="model")
     more = compressors.top_k(3 / 8, scope="model")
     for bug, compressor in {
         "the scale ‖w‖₂/√d": scaled._replace(encode=compressors.sign_l2(scope="model").encode),

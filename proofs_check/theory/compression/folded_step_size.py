@@ -111,7 +111,9 @@ def unfold(run: Trajectory, step_sizes: np.ndarray, compressor: str, objective: 
         objective: name in `two_samples`, for gradients at its own views; None takes those of the run.
     """
     view = param = run.params[:, 0]
-    memories, changes, last_size = np.zeros_like(run.grads[:, 0]), np.zeros_like(view), step_sizes[0]
+    memories = np.zeros_like(run.grads[:, 0])
+    changes = np.zeros_like(view)
+    last_size = step_sizes[0]
     seen = []
     for t, step_size in enumerate(step_sizes):
         changes = changes + (step_size - last_size) * memories.mean(axis=1)
@@ -119,7 +121,8 @@ def unfold(run: Trajectory, step_sizes: np.ndarray, compressor: str, objective: 
         grads = run.grads[:, t] if objective is None else slope(view, objective)[:, None] + run.noises[:, t]
         unsent = memories + grads
         sent = JUDGES[compressor](unsent)
-        memories, last_size = unsent - sent, step_size
+        memories = unsent - sent
+        last_size = step_size
         view = view - step_size * sent.mean(axis=1)
         param = param - step_size * grads.mean(axis=1)
     return Unfolded(*(np.stack(each, axis=1) for each in zip(*seen, strict=True)))
@@ -188,7 +191,8 @@ def cases_with(step_size: StepSize, *labels: str) -> Iterator[Recording]:
     chosen = CLAIMS[1:] if callable(step_size) else CLAIMS[:1]
     for label, objective in itertools.product(labels, CURVED):
         for case in specimens.with_memory({label: specimens.PATHWISE[label]}, (objective,), step_size=step_size):
-            run, steps = case.trajectory, np.arange(case.trajectory.num_steps)[:, None]
+            run = case.trajectory
+            steps = np.arange(case.trajectory.num_steps)[:, None]
             step_sizes = step_size(steps) if callable(step_size) else np.full(steps.shape, step_size)
             both = unfold(run, step_sizes, label, objective), unfold(run, step_sizes, label)
             yield at_once(case)._replace(runs=Runs(run, step_sizes, *both, label), claims=chosen)

@@ -41,7 +41,11 @@ from proofs_check.watched import Watched
 ID = "EC:I17"
 NAME = "memory of outer gradients"
 
-NUM_WORKERS, DIM, NUM_RUNS, NUM_ROUNDS, PERIOD = 3, 4, 3, 12, 2
+NUM_WORKERS = 3
+DIM = 4
+NUM_RUNS = 3
+NUM_ROUNDS = 12
+PERIOD = 2
 OUTER_STEP_SIZE = 0.5
 KEPT = 0.25
 """1/r for `top_k`, and δ for the compressor that shortens messages."""
@@ -100,7 +104,8 @@ def virtual_moved(run: Watched) -> np.ndarray:
 
 def with_momentum(run: Watched) -> np.ndarray:
     """Return z of SGD with step size ε δ and momentum (1 - δ) β."""
-    momentum, params = np.zeros((NUM_RUNS, DIM)), [np.zeros((NUM_RUNS, DIM))]
+    momentum = np.zeros((NUM_RUNS, DIM))
+    params = [np.zeros((NUM_RUNS, DIM))]
     for move in moves(run).swapaxes(0, 1):
         momentum = (1 - KEPT) * run.error_feedback * momentum + move
         params.append(params[-1] - OUTER_STEP_SIZE * KEPT * momentum)
@@ -128,14 +133,16 @@ CLAIMS = (
 @bug
 def decaying_in_every_step(step: Taken) -> Any:
     """Multiply the memories by β once more in every local step."""
-    new_state, decay = step.new_state, step.bound["error_feedback"]
+    new_state = step.new_state
+    decay = step.bound["error_feedback"]
     return new_state._replace(outer_memories=(1.0 if decay is True else decay) * new_state.outer_memories)
 
 
 @bug
 def added_over_workers(step: Taken) -> Any:
     """Divide the sum of the messages by 1 instead of n, as for entries that only one worker has sent."""
-    old, new_state = step.state.outer_params, step.new_state
+    old = step.state.outer_params
+    new_state = step.new_state
     return new_state._replace(outer_params=old + NUM_WORKERS * (new_state.outer_params - old))
 
 

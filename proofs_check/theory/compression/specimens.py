@@ -107,7 +107,8 @@ def is_homogeneous(compressor: Compressor) -> bool:
     def encode(key: Array, message: PyTree) -> PyTree:
         return compressor.encode(key, jax.tree.map(lambda leaf: 3 * leaf, message))
 
-    once, thrice = sent(compressor), sent(compressor._replace(encode=encode))
+    once = sent(compressor)
+    thrice = sent(compressor._replace(encode=encode))
     return bool(np.all(np.abs(thrice - 3 * once) <= 1e-12 * np.abs(once).max(axis=-1, keepdims=True)))
 
 

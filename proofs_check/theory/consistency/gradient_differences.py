@@ -62,7 +62,8 @@ def difference_sq(run: Run) -> Array:
 
 def of_views(run: Run) -> Array:
     """Return ‖ξ^i‖² + ‖ξ^j‖² + L² ‖v^i - v^j‖²."""
-    (noise_i, noise_j), (view_i, view_j) = _pairs(norms_sq(run.noises)), _pairs(run.views)
+    noise_i, noise_j = _pairs(norms_sq(run.noises))
+    view_i, view_j = _pairs(run.views)
     return _where_used(run, noise_i + noise_j + run.L**2 * norms_sq(view_i - view_j))
 
 
@@ -102,7 +103,8 @@ def bugs() -> Bugs:
     isotropic = list(cases.exact(("isotropic",), applies_to=cases.takes_all))
     alike = next(case for case in isotropic if not case.trajectory.distances_sq.any())
     apart = next(case for case in isotropic if np.ptp(case.trajectory.views, axis=2).any())
-    run, grads = alike.trajectory, alike.trajectory.grads.copy()
+    run = alike.trajectory
+    grads = alike.trajectory.grads.copy()
     grads[:, :, 1] = run.view_slopes[:, :, 1] - run.noises[:, :, 0]
     opposite = alike._replace(trajectory=run._replace(grads=grads))
     yield Bug("L understated by 2", apart, CLAIMS[:1], misread={"L": 0.5})

@@ -42,7 +42,8 @@ CLAIMS = lost_messages.forms("oblivious")
 
 def tried() -> Iterator[Case]:
     """Yield the cases without substitution, and those with it."""
-    names, sizes = ("linear", "quadratic"), {"max_tosses": MAX_TOSSES}
+    names = ("linear", "quadratic")
+    sizes = {"max_tosses": MAX_TOSSES}
     yield from within.tried(has_delays_and_drops, *names, is_default=False, **sizes)()
     among = settings.every(STAND_INS)
     yield from cases.exact(names, step_size=SMALL, applies_to=has_delays_and_drops, among=among, **sizes)
@@ -51,5 +52,6 @@ def tried() -> Iterator[Case]:
 def bugs() -> Bugs:
     """Plant a bound that does not count permanently lost messages, where it is attained."""
     case = next(tried())
-    lost, most = cases.declared(case.algorithm)["max_lost"], missing_messages.most(case.algorithm) or 0
+    lost = cases.declared(case.algorithm)["max_lost"]
+    most = missing_messages.most(case.algorithm) or 0
     yield Bug("lost messages not counted", case, misread={"most_missing": 1 - lost / most})

@@ -68,7 +68,8 @@ def moves_by_updates(case: Case) -> Hypothesis:
 
 def is_orthogonal(case: Case) -> Hypothesis:
     """Check that all gradients are the same, and that what is lost of them is orthogonal to what is sent."""
-    grads, lost = case.trajectory.grads, _lost(case)
+    grads = case.trajectory.grads
+    lost = _lost(case)
     is_constant = bool(np.all(grads == grads[:1, :1]) and np.all(lost == lost[:1, :1]))
     product = float(np.abs(np.sum(lost * (grads - lost), axis=-1)).max())
     holds = is_constant and product <= statistics.ROUNDING

@@ -70,7 +70,8 @@ def bugs() -> Bugs:
     linear = cases.exact(("linear",), applies_to=missing_messages.can_drop)
     plain = [case for case in linear if has_none_instead(case.algorithm)]
     known = next(case for case in plain if missing_messages.most(case.algorithm) is not None)
-    lost, most = next(case for case in plain if loses_for_ever(case.algorithm)), missing_messages.most(known.algorithm)
+    lost = next(case for case in plain if loses_for_ever(case.algorithm))
+    most = missing_messages.most(known.algorithm)
     believed = within.moment("K M/n", "tight", lambda run: most / run.num_workers, "oblivious")
     yield Bug("K understated by a tenth", known, misread={"most_missing": 0.9})
     yield Bug("messages lost for ever, without a budget", lost, [believed])

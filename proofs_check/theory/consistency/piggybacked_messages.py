@@ -84,7 +84,8 @@ def has_equal_gradients(case: Case) -> Hypothesis:
 def transient(run: Run) -> Array:
     """Return (α/n)² M² E[(Σ_{j≠i} min(H_j, t))²], with P(H_j >= h) = q^h."""
     tails = jnp.where(run.t > 0, run.drop_rate**run.t, 0)
-    mean, square = jnp.cumsum(tails), jnp.cumsum((2 * run.t - 1) * tails)
+    mean = jnp.cumsum(tails)
+    square = jnp.cumsum((2 * run.t - 1) * tails)
     others = run.num_workers - 1
     return _share(run) * (others * (square - mean**2) + (others * mean) ** 2)[:, None]
 

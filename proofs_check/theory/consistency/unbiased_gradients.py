@@ -106,7 +106,8 @@ def _views(case: Case) -> Comparison:
 
 def _over_seeds(case: Case) -> Comparison:
     """Average over the steps of a run first. Their noises are uncorrelated, so this gives few but sensitive tests."""
-    run, is_used = case.trajectory, hypotheses.is_used(case.trajectory)
+    run = case.trajectory
+    is_used = hypotheses.is_used(case.trajectory)
     left, right = ((vectors * is_used).mean(axis=1) for vectors in (run.grads, run.view_slopes))
     return statistics.same_mean(left, right, axes=("i", "coordinate"))
 
@@ -122,7 +123,8 @@ def _enumerated(case: Case, num_hidden: int) -> Comparison:
 def _nearest(case: Case) -> Comparison:
     """Compare G_t^i with the closest gradient of an example."""
     is_used = hypotheses.is_used(case.trajectory)[:NUM_RUNS_ENUMERATED]
-    recorded, grads = case.trajectory.grads[:NUM_RUNS_ENUMERATED], _of_every_example(case)
+    recorded = case.trajectory.grads[:NUM_RUNS_ENUMERATED]
+    grads = _of_every_example(case)
     chosen = np.abs(grads - recorded[..., None, :]).max(axis=-1).argmin(axis=-1)
     nearest = np.take_along_axis(grads, chosen[..., None, None], axis=-2)[..., 0, :]
     return statistics.equal(nearest * is_used, recorded * is_used, axes=("run", "t", "i", "coordinate"))

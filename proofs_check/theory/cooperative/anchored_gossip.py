@@ -118,7 +118,8 @@ def _of_runs(plant: Plant = planted.nothing) -> Iterator[Recording]:
 
 def spectrum(each: Ties) -> np.ndarray:
     """Return the claimed eigenvalues in ascending order, [E, n + 1]."""
-    a, n = each.elasticities[:, None], len(each.gossip)
+    a = each.elasticities[:, None]
+    n = len(each.gossip)
     # give the direction 1 an eigenvalue that no other mode can have
     modes = np.linalg.eigvalsh(each.gossip + 9.0 / n)[:-1]
     return np.sort(np.hstack([np.ones_like(a), 1 - (n + 1) * a, (1 - a) * modes]))
@@ -137,7 +138,8 @@ def zeta(each: Ties, more: int = 1) -> np.ndarray:
 
 def least(each: Ties) -> np.ndarray:
     """Return n ζ/(n + 1 + ζ), [1]."""
-    n, before = len(each.gossip), zeta_of(each.gossip[None])
+    n = len(each.gossip)
+    before = zeta_of(each.gossip[None])
     return n * before / (n + 1 + before)
 
 

@@ -101,7 +101,8 @@ def _of_subsets(form: str, measured: list[float], claimed: list[float]) -> Check
 
 def _factor(of: Draw = _averaging, *, num_others: int = 1) -> Check:
     """Compare the mean factor over all subsets, and the p of the library, with (n - c)/(n - `num_others`)."""
-    measured, claimed = [], []
+    measured = []
+    claimed = []
     for n, c in SIZES:
         apart = mixed.apart(rows.far_apart(n))
         left = mixed.apart(_all(n, c, of) @ apart)
@@ -117,7 +118,8 @@ def _factor(of: Draw = _averaging, *, num_others: int = 1) -> Check:
 
 def _projection(of: Draw = _averaging) -> Check:
     """Compare W_S with its transpose and its square, and the sums of its rows and columns with 1."""
-    measured, claimed = [], []
+    measured = []
+    claimed = []
     for matrix in (matrix for n, c in SIZES for matrix in _all(n, c, of)):
         measured += [*matrix.T.ravel(), *(matrix @ matrix).ravel(), *matrix.sum(axis=0), *matrix.sum(axis=1)]
         claimed += [*matrix.ravel(), *matrix.ravel(), *np.ones(2 * len(matrix))]
@@ -133,7 +135,9 @@ def _of_run(name: str, algorithm: Algorithm) -> Check:
 
 def _drawn(algorithm: Algorithm, num_steps: int) -> Comparison:
     """Compare the matrix that each step applies with the nearest possible one and with the declared one."""
-    mixing, n, size = mixed.known(algorithm).mixing, algorithm.num_workers, mixed.sample_size(algorithm)
+    mixing = mixed.known(algorithm).mixing
+    n = algorithm.num_workers
+    size = mixed.sample_size(algorithm)
     assert size is not None
     keys = rows.keys(num_runs=NUM_RUNS, num_steps=num_steps)
     # each step turns unit vectors into its matrix

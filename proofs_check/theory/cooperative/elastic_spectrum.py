@@ -71,7 +71,8 @@ def control() -> list[Check]:
 
 def _elasticity(algorithm: Algorithm) -> float | None:
     """Return a if the matrix of the arguments is W_a, else None."""
-    n, W = algorithm.num_workers, mixed.known(algorithm).mixing.constant_matrix
+    n = algorithm.num_workers
+    W = mixed.known(algorithm).mixing.constant_matrix
     if W is None or len(W) != n + 1:
         return None
     a = float(W[0, n])
@@ -94,7 +95,8 @@ def _declared(num_workers: int, a: float | None) -> np.ndarray:
 
 
 def _spectrum(*, is_moved: bool = False) -> Comparison:
-    measured, claimed = [], []
+    measured = []
+    claimed = []
     for n in NUMBERS:
         for a in (share * 2 / (n + 1) for share in SHARES):
             matrix = _matrix(n, a, is_moved=True) if is_moved else _declared(n, a)
@@ -105,7 +107,8 @@ def _spectrum(*, is_moved: bool = False) -> Comparison:
 
 def _stable(*, widened: float = 0.0) -> Comparison:
     """Test at both ends of the range, inside and outside, whether rows converge and whether the library accepts a."""
-    measured, claimed = [], []
+    measured = []
+    claimed = []
     for n in NUMBERS:
         for end, side in ((0.0, -1), (0.0, 1), (2.0, -1), (2.0, 1)):
             a = (end + side * MARGIN) / (n + 1)
@@ -116,7 +119,8 @@ def _stable(*, widened: float = 0.0) -> Comparison:
 
 def _best(*, strength: float | None = None) -> Comparison:
     """Compare the default a, its ζ, and the smallest ζ over a fine grid of a."""
-    measured, claimed = [], []
+    measured = []
+    claimed = []
     for n in NUMBERS:
         default = _declared(n, None if strength is None else strength / (n + 2))
         # the grid contains a*
@@ -147,13 +151,16 @@ def _zeta(matrix: np.ndarray) -> float:
 
 
 def _of_run(name: str, algorithm: Algorithm) -> Check:
-    setting, steps = f"{name} without gradients, n = {algorithm.num_workers}", 2 * mixed.known(algorithm).period
+    setting = f"{name} without gradients, n = {algorithm.num_workers}"
+    steps = 2 * mixed.known(algorithm).period
     return record.judge(ID, "of a run", "equality", setting, [], partial(_contracts, algorithm, steps), steps=steps)
 
 
 def _contracts(algorithm: Algorithm, num_steps: int) -> Comparison:
     """Compare rows after each step from unit vectors, and the two modes of rows that are far apart."""
-    n, a, period = algorithm.num_workers, _elasticity(algorithm), mixed.known(algorithm).period
+    n = algorithm.num_workers
+    a = _elasticity(algorithm)
+    period = mixed.known(algorithm).period
     assert a is not None
     # unit vectors become the products of the matrices so far
     products = mixed.without_grads(algorithm, np.eye(n + 1), rows.keys(num_runs=1, num_steps=num_steps))[0]
@@ -161,7 +168,8 @@ def _contracts(algorithm: Algorithm, num_steps: int) -> Comparison:
     powers = [np.linalg.matrix_power(_matrix(n, a), number) for number in num_mixings]
     # rows that are far apart show differences between workers, and the anchor against their mean, separately
     seen = products @ rows.far_apart(n + 1)
-    differences, gaps = seen[:, 1:n] - seen[:, :1], seen[:, n:] - seen[:, :n].mean(axis=1, keepdims=True)
+    differences = seen[:, 1:n] - seen[:, :1]
+    gaps = seen[:, n:] - seen[:, :n].mean(axis=1, keepdims=True)
     num_mixings = num_mixings[:, None, None]
     measured = [products, differences, gaps]
     claimed = [np.array(powers), (1 - a) ** num_mixings * differences[0], (1 - (n + 1) * a) ** num_mixings * gaps[0]]

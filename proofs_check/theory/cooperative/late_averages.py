@@ -84,7 +84,8 @@ def tried() -> Iterator[Case]:
 
 def starts_of_rounds(case: Case) -> np.ndarray:
     """Return the workers' parameters at the start of each round, float64[S, R + 1, n, d]."""
-    own, period = case.trajectory.local_params, cases.declared(case.algorithm)["period"]
+    own = case.trajectory.local_params
+    period = cases.declared(case.algorithm)["period"]
     assert own is not None
     return own[:, : (own.shape[1] - 1) // period * period + 1 : period]
 
@@ -98,7 +99,8 @@ def sums_of_rounds(case: Case) -> np.ndarray:
 
 def starts_without_grads(case: Case) -> np.ndarray:
     """Return the workers at the start of three rounds without gradients, from rows far apart: float64[4, n, d]."""
-    n, period = case.algorithm.num_workers, cases.declared(case.algorithm)["period"]
+    n = case.algorithm.num_workers
+    period = cases.declared(case.algorithm)["period"]
     keys = rows.keys(num_runs=1, num_steps=3 * period)
     return mixed.without_grads(case.algorithm, rows.far_apart(n + 1), keys)[0, ::period, :n]
 
@@ -131,9 +133,13 @@ def moves_and_anchors(run: Run) -> Array:
 
 def with_momentum(run: Run) -> Array:
     """Return the same from the workers' means: -(1 - a) α ḡ_t - a β m_r, -a β m_r, and z_r."""
-    a, decay, means = run.pull, run.anchor_decay, run.local_params.mean(axis=1)
-    anchor, momentum = means[0], jnp.zeros_like(means[0])
-    anchors, shifts = [], []
+    a = run.pull
+    decay = run.anchor_decay
+    means = run.local_params.mean(axis=1)
+    anchor = means[0]
+    momentum = jnp.zeros_like(means[0])
+    anchors = []
+    shifts = []
     for t in range(run.num_steps - 1):
         is_due = (t + 1) % run.period == 0
         shifts.append(-a * decay * momentum * is_due)

@@ -62,7 +62,8 @@ def _two_squares() -> topologies.Topology:
 def _lazy_ring(weight: float) -> np.ndarray:
     """Return an asymmetric matrix on the ring: one neighbour has this weight and the other half of it."""
     one = np.eye(NUM_ROWS)
-    after, before = np.roll(one, 1, axis=1), np.roll(one, -1, axis=1)
+    after = np.roll(one, 1, axis=1)
+    before = np.roll(one, -1, axis=1)
     return (1 - 1.5 * weight) * one + weight * after + 0.5 * weight * before
 
 
@@ -117,7 +118,8 @@ def control() -> list[Check]:
 def _of_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
     """Test one of `MIXINGS`, with its own p or with another one; skipped if its solver is not installed."""
     if name in NEED_CVXPY and importlib.util.find_spec("cvxpy") is None:
-        forms, reason = {"any rows": "upper", "the worst rows": "equality"}, "cvxpy of the extra `fastest` is missing"
+        forms = {"any rows": "upper", "the worst rows": "equality"}
+        reason = "cvxpy of the extra `fastest` is missing"
         return [record.skip(ID, form, kind, name, reason)._replace(is_exact=True) for form, kind in forms.items()]
     p = MIXINGS[name]().contraction if contraction is None else contraction
     drawn, others = np.split(_blocks(name), 2)
@@ -178,13 +180,15 @@ def _worst_rows(p: float, drawn: np.ndarray, others: np.ndarray) -> Comparison:
 
 
 def _of_run(name: str, algorithm: Algorithm) -> Check:
-    setting, compare = f"{name} without gradients, n = {algorithm.num_workers}", partial(_decay, algorithm)
+    setting = f"{name} without gradients, n = {algorithm.num_workers}"
+    compare = partial(_decay, algorithm)
     return record.judge(ID, "decay", "upper", setting, [], compare, seeds=NUM_RUNS, is_exact=False, steps=NUM_STEPS)
 
 
 def _decay(algorithm: Algorithm) -> Comparison:
     """Compare the differences between rows after each step with those at the start."""
-    mixing, period = mixed.known(algorithm).mixing, mixed.known(algorithm).period
+    mixing = mixed.known(algorithm).mixing
+    period = mixed.known(algorithm).period
     keys = rows.keys(num_runs=NUM_RUNS, num_steps=NUM_STEPS)
     seen = mixed.without_grads(algorithm, rows.far_apart(mixing.num_rows), keys)
     squares = np.square(mixed.apart(seen)).sum(axis=(2, 3))
@@ -193,5 +197,6 @@ def _decay(algorithm: Algorithm) -> Comparison:
     is_tested = num_blocks > 0
     if not np.allclose(squares, squares[:1]):
         is_tested &= (num_blocks == 1) | (claimed[0] >= SAMPLED_DECAY * squares[0, 0])
-    measured, claimed = squares[:, is_tested], claimed[:, is_tested]
+    measured = squares[:, is_tested]
+    claimed = claimed[:, is_tested]
     return statistics.at_most(measured, claimed, is_exact=False, scale=float(squares[0, 0]), axes=("t",))

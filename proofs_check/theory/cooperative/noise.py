@@ -60,7 +60,9 @@ def covariances(mixings: np.ndarray, of_updates: np.ndarray, *, num_workers: int
         num_workers: n; P has 1 on the diagonal for each worker, else 0.
     """
     num_rows = mixings.shape[1]
-    V, P, traces = np.zeros((num_rows, num_rows)), np.diag(np.arange(num_rows) < num_workers).astype(float), []
+    V = np.zeros((num_rows, num_rows))
+    P = np.diag(np.arange(num_rows) < num_workers).astype(float)
+    traces = []
     for W, L in zip(mixings, of_updates, strict=True):
         traces.append(np.trace(V) - V.sum() / num_rows)
         V = W @ V @ W.T + L @ P @ L.T
@@ -90,7 +92,8 @@ def modes(algorithm: Algorithm) -> tuple[np.ndarray, np.ndarray]:
 def _run(
     name: str, algorithm: Algorithm, oracle: Any, numbers: Array, step_size: float, *, dim: int, is_exact: bool
 ) -> Case:
-    key, num_steps = trajectory.run_key(is_exact=is_exact), len(numbers)
+    key = trajectory.run_key(is_exact=is_exact)
+    num_steps = len(numbers)
     with float64_on_cpu():
         keys = trajectory.step_keys(key[0], key[1:], num_steps=num_steps)[0]
         noisy = algorithm._replace(step=partial(algorithm.step, oracle=oracle))

@@ -60,7 +60,8 @@ def from_the_first(step: Taken) -> Any:
 @bug
 def moved_anchor(step: Taken) -> Any:
     """Pull the anchor to the workers after they have been pulled to the anchor."""
-    anchor, a = step.state.anchor_params, step.bound["elasticity"]
+    anchor = step.state.anchor_params
+    a = step.bound["elasticity"]
     gaps = jax.tree.map(lambda rows, one: a * (rows - one[None]), step.new_state.local_params, anchor)
     drawn = stacked.add(anchor, stacked.weighted_sum(jnp.ones(step.bound["num_workers"]), gaps))
     return step.new_state._replace(anchor_params=lax.cond(_is_due(step), lambda: drawn, lambda: anchor))

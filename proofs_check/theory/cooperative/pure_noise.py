@@ -90,7 +90,8 @@ def _has_modes(algorithm: Algorithm) -> bool:
 
 def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     """Compare both sides of all forms, in units of α² σ²."""
-    H, n = mixed.known(algorithm).period, algorithm.num_workers
+    H = mixed.known(algorithm).period
+    n = algorithm.num_workers
     case = noise.alone(f"{name}, noise alone", algorithm, step_size=cases.STEP_SIZE, num_steps=NUM_STEPS)
     spread = noise.spread(case)
     covariances = noise.covariances(mixed.matrices(case), mixed.of_updates(case), num_workers=n)
@@ -114,7 +115,8 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     ]
     if not has_modes.holds:
         return checks
-    setting, steps = f"{name}, normal noise", 2 * NUM_PERIODS * H
+    setting = f"{name}, normal noise"
+    steps = 2 * NUM_PERIODS * H
     compare = partial(_five_percent, algorithm, num_steps=steps)
     measured = record.judge(ID, "measured", "upper", setting, [], compare, seeds=DIM, is_exact=False, steps=steps)
     return [*checks, measured]
@@ -122,7 +124,8 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
 
 def _modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
     """Compare the formula with covariances that have become periodic."""
-    W, H = noise.constant_matrix(algorithm), mixed.known(algorithm).period
+    W = noise.constant_matrix(algorithm)
+    H = mixed.known(algorithm).period
     is_due = (np.arange(80 * H) + 1) % H == 0
     mixings = np.where(is_due[:, None, None], W, np.eye(len(W)))
     covariances = noise.covariances(mixings, mixings, num_workers=algorithm.num_workers)
@@ -132,7 +135,8 @@ def _modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
 def _five_percent(algorithm: Algorithm, *, num_steps: int) -> Comparison:
     """Compare the mean over the second half of a run with the formula."""
     case = noise.normal(algorithm, step_size=cases.STEP_SIZE, num_steps=num_steps, dim=DIM)
-    measured, claimed = noise.spread(case)[num_steps // 2 :].mean() / DIM, _stationary(algorithm)
+    measured = noise.spread(case)[num_steps // 2 :].mean() / DIM
+    claimed = _stationary(algorithm)
     if claimed <= statistics.ROUNDING:
         return statistics.equal(np.array([measured]), np.array([claimed]), scale=1.0)
     return statistics.at_most(np.array([[abs(measured / claimed - 1)]]), LARGEST_ERROR, is_exact=True, axes=("mean",))
@@ -140,6 +144,7 @@ def _five_percent(algorithm: Algorithm, *, num_steps: int) -> Comparison:
 
 def _stationary(algorithm: Algorithm, *, power: int = 2) -> float:
     """Return Σ_m s_m² [(H/2)(1 + λ_m²)/(1 - λ_m²) - 1/2]; any `power` of |λ_m| other than 2 is a bug."""
-    H, (eigenvalues, noises) = mixed.known(algorithm).period, noise.modes(algorithm)
+    H = mixed.known(algorithm).period
+    eigenvalues, noises = noise.modes(algorithm)
     squares = np.abs(eigenvalues) ** power
     return float(np.sum(noises * (H / 2 * (1 + squares) / (1 - squares) - 1 / 2)))

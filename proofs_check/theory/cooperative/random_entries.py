@@ -34,7 +34,8 @@ from proofs_check.watched import Watched
 ID = "CO:E1"
 NAME = "bound for sparse averaging"
 
-NUM_RUNS, NUM_STEPS = 4096, 12
+NUM_RUNS = 4096
+NUM_STEPS = 12
 FRACTION = 0.5
 GRADS = np.array([[0.5, -0.5, 0.5, 0.5], [-0.5, 0.5, -0.5, -0.5]])
 """[n, d]. Constant and opposite, with M = 1."""

@@ -100,12 +100,14 @@ def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
 def _beside_sgd(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
     """Run an algorithm over all paths, and compute what its rows are in the special case."""
     case = runs.on_paths(name, algorithm, objective, max_tosses=MAX_TOSSES)
-    run, n = case.trajectory, algorithm.num_workers
+    run = case.trajectory
+    n = algorithm.num_workers
     rows = mixed.rows(run)
     if form == "the anchor":
         both = rows[:, 1:, -1], rows[:, 1:].mean(axis=2)
     else:
-        chosen, coins = runs.objectives()[objective], np.asarray(trajectory.all_coins(run.num_steps, n, n))
+        chosen = runs.objectives()[objective]
+        coins = np.asarray(trajectory.all_coins(run.num_steps, n, n))
         # synchronous SGD on the coins of all workers, or on those of each worker alone
         groups = [coins] * n if form == "large batches" else np.split(coins, n, axis=2)
         each = [synchronous(chosen.start, chosen.coefficients, group, case.step_size)[:, :-1] for group in groups]

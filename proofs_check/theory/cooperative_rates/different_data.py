@@ -70,14 +70,16 @@ def tried() -> Iterator[Case]:
 
 def proved(run: Run) -> Array:
     """Return (29/20) [D_0/(α T) + α σ²/n] + (12/5) α² L (H - 1) (σ² + 3 H s²)."""
-    a, H = run.step_size, run.period
+    a = run.step_size
+    H = run.period
     synchronous = start_sq(run) / (a * run.num_steps) + a * run.variance / run.num_workers
     return 29 / 20 * synchronous + 12 / 5 * a**2 * run.L * (H - 1) * (run.variance + 3 * H * run.heterogeneity)
 
 
 def published(run: Run) -> Array:
     """Return 4 D_0/(α T) + 20 α (σ² + s²)/n + 16 α² L (H - 1)² (σ² + s²)."""
-    a, both = run.step_size, run.variance + run.heterogeneity
+    a = run.step_size
+    both = run.variance + run.heterogeneity
     drift = 16 * a**2 * run.L * (run.period - 1) ** 2 * both
     return 4 * start_sq(run) / (a * run.num_steps) + 20 * a * both / run.num_workers + drift
 

@@ -64,7 +64,8 @@ def tried() -> Iterator[Case]:
 
 def is_best(case: Case) -> Hypothesis:
     """Check that W is the elastic matrix with a = 2/(n + 2)."""
-    n, W = case.algorithm.num_workers, mixed.known(case.algorithm).mixing.constant_matrix
+    n = case.algorithm.num_workers
+    W = mixed.known(case.algorithm).mixing.constant_matrix
     best = np.asarray(mixings.elastic(n, 2 / (n + 2)).constant_matrix)
     if W is None or W.shape != best.shape:
         return Hypothesis("elastic, a = 2/(n + 2)", False, "not one W with one anchor")

@@ -68,7 +68,8 @@ SAMPLED: Mapping[str, Mapping[str, Any]] = {
 
 def factor(run: Run) -> Any:
     """Return C/(α L)² = (6 H²/(1 - ζ)) (2 ζ²/(1 + ζ) + 2 ζ/(1 - ζ) + (H - 1)/H)."""
-    H, zeta = run.period, (1 - run.contraction) ** 0.5
+    H = run.period
+    zeta = (1 - run.contraction) ** 0.5
     return 6 * H**2 / (1 - zeta) * (2 * zeta**2 / (1 + zeta) + 2 * zeta / (1 - zeta) + (H - 1) / H)
 
 

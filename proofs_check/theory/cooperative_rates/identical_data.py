@@ -95,14 +95,16 @@ def start_sq(run: Run) -> Array:
 
 def strong(run: Run) -> Array:
     """Return (1 - α c)^T D_0 + Σ_{t<T} (1 - α c)^{T-1-t} α² σ² [1/n + (3/2) α L (1 - 1/n) (t mod H)]."""
-    a, shrink = run.step_size, 1 - run.step_size * run.c
+    a = run.step_size
+    shrink = 1 - run.step_size * run.c
     noises = a**2 * run.variance / run.num_workers + 1.5 * a * run.L * drift(run)
     return shrink**run.num_steps * start_sq(run) + shrink ** run.t[::-1] @ noises
 
 
 def strong_published(run: Run) -> Array:
     """Return (1 - α c)^T D_0 + α σ²/(c n) + 2 L α² (H - 1) σ²/c."""
-    a, c = run.step_size, run.c
+    a = run.step_size
+    c = run.c
     noises = a * run.variance / (c * run.num_workers) + 2 * run.L * a**2 * (run.period - 1) * run.variance / c
     return (1 - a * c) ** run.num_steps * start_sq(run) + noises
 
@@ -114,14 +116,16 @@ def mean_gap(run: Run) -> Array:
 
 def convex(run: Run) -> Array:
     """Return D_0/(α T) + α σ²/n + (3/4) α² L (1 - 1/n) (H - 1) σ²."""
-    a, n = run.step_size, run.num_workers
+    a = run.step_size
+    n = run.num_workers
     drift = 3 / 4 * a**2 * run.L * (1 - 1 / n) * (run.period - 1) * run.variance
     return start_sq(run) / (a * run.num_steps) + a * run.variance / n + drift
 
 
 def convex_published(run: Run) -> Array:
     """Return 2 D_0/(α T) + 2 α σ²/n + 4 α² L (H - 1) σ²."""
-    a, n = run.step_size, run.num_workers
+    a = run.step_size
+    n = run.num_workers
     drift = 4 * a**2 * run.L * (run.period - 1) * run.variance
     return 2 * start_sq(run) / (a * run.num_steps) + 2 * a * run.variance / n + drift
 

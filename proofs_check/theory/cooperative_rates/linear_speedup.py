@@ -39,7 +39,8 @@ SETTINGS: Mapping[str, Mapping[str, Any]] = {
 }
 """{label: arguments} for two workers; their horizons are 80, 80 and 354 steps."""
 
-ROUND, FROM_OPTIMUM = "round quadratic of two", "round quadratic of two, from x*"
+ROUND = "round quadratic of two"
+FROM_OPTIMUM = "round quadratic of two, from x*"
 
 
 def horizon(run: Run) -> int:
@@ -71,13 +72,15 @@ def tried() -> Iterator[Case]:
 
 def is_long(case: Case) -> Hypothesis:
     """Check that T is at least the horizon."""
-    T, least = case.trajectory.num_steps, horizon(network.declared(case.algorithm))
+    T = case.trajectory.num_steps
+    least = horizon(network.declared(case.algorithm))
     return Hypothesis("T >= 10 n ((1 + v/n) H/(1 - ζ))²", least <= T, f"T = {T}, at least {least}")
 
 
 def corollary(run: Run) -> Array:
     """Return (2 L (f(x_0) - f*) + σ²)/√(n T) + (n/T) (1 + v/n)² N σ²."""
-    n, T = run.num_workers, run.num_steps
+    n = run.num_workers
+    T = run.num_steps
     synchronous = (2 * run.L * (run.values[0] - run.lowest) + run.variance) / (n * T) ** 0.5
     return synchronous + n / T * (run.num_rows / n) ** 2 * network.noise_of(run.period, run.contraction) * run.variance
 

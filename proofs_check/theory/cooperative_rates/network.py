@@ -89,7 +89,8 @@ def comes_together(case: Case) -> Hypothesis:
 
 def is_whole(case: Case) -> Hypothesis:
     """Check that T is a multiple of H."""
-    T, H = case.trajectory.num_steps, mixed.known(case.algorithm).period
+    T = case.trajectory.num_steps
+    H = mixed.known(case.algorithm).period
     return Hypothesis("T is a multiple of H", T % H == 0, f"T = {T}, H = {H}")
 
 

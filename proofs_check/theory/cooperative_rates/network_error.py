@@ -98,7 +98,8 @@ def noise_sharp(run: Run) -> Array:
 
 def spread_bound(run: Run) -> Array:
     """Return α² σ² (1 - 1/r) N + 2 α² k² (1/T) Σ_t P_t."""
-    sums, squares = run.view_slopes.sum(axis=1), norms_sq(run.view_slopes).sum(axis=1)
+    sums = run.view_slopes.sum(axis=1)
+    squares = norms_sq(run.view_slopes).sum(axis=1)
     apart = (squares - norms_sq(sums) / run.num_rows) / run.num_workers
     return noise_sharp(run) + 2 * run.step_size**2 * network.length(run) ** 2 * apart.mean()
 

@@ -77,7 +77,9 @@ def check() -> list[Check]:
 
 def control() -> list[Check]:
     """Plant H for H - 1, mixing too often, too rarely or too late, ζ for every mode, and a non-quadratic objective."""
-    ring, quick, slow = _gossip("", mixings.around_ring), _lazy(0.4), _lazy(0.75)
+    ring = _gossip("", mixings.around_ring)
+    quick = _lazy(0.4)
+    slow = _lazy(0.75)
     bugs = {
         "averaging after every step, where a period is declared": _local(3, planted.mixing_every_step),
         "averaging one step late": _local(3, planted.starting_late),
@@ -119,7 +121,8 @@ def _formulas(*, extra: int = 0) -> list[Check]:
     zeta_sq = np.linspace(0.0, 0.99, 100)[None]
     averaged, gossiped = np.broadcast_arrays(noise_of(H + extra, 1.0), noise_of(1, 1 - zeta_sq))
     is_above = zeta_sq > crossing
-    less, more = np.where(is_above, averaged, gossiped), np.where(is_above, gossiped, averaged)
+    less = np.where(is_above, averaged, gossiped)
+    more = np.where(is_above, gossiped, averaged)
     same = partial(statistics.equal, noise_of(H + extra, 1.0), noise_of(1, 1 - crossing), axes=("H - 2",))
     ordered = partial(statistics.at_most, less[None], more[None], is_exact=True, axes=("H - 2", "100 ζ²"))
     return [
@@ -140,12 +143,15 @@ def _last(case: Case) -> float:
 
 def _floor(case: Case, *, is_slowest: bool = False) -> Check:
     """Compare the mean of C, over all periods of averaging or at the end of gossip, with its formula."""
-    declared, modes_sq = mixed.known(case.algorithm), _modes_sq(case)
+    declared = mixed.known(case.algorithm)
+    modes_sq = _modes_sq(case)
     if declared.is_average:
-        measured, claimed = noise.spread(case).mean() / NUM_WORKERS, (1 - 1 / NUM_WORKERS) * (declared.period - 1) / 2
+        measured = noise.spread(case).mean() / NUM_WORKERS
+        claimed = (1 - 1 / NUM_WORKERS) * (declared.period - 1) / 2
     else:
         modes_sq = np.full(len(modes_sq), modes_sq.max()) if is_slowest else modes_sq
-        measured, claimed = _last(case), (modes_sq / (1 - modes_sq)).sum() / NUM_WORKERS
+        measured = _last(case)
+        claimed = (modes_sq / (1 - modes_sq)).sum() / NUM_WORKERS
     return _record(
         "floors", "equality", case.setting, [], partial(statistics.equal, np.array([measured]), np.array([claimed]))
     )
@@ -153,9 +159,12 @@ def _floor(case: Case, *, is_slowest: bool = False) -> Check:
 
 def _ordered(form: str, case: Case, other: Case) -> Check:
     """Compare the floor of gossip, `case`, with that of averaging, `other`, in the order that the form claims."""
-    modes_sq, period = _modes_sq(case), mixed.known(other.algorithm).period
-    crossing, mean = (period - 1) / (period + 1), float((modes_sq / (1 - modes_sq)).mean())
-    is_below, detail = bool(modes_sq.max() <= crossing), f"λ² from {modes_sq.min():.3g} to {modes_sq.max():.3g}"
+    modes_sq = _modes_sq(case)
+    period = mixed.known(other.algorithm).period
+    crossing = (period - 1) / (period + 1)
+    mean = float((modes_sq / (1 - modes_sq)).mean())
+    is_below = bool(modes_sq.max() <= crossing)
+    detail = f"λ² from {modes_sq.min():.3g} to {modes_sq.max():.3g}"
     assumed = {
         "all modes alike": [Hypothesis("all modes alike", bool(np.ptp(modes_sq) < 1e-9), detail)],
         "below": [Hypothesis("ζ² <= (H - 1)/(H + 1)", is_below, detail)],

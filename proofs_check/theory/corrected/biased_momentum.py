@@ -43,7 +43,8 @@ def tried() -> Iterator[Recording]:
 
 def gossip_step(run: Watched) -> np.ndarray:
     """Return Σ_j W_ij (x_T^j - α' ∇f_j(x_T^j))."""
-    step_size, rows = STEP_SIZE if run.is_corrected else STEP_SIZE / (1 - run.momentum), run.views[:, -1]
+    step_size = STEP_SIZE if run.is_corrected else STEP_SIZE / (1 - run.momentum)
+    rows = run.views[:, -1]
     return run.topology.mixing_matrix @ (rows - step_size * run.curvature * (rows - run.centre))
 
 

@@ -57,9 +57,11 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 def terms(run: Watched, t: int) -> np.ndarray:
     """Return both terms of Ψ before the step (t = 0) or after it (t = 1), float64[2, runs, S]."""
-    best, alpha = optimum(run), 1 / run.curvature.max()
+    best = optimum(run)
+    alpha = 1 / run.curvature.max()
     slopes = run.curvature * (best - run.centre)
-    away, wrong = run.local_params[:, t] - best, alpha * MEAN_PERIOD * (run.duals[:, t] + slopes)
+    away = run.local_params[:, t] - best
+    wrong = alpha * MEAN_PERIOD * (run.duals[:, t] + slopes)
     return (np.stack([away, wrong]) ** 2).sum(axis=(2, 3)).reshape(2, NUM_RUNS, NUM_POINTS)
 
 

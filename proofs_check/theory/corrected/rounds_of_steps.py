@@ -88,7 +88,8 @@ def readers(run: Watched) -> np.ndarray:
 
 def held(run: Watched) -> np.ndarray:
     """Return x after the last step of x by the same worker, for each arrival: [S, T]."""
-    found, own = np.zeros(run.elapsed.shape), np.zeros((len(run.elapsed), NUM_WORKERS))
+    found = np.zeros(run.elapsed.shape)
+    own = np.zeros((len(run.elapsed), NUM_WORKERS))
     all_runs = np.arange(len(own))
     for t in range(found.shape[1]):
         worker = run.workers[:, t, 0]
@@ -132,7 +133,8 @@ CLAIMS = (ONCE, POINT, TIME, ENTRIES, DISTANCE)
 @bug
 def reads_always(step: Taken) -> Any:
     """Give a worker the newest x after every gradient, so that its mean mixes points."""
-    worker, new_state = step.info.workers[0], step.new_state
+    worker = step.info.workers[0]
+    new_state = step.new_state
     return new_state._replace(snapshots=new_state.snapshots.at[worker].set(new_state.params))
 
 

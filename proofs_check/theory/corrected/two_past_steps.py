@@ -64,7 +64,8 @@ def powers(run: Watched) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 def recursion(run: Watched) -> np.ndarray:
     """Return 2 W x_{t+1} - S x_t + A (u_{t+1} - u_t)."""
     mixing, old, new = powers(run)
-    rows, updates = run.views, run.updates
+    rows = run.views
+    updates = run.updates
     return 2 * mixing @ rows[:, 1:-1] - old @ rows[:, :-2] + new @ (updates[:, 1:-1] - updates[:, :-2])
 
 

@@ -39,7 +39,10 @@ tried = partial(runs.every, PARTS)
 
 def averages(run: Watched) -> np.ndarray:
     """Return (1 - s_t^i) π_t^i - s_t^i g_t^i, with the duals and second moments of this loop."""
-    sigma, dual, moment, after = 1 / runs.STEP_SIZE, run.duals[:, 0], 0.0, []
+    sigma = 1 / runs.STEP_SIZE
+    dual = run.duals[:, 0]
+    moment = 0.0
+    after = []
     for t in range(run.grads.shape[1]):
         grads = run.grads[:, t]
         moment = run.decay * moment + (1 - run.decay) * (grads + dual) ** 2

@@ -44,7 +44,9 @@ def last_gradients(run: Watched) -> np.ndarray:
 
 def moved(run: Watched) -> np.ndarray:
     """Return π_t^i + σ (w_{t+1}^i - x_t), with the duals of this loop."""
-    sigma, dual, after = 1 / runs.STEP_SIZE, run.duals[:, 0], []
+    sigma = 1 / runs.STEP_SIZE
+    dual = run.duals[:, 0]
+    after = []
     for t in range(run.grads.shape[1]):
         params = run.params[:, t, None]
         own = params - (run.grads[:, t] + dual) / sigma

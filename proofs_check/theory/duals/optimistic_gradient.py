@@ -34,7 +34,8 @@ tried = runs.every
 
 def optimistic(run: Watched) -> np.ndarray:
     """Return x_t of the optimistic gradient method."""
-    params, last = [run.params[:, 0]], np.zeros_like(run.params[:, 0])
+    params = [run.params[:, 0]]
+    last = np.zeros_like(run.params[:, 0])
     for t in range(run.grads.shape[1]):
         mean = np.einsum("i,sid->sd", run.worker_weights, runs.gradients(run, params[-1], t))
         params.append(params[-1] - runs.STEP_SIZE * (2 * mean - last))

@@ -58,7 +58,8 @@ def _with_memory(plant: Plant) -> Plant:
 @bug
 def at_own_params(step: Taken) -> Any:
     """Compute gradients at the workers' own parameters w^i of the previous round instead of x."""
-    state, oracle = step.state, step.bound["oracle"]
+    state = step.state
+    oracle = step.bound["oracle"]
 
     def elsewhere(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
         del views
@@ -74,5 +75,6 @@ def at_own_params(step: Taken) -> Any:
 def mean_first(step: Taken) -> Any:
     """Make the global step before the local ones, so that x is that of the previous round."""
     new_state, info = step.again(step.state.right)
-    late, kept = new_state._replace(params=step.state.kept[0]), step.state.kept
+    late = new_state._replace(params=step.state.kept[0])
+    kept = step.state.kept
     return _State(late, jnp.broadcast_to(new_state.params, kept.shape)), info

@@ -111,8 +111,10 @@ def run(
 
 def draw(*, num_steps: int, num_runs: int, noise: float, bend: float) -> tuple[Data, np.ndarray]:
     """Draw different workers, the noise of all steps, [S, T, n, d], and starting points, [S, d]; see `run`."""
-    random, shape = np.random.default_rng(0), (NUM_WORKERS, DIM)
-    curvature, centre = random.uniform(0.5, 1.5, shape), random.standard_normal(shape)
+    random = np.random.default_rng(0)
+    shape = (NUM_WORKERS, DIM)
+    curvature = random.uniform(0.5, 1.5, shape)
+    centre = random.standard_normal(shape)
     data = Data(curvature, centre, np.float64(bend), noise * random.standard_normal((num_runs, num_steps, *shape)))
     return data, random.standard_normal((num_runs, DIM))
 

@@ -77,7 +77,8 @@ def _oracle() -> Any:
 def _run(setting: str, algorithm: Algorithm, grads: np.ndarray) -> Recording:
     """Run with the gradients `grads` [S, T, d], whichever machine arrives."""
     *lead, d = grads.shape
-    n, q = algorithm.num_workers, cases.declared(algorithm)["num_functions"]
+    n = algorithm.num_workers
+    q = cases.declared(algorithm)["num_functions"]
     examples = np.broadcast_to(grads[:, :, None, None], (*lead, n, q, d))
     numbers = np.broadcast_to(np.arange(q, dtype=float), (*lead, n, q))
     shards = Shards((examples, numbers), jnp.full((*lead, n), q, jnp.int32))
@@ -106,7 +107,8 @@ def bounds() -> Iterator[Recording]:
     """Yield E c(s)² and the declared bound of each variant, with several sizes as places."""
     sizes = [(n, q) for n in (2, 3, 8, 40) for q in (1, 2, 10)]
     for name, build in runs.variants():
-        declared, needed = [], []
+        declared = []
+        needed = []
         for n, q in sizes:
             algorithm = build(
                 _oracle(), num_workers=n, num_functions=q, step_size=STEP_SIZE, clock=clocks.exponential()

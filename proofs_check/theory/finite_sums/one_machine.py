@@ -64,16 +64,19 @@ def saga(run: Watched, *, has_looked: bool) -> np.ndarray:
         has_looked: whether all functions have been evaluated at x_0; otherwise their entries start at 0.
     """
     num_seeds, num_steps = run.functions.shape
-    features, targets = PROBLEM.features[0], PROBLEM.targets[0]
+    features = PROBLEM.features[0]
+    targets = PROBLEM.targets[0]
     points = np.tile(START, (num_seeds, NUM_FUNCTIONS, 1))
     is_known = np.full((num_seeds, NUM_FUNCTIONS, 1), has_looked)
     iterates = [run.params[:, 0]]
     for t in range(num_steps):
-        x, at = iterates[-1], (np.arange(num_seeds), run.functions[:, t])
+        x = iterates[-1]
+        at = (np.arange(num_seeds), run.functions[:, t])
         entries = is_known * ((features * points).sum(axis=2) - targets)[..., None] * features
         grads = PROBLEM.grads(x)[:, 0]
         iterates.append(x - STEP_SIZE * (grads[at] - entries[at] + entries.mean(axis=1)))
-        points[at], is_known[at] = x, True
+        points[at] = x
+        is_known[at] = True
     return np.stack(iterates, axis=1)
 
 

@@ -28,7 +28,8 @@ def wrong_machine(step: Taken) -> Any:
 @bug
 def mean_grows_by(step: Taken, *, factor: float) -> Any:
     """Update ū by `factor` h/(n q)."""
-    old, new = step.state.mean_grad, step.new_state.mean_grad
+    old = step.state.mean_grad
+    new = step.new_state.mean_grad
     return step.new_state._replace(mean_grad=old + factor * (new - old))
 
 
@@ -42,7 +43,9 @@ def mean_first(step: Taken) -> Any:
 @bug
 def averaged_message(step: Taken, *, number: int) -> Any:
     """Move x by -α (h/`number` + ū). With `number` = n q this is SAG, whose gradient estimate is biased."""
-    state, new_state, info = step.state, step.new_state, step.info
+    state = step.state
+    new_state = step.new_state
+    info = step.info
     # the correct step moved x by -α (h + ū), with h the message
     message = (new_state.mean_grad - state.mean_grad) * (state.tables.shape[0] * state.tables.shape[1])
     scale = info.updates[0] / info.grads[0]  # -α

@@ -44,7 +44,8 @@ class LeastSquares(NamedTuple):
     @property
     def optimum(self) -> np.ndarray:
         """float64[d]. x*, from the normal equations."""
-        rows, targets = self.features.reshape(-1, self.features.shape[-1]), self.targets.ravel()
+        rows = self.features.reshape(-1, self.features.shape[-1])
+        targets = self.targets.ravel()
         return np.linalg.solve(rows.T @ rows, rows.T @ targets)
 
     @property

@@ -52,7 +52,8 @@ def tried(
     """Yield runs of every variant with gradient tables on each size of problem, with a clock of `runs.CLOCKS`."""
     given: dict[str, Any] = {"step_size": STEP_SIZE, "clock": runs.CLOCKS[clock], "plant": plant}
     for n, q, d in sizes:
-        problem, start = runs.least_squares(n, q, d, seed=1), np.ones(d)
+        problem = runs.least_squares(n, q, d, seed=1)
+        start = np.ones(d)
         for name, build in runs.variants():
             setting = f"{name} ({n} machines, {q} functions each, d = {d})"
             yield runs.run(
@@ -62,10 +63,13 @@ def tried(
 
 def maps(problem: LeastSquares, step_size: float) -> np.ndarray:
     """Return A_{ij} at index i q + j: float64[n q, D, D], D = d + n q + n d."""
-    (n, q, d), features = problem.features.shape, problem.features
+    n, q, d = problem.features.shape
+    features = problem.features
 
     def arrive(i: Array, j: Array, feature: Array, z: Array) -> Array:
-        x, residuals, views = z[:d], z[d : d + n * q].reshape(n, q), z[d + n * q :].reshape(n, d)
+        x = z[:d]
+        residuals = z[d : d + n * q].reshape(n, q)
+        views = z[d + n * q :].reshape(n, d)
         new = jnp.vdot(feature, views[i])
         mean = jnp.einsum("nq,nqd->d", residuals, features) / (n * q)
         x = x - step_size * ((new - residuals[i, j]) * feature + mean)
@@ -92,7 +96,8 @@ def predicted(problem: LeastSquares, start: np.ndarray, step_size: float, num_st
     away = start - problem.optimum
     residuals = (problem.features @ problem.optimum - problem.targets).ravel()
     first = np.concatenate([away, -residuals, np.tile(away, n)])
-    moments, distances_sq = np.outer(first, first), []
+    moments = np.outer(first, first)
+    distances_sq = []
     for _ in range(num_steps + 1):
         distances_sq.append(np.trace(moments[:d, :d]))
         moments = _after(arrivals, moments)
@@ -106,7 +111,8 @@ def largest_eigenvalue(problem: LeastSquares, step_size: float) -> float:
         problem: n machines with q functions.
         step_size: α.
     """
-    arrivals, factor = maps(problem, step_size), 0.0
+    arrivals = maps(problem, step_size)
+    factor = 0.0
     moments = np.eye(arrivals.shape[1])
     for _ in range(1000):
         moments = _after(arrivals, moments / np.trace(moments))

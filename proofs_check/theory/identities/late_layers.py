@@ -33,7 +33,8 @@ tried = claims.tried("rational", applies_to=cases.has_layer_barrier)
 
 def late_layers(case: Case) -> np.ndarray:
     """Return which coordinates of the round in step t were late for worker i: bool[S, T, n, d]."""
-    run, barrier = case.trajectory, cases.declared(case.algorithm)["barrier"]
+    run = case.trajectory
+    barrier = cases.declared(case.algorithm)["barrier"]
     received = missing_messages.drawn_again(case, barrier.received, two_samples.layers(run.updates, run.num_layers))
     return np.repeat(~received, run.params.shape[-1] // run.num_layers, axis=-1)
 

@@ -99,7 +99,8 @@ def _at_limit(name: str) -> Iterator[Recording]:
 
 def _beside_loop(case: Case, objective: str) -> Recording:
     """Run the loop on an objective of `two_samples` with the coins of a case."""
-    run, chosen = case.trajectory, two_samples.objectives()[objective]
+    run = case.trajectory
+    chosen = two_samples.objectives()[objective]
     coins = np.asarray(trajectory.all_coins(run.num_steps, run.num_active, run.num_active))
     alone = synchronous(chosen.start, chosen.coefficients, coins, case.step_size)
     return Recording(case.setting, Both(run, alone, case.step_size), run.num_runs, run.num_steps, is_exact=True)

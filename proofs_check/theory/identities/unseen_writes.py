@@ -49,7 +49,8 @@ def by_age(written: Array, num_ages: int) -> Array:
 
 def _unseen(case: Case) -> np.ndarray:
     """Draw the unseen coordinates again, bool[S or 1, T, τ, d]; they differ between runs if the model is adaptive."""
-    run, model = case.trajectory, cases.declared(case.algorithm)["reads"]
+    run = case.trajectory
+    model = cases.declared(case.algorithm)["reads"]
     written = run.updates[:, :, 0]
     if run.memories is not None:
         written = written.copy()

@@ -32,7 +32,8 @@ from proofs_check.watched import Watched
 ID = "CH:I2"
 NAME = "gossip between estimates"
 
-FIRST, SECOND = {"consensus_step_size": 1.0}, {"consensus_step_size": 1.0, "quantize_first": False}
+FIRST = {"consensus_step_size": 1.0}
+SECOND = {"consensus_step_size": 1.0, "quantize_first": False}
 
 PARTS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "quantising first": {"ring": FIRST, "star": {**FIRST, "topology": topologies.star}},
@@ -51,7 +52,8 @@ def tried(forms: Iterable[str] = PARTS) -> Iterator[Recording]:
 
 def mixed_rows(run: Watched) -> np.ndarray:
     """Return W (X_t + U_t) or W X_t + U_t."""
-    size, rows = run.consensus_step_size, run.local_params[:, :-1]
+    size = run.consensus_step_size
+    rows = run.local_params[:, :-1]
     matrix = (1 - size) * np.eye(run.num_workers) + size * run.topology.mixing_matrix
     return matrix @ (rows + run.updates) if run.quantize_first else matrix @ rows + run.updates
 

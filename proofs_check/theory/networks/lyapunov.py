@@ -92,13 +92,15 @@ class Known(NamedTuple):
 def known(label: str, num_workers: int | None = None) -> Known:
     """Return the constants of a part, with its own number of workers by default."""
     compressor, graph, n = PARTS[label]
-    topology, kept = graph(num_workers or n), compressor.contraction_factor(np.zeros(NUM_COORDINATES))
+    topology = graph(num_workers or n)
+    kept = compressor.contraction_factor(np.zeros(NUM_COORDINATES))
     return Known(topologies.spectral_gap(topology), float(1 - np.linalg.eigvalsh(topology.mixing_matrix)[0]), kept)
 
 
 def grid() -> Recording:
     """Return constants on a grid of ρ, β and δ."""
-    rho, delta = np.geomspace(0.01, 1, 25), np.geomspace(0.01, 1, 25)[:, None, None]
+    rho = np.geomspace(0.01, 1, 25)
+    delta = np.geomspace(0.01, 1, 25)[:, None, None]
     places = map(np.ravel, np.broadcast_arrays(rho, np.geomspace(rho, 2, 25), delta))
     return Recording("a grid of ρ, β, δ", Watched(known=Known(*places)), claims=["factors"])
 
@@ -144,14 +146,16 @@ def is_pathwise(run: Watched) -> Hypothesis:
 
 def norms(run: Watched) -> np.ndarray:
     """Return ‖X_t - X̄‖ and ‖E_t‖, float64[2, S, T]."""
-    rows, used = run.local_params, run.estimates[:, 1:] if run.quantize_first else run.estimates[:, :-1]
+    rows = run.local_params
+    used = run.estimates[:, 1:] if run.quantize_first else run.estimates[:, :-1]
     apart = rows - rows.mean(axis=2, keepdims=True)
     return np.sqrt(np.square([apart[:, :-1], rows[:, :-1] - used]).sum(axis=(3, 4)))
 
 
 def matrix(run: Watched) -> np.ndarray:
     """Return M."""
-    (rho, beta, delta), size = run.known, run.consensus_step_size
+    rho, beta, delta = run.known
+    size = run.consensus_step_size
     left = (1 - delta) ** 0.5
     return np.array([[1 - size * rho, size * beta], [left * size * beta, left * (1 + size * beta)]])
 
@@ -179,8 +183,10 @@ def decayed(run: Watched) -> np.ndarray:
 
 def share_of_contraction(run: Watched) -> np.ndarray:
     """Return ρ² δ/82 as a fraction of the contraction in the proof, because both are small."""
-    (rho, beta, delta), size = run.known, run.known.proved
-    drawn, spread = size * rho / 2, (size * beta) ** 2
+    rho, beta, delta = run.known
+    size = run.known.proved
+    drawn = size * rho / 2
+    spread = (size * beta) ** 2
     of_rows = (1 - size * rho) ** 2 * (1 + drawn) + (1 - delta) * spread * (1 + 2 / delta)
     of_estimates = spread * (1 + 1 / drawn) + (1 - delta) * (1 + size * beta) ** 2 * (1 + delta / 2)
     return rho**2 * delta / 82 / (1 - np.maximum(of_rows, of_estimates))
@@ -200,11 +206,13 @@ def bugs() -> Bugs:
     """Plant γ = 1, a compressor that sends nothing, λ₂ of the Laplacian for ρ, ρ² in γ*, and 20 instead of 82."""
     yield Bug("γ = 1", next(recorded("one of eight, star", 1.0, "decay")))
 
-    label, claims = "top-k, complete", ("estimates", "both", "decay")
+    label = "top-k, complete"
+    claims = ("estimates", "both", "decay")
     silent = planted.nothing_arrives(PARTS[label][0])
     yield Bug("nothing arrives", next(recorded(label, known(label).pathwise, *claims, compressor=silent)))
 
-    label, (_, graph, n) = "everything sent, ring", PARTS["everything sent, ring"]
+    label = "everything sent, ring"
+    _, graph, n = PARTS["everything sent, ring"]
     laplacian = known(label)._replace(rho=topologies.laplacian_lambda_2(graph(n)))
     case = next(recorded(label, 0.3, "rows"))
     yield Bug("λ₂ of the Laplacian for ρ", watched.believing(case, known=laplacian))

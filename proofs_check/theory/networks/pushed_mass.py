@@ -75,7 +75,8 @@ def pushed_weights(run: Watched) -> np.ndarray:
     """Recompute the weights from matrices that are drawn again, with a list of sent weights for the delay."""
     matrices = runs.drawn(run)
     own = np.einsum("stii->sti", matrices)
-    weights, sent = [np.ones_like(own[:, 0])], []
+    weights = [np.ones_like(own[:, 0])]
+    sent = []
     for t in range(matrices.shape[1]):
         kept = own[:, t] * weights[-1]
         sent.append(np.einsum("sij,sj->si", matrices[:, t], weights[-1]) - kept)

@@ -38,7 +38,8 @@ def with_gradients(
         parts: {label: arguments of `build`}.
         plant: plants a bug in each algorithm.
     """
-    problem, keys = cases.sampled_problem(PROBLEM), rows.keys(num_runs=NUM_SEEDS, num_steps=NUM_STEPS + 1)
+    problem = cases.sampled_problem(PROBLEM)
+    keys = rows.keys(num_runs=NUM_SEEDS, num_steps=NUM_STEPS + 1)
     starts = np.tile(np.asarray(problem.init(quick_key(5)), np.float64), (NUM_SEEDS, 1))
     given = {"num_workers": problem.num_workers, "step_size": cases.STEP_SIZE}
     for name, module in settings.variants().items():
@@ -67,7 +68,8 @@ def far_apart(
         plant: plants a bug in each algorithm.
     """
     begin = rows.far_apart(cases.NUM_WORKERS_SAMPLED) if begin is None else begin
-    keys, begins = rows.keys(num_runs=num_seeds, num_steps=num_steps + 1), np.tile(begin, (num_seeds, 1, 1))
+    keys = rows.keys(num_runs=num_seeds, num_steps=num_steps + 1)
+    begins = np.tile(begin, (num_seeds, 1, 1))
     fields = {"local_params": begins, "estimates": 0 * begins}
     for name, module in settings.variants().items():
         for label in cases.subset(parts, number=1) if "estimates" in module.State._fields else ():

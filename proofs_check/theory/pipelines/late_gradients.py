@@ -43,9 +43,13 @@ NAME = "prediction as error feedback"
 
 DELAYS = (3, 0, 1)
 """τ_ℓ of three leaves."""
-LEAF_SIZE, NUM_WORKERS, NUM_STEPS = 2, 2, 24
-STEP_SIZE, MOMENTUM = 0.1, 0.8
-LATE, FEEDBACK = "late gradients", "error feedback"
+LEAF_SIZE = 2
+NUM_WORKERS = 2
+NUM_STEPS = 24
+STEP_SIZE = 0.1
+MOMENTUM = 0.8
+LATE = "late gradients"
+FEEDBACK = "error feedback"
 PREDICTIONS = {LATE: 0.0, FEEDBACK: 1.0}
 
 
@@ -56,8 +60,10 @@ def tried() -> Iterator[Recording]:
 
 
 def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    random, size = np.random.default_rng(0), len(DELAYS) * LEAF_SIZE
-    matrix, start = random.standard_normal((size, size)) / size**0.5, random.standard_normal(size)
+    random = np.random.default_rng(0)
+    size = len(DELAYS) * LEAF_SIZE
+    matrix = random.standard_normal((size, size)) / size**0.5
+    start = random.standard_normal(size)
     noise = 0.3 * random.standard_normal((NUM_STEPS, NUM_WORKERS, size))
 
     def oracle(keys: Array, views: PyTree, data: tuple[PyTree, Array], workers: Array) -> tuple[Array, PyTree]:
@@ -90,8 +96,11 @@ def gradient(points: Any, matrix: Any, numpy: Any = np) -> Any:
 
 def late_gradients(run: SimpleNamespace) -> np.ndarray:
     """Return w_t, [1, T, d]: each gradient is stored, and reaches the momentum of a leaf after τ_ℓ steps."""
-    params, momentum, delays = run.start, np.zeros_like(run.start), np.repeat(DELAYS, LEAF_SIZE)
-    stored, visited = np.zeros((NUM_STEPS, len(params))), []
+    params = run.start
+    momentum = np.zeros_like(run.start)
+    delays = np.repeat(DELAYS, LEAF_SIZE)
+    stored = np.zeros((NUM_STEPS, len(params)))
+    visited = []
     for t, noise in enumerate(run.noise):
         visited.append(params)
         stored[t] = gradient(params, run.matrix) + noise
@@ -103,12 +112,16 @@ def late_gradients(run: SimpleNamespace) -> np.ndarray:
 
 def error_feedback(run: SimpleNamespace) -> np.ndarray:
     """Return z_{t - τ_ℓ} of each leaf, [1, T, d]."""
-    momentum, delays = np.zeros_like(run.start), np.repeat(DELAYS, LEAF_SIZE)
-    fed, update, visited = [run.start], np.zeros_like(run.start), []
+    momentum = np.zeros_like(run.start)
+    delays = np.repeat(DELAYS, LEAF_SIZE)
+    fed = [run.start]
+    update = np.zeros_like(run.start)
+    visited = []
     for t, noise in enumerate(run.noise):
         visited.append(np.array(fed)[np.maximum(t - delays, 0), np.arange(len(delays))])
         momentum = MOMENTUM * momentum + gradient(visited[-1], run.matrix) + noise
-        last, update = update, -STEP_SIZE * momentum
+        last = update
+        update = -STEP_SIZE * momentum
         fed.append(fed[-1] + (1 + delays) * update - delays * last)
     return np.array(visited)[None]
 

@@ -90,7 +90,8 @@ def paper(run: Run) -> Array:
 
 def paper_errors(run: Run) -> Array:
     """Return what the paper's recursion adds to the contracted D_t."""
-    a, L = run.step_size, run.L
+    a = run.step_size
+    L = run.L
     drift, noise = (3, 3) if run.is_single else (2, 1)
     errors = (2 * a * L**2 / run.c + drift * a**2 * L**2) * steps.distances_sq(run)
     return errors + noise * a**2 * run.variance / steps.num_averaged(run)

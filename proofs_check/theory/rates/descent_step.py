@@ -70,7 +70,8 @@ def gain_kept(run: Run) -> Array:
 
 def paper(run: Run) -> Array:
     """Return the descent plus its error terms, with the paper's constants."""
-    a, L = run.step_size, run.L
+    a = run.step_size
+    L = run.L
     drift, noise = (3 / 2, 3 / 2) if run.is_single else (1.0, 1 / 2)
     errors = (a * L**2 / 2 + drift * a**2 * L**3) * steps.distances_sq(run)
     return errors + noise * a**2 * L * run.variance / steps.num_averaged(run) - change(run)

@@ -77,19 +77,23 @@ def start(run: Run) -> Array:
 
 def single(run: Run) -> Array:
     """Return the bound for single steps."""
-    a, L = run.step_size, run.L
+    a = run.step_size
+    L = run.L
     return start(run) + 2 * a**2 * L**2 * run.oldest * run.variance + a * L * run.variance
 
 
 def late(run: Run) -> Array:
     """Return the bound for late messages."""
-    a, L, n = run.step_size, run.L, run.num_workers
+    a = run.step_size
+    L = run.L
+    n = run.num_workers
     return 2 * start(run) + 8 * a**2 * L**2 * run.most_missing * run.variance / n**2 + 2 * a * L * run.variance / n
 
 
 def held_back(run: Run) -> Array:
     """Return the bound for error feedback."""
-    a, L = run.step_size, run.L
+    a = run.step_size
+    L = run.L
     held = minkowski_constant(run.fraction_lost)
     return start(run) + a**2 * L**2 * held**2 * run.variance + a * L * run.variance / run.num_workers
 

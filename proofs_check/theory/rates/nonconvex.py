@@ -20,15 +20,18 @@ def measured_constant_sq(run: Run) -> Array:
 
 def sharp_bound(run: Run, constant_sq: Array) -> Array:
     """Return q [2 (f(x_0) - f(x_T)) / (α T) + α² L² B² + α L σ²/m]."""
-    a, L = run.step_size, run.L
+    a = run.step_size
+    L = run.L
     gain = 2 * (run.values[0] - run.values[-1]) / (a * run.num_steps)
     return steps.penalty(run) * (gain + a**2 * L**2 * constant_sq + a * L * run.variance / steps.num_averaged(run))
 
 
 def paper_bound(run: Run, constant_sq: Array, last: Array) -> Array:
     """Return 4 (f(x_0) - f) / (α T) + (2 α² L² + 6 α³ L³) B² + 6 α L σ², f = `last`; if parallel 8, 4, 8, 4 / n."""
-    a, L = run.step_size, run.L
-    gain, noise = (run.values[0] - last) / (a * run.num_steps), a * L * run.variance / steps.num_averaged(run)
+    a = run.step_size
+    L = run.L
+    gain = (run.values[0] - last) / (a * run.num_steps)
+    noise = a * L * run.variance / steps.num_averaged(run)
     if run.is_single:
         return 4 * gain + (2 * a**2 * L**2 + 6 * a**3 * L**3) * constant_sq + 6 * noise
     return 8 * gain + (4 * a**2 * L**2 + 8 * a**3 * L**3) * constant_sq + 4 * noise

@@ -55,14 +55,20 @@ def left(run: Run) -> Array:
 
 def sharp(run: Run) -> Array:
     """Return q [2 (f(x_0) - f(x_T)) / (α T) + α² L² B² + α L σ²/n]."""
-    a, L, T, n = run.step_size, run.L, run.num_steps, run.num_workers
+    a = run.step_size
+    L = run.L
+    T = run.num_steps
+    n = run.num_workers
     gain = 2 * (run.values[0] - run.values[-1]) / (a * T)
     return steps.penalty(run) * (gain + a**2 * L**2 * run.constant**2 + a * L * run.variance / n)
 
 
 def right(run: Run, *, is_measured: bool = False) -> Array:
     """Return 8 (f(x_0) - f*) / (α T) + 4 α² L² B² + 4 α L σ²/n + 8 α³ L³ B²."""
-    a, L, T, n = run.step_size, run.L, run.num_steps, run.num_workers
+    a = run.step_size
+    L = run.L
+    T = run.num_steps
+    n = run.num_workers
     B_sq = steps.distances_sq(run).mean() / a**2 if is_measured else run.constant**2
     gap = run.values[0] - run.lowest
     return 8 * gap / (a * T) + 4 * a**2 * L**2 * B_sq + 4 * a * L * run.variance / n + 8 * a**3 * L**3 * B_sq
@@ -91,7 +97,8 @@ def tried() -> Iterator[Case]:
 
 def bugs() -> Bugs:
     """Plant bounds without the starting point or noise, an adaptive schedule, and step sizes that are not allowed."""
-    case, planned = next(cases.exact(("isotropic",), applies_to=cases.takes_all)), next(prescribed())
+    case = next(cases.exact(("isotropic",), applies_to=cases.takes_all))
+    planned = next(prescribed())
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
     nothing = {"values": 0, "lowest": 0}
     yield Bug("the starting point left out", case, CLAIMS[:2], misread=nothing)

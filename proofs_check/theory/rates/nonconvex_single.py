@@ -49,14 +49,18 @@ def left(run: Run) -> Array:
 
 def sharp(run: Run) -> Array:
     """Return 2 (f(x_0) - f(x_T)) / (α T) + α² L² B² + α L σ²."""
-    a, L, T = run.step_size, run.L, run.num_steps
+    a = run.step_size
+    L = run.L
+    T = run.num_steps
     gain = 2 * (run.values[0] - run.values[-1]) / (a * T)
     return gain + a**2 * L**2 * run.constant**2 + a * L * run.variance
 
 
 def right(run: Run, *, is_measured: bool = False) -> Array:
     """Return 4 (f(x_0) - f*) / (α T) + 2 α² L² B² + 6 α L σ² + 6 α³ L³ B²."""
-    a, L, T = run.step_size, run.L, run.num_steps
+    a = run.step_size
+    L = run.L
+    T = run.num_steps
     B_sq = steps.distances_sq(run).mean() / a**2 if is_measured else run.constant**2
     gap = run.values[0] - run.lowest
     return 4 * gap / (a * T) + 2 * a**2 * L**2 * B_sq + 6 * a * L * run.variance + 6 * a**3 * L**3 * B_sq

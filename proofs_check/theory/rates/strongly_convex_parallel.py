@@ -62,28 +62,46 @@ def distance_sq(run: Run, t: int = -1) -> Array:
 
 def sharp(run: Run) -> Array:
     """Return (1 - α c/2)^T D_0 + 2 α σ²/(n c) + 6 α² L B²/c."""
-    a, L, c, T, B, n = run.step_size, run.L, run.c, run.num_steps, run.constant, run.num_workers
+    a = run.step_size
+    L = run.L
+    c = run.c
+    T = run.num_steps
+    B = run.constant
+    n = run.num_workers
     return (1 - a * c / 2) ** T * distance_sq(run, 0) + 2 * a * run.variance / (n * c) + 6 * a**2 * L * B**2 / c
 
 
 def any_step_size(run: Run) -> Array:
     """Return (1 - α c/2)^T D_0 + 4 α² L² B²/c² + 2 α σ²/(n c) + 4 α³ L² B²/c."""
-    a, L, c, T, B, n = run.step_size, run.L, run.c, run.num_steps, run.constant, run.num_workers
+    a = run.step_size
+    L = run.L
+    c = run.c
+    T = run.num_steps
+    B = run.constant
+    n = run.num_workers
     drift = 4 * a**2 * L**2 * B**2 / c**2 + 4 * a**3 * L**2 * B**2 / c
     return (1 - a * c / 2) ** T * distance_sq(run, 0) + drift + 2 * a * run.variance / (n * c)
 
 
 def final(run: Run, *, is_measured: bool = False) -> Array:
     """Return D_0/(T n) + 16 l² L² B²/(c⁴ T²) + 4 l σ²/(c² T n) + 32 l³ L² B²/(c⁴ T³)."""
-    L, c, T, n = run.L, run.c, run.num_steps, run.num_workers
-    log, B_sq = jnp.log(T * n * 1.0), convex.measured_constant_sq(run) if is_measured else run.constant**2
+    L = run.L
+    c = run.c
+    T = run.num_steps
+    n = run.num_workers
+    log = jnp.log(T * n * 1.0)
+    B_sq = convex.measured_constant_sq(run) if is_measured else run.constant**2
     drift = (16 * log**2 / T**2 + 32 * log**3 / T**3) * L**2 * B_sq / c**4
     return distance_sq(run, 0) / (T * n) + drift + 4 * log * run.variance / (c**2 * T * n)
 
 
 def of_gaps(run: Run) -> Array:
     """Return q [2 D_0 / (α T) + 2 α σ²/n + 4 α² L B²]."""
-    a, L, T, B, n = run.step_size, run.L, run.num_steps, run.constant, run.num_workers
+    a = run.step_size
+    L = run.L
+    T = run.num_steps
+    B = run.constant
+    n = run.num_workers
     return steps.penalty(run) * (2 * distance_sq(run, 0) / (a * T) + 2 * a * run.variance / n + 4 * a**2 * L * B**2)
 
 

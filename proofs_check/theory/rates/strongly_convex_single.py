@@ -55,28 +55,42 @@ def distance_sq(run: Run, t: int = -1) -> Array:
 
 def sharp(run: Run) -> Array:
     """Return (1 - α c/2)^T D_0 + 2 α σ²/c + 6 α² L B²/c."""
-    a, L, c, T, B = run.step_size, run.L, run.c, run.num_steps, run.constant
+    a = run.step_size
+    L = run.L
+    c = run.c
+    T = run.num_steps
+    B = run.constant
     return (1 - a * c / 2) ** T * distance_sq(run, 0) + 2 * a * run.variance / c + 6 * a**2 * L * B**2 / c
 
 
 def any_step_size(run: Run) -> Array:
     """Return (1 - α c/2)^T D_0 + 4 α² L² B²/c² + 6 α σ²/c + 6 α³ L² B²/c."""
-    a, L, c, T, B = run.step_size, run.L, run.c, run.num_steps, run.constant
+    a = run.step_size
+    L = run.L
+    c = run.c
+    T = run.num_steps
+    B = run.constant
     drift = 4 * a**2 * L**2 * B**2 / c**2 + 6 * a**3 * L**2 * B**2 / c
     return (1 - a * c / 2) ** T * distance_sq(run, 0) + drift + 6 * a * run.variance / c
 
 
 def final(run: Run, *, is_measured: bool = False) -> Array:
     """Return D_0/T + 16 l² L² B²/(c⁴ T²) + 12 l σ²/(c² T) + 48 l³ L² B²/(c⁴ T³)."""
-    L, c, T = run.L, run.c, run.num_steps
-    log, B_sq = math.log(T), convex.measured_constant_sq(run) if is_measured else run.constant**2
+    L = run.L
+    c = run.c
+    T = run.num_steps
+    log = math.log(T)
+    B_sq = convex.measured_constant_sq(run) if is_measured else run.constant**2
     drift = (16 * log**2 / T**2 + 48 * log**3 / T**3) * L**2 * B_sq / c**4
     return distance_sq(run, 0) / T + drift + 12 * log * run.variance / (c**2 * T)
 
 
 def of_gaps(run: Run) -> Array:
     """Return 2 D_0 / (α T) + 2 α σ² + 4 α² L B²."""
-    a, L, T, B = run.step_size, run.L, run.num_steps, run.constant
+    a = run.step_size
+    L = run.L
+    T = run.num_steps
+    B = run.constant
     return 2 * distance_sq(run, 0) / (a * T) + 2 * a * run.variance + 4 * a**2 * L * B**2
 
 

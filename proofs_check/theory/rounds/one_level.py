@@ -35,7 +35,8 @@ from proofs_check.watched import Watched
 
 ID = "RO:I2"
 NAME = "two levels as DiLoCo"
-STEP_SIZE, MOMENTUM = 0.7, 0.9
+STEP_SIZE = 0.7
+MOMENTUM = 0.9
 NESTEROV = optax.sgd(STEP_SIZE, momentum=MOMENTUM, nesterov=True)
 FORMS: Mapping[str, Mapping[str, Any]] = {
     "groups average": {"num_groups": 2, "global_period": 1, "outer_optimizer": NESTEROV},
@@ -60,7 +61,9 @@ def tried(*, plant: Plant = watched.unchanged, forms: Iterable[str] = FORMS) -> 
 def diloco(run: Watched) -> np.ndarray:
     """Return z_1, z_2, ..., from the recorded updates."""
     moves = run.updates.reshape(len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers, -1)
-    params, velocity, results = run.params[:, 0], 0.0, []
+    params = run.params[:, 0]
+    velocity = 0.0
+    results = []
     for pseudo_grad in np.moveaxis(-moves.sum(axis=2).mean(axis=2), 1, 0):
         velocity = MOMENTUM * velocity + pseudo_grad
         params = params - STEP_SIZE * (pseudo_grad + MOMENTUM * velocity)

@@ -16,8 +16,11 @@ from proofs_check import watched
 from proofs_check.claims import Recording
 from proofs_check.watched import Watched
 
-NUM_WORKERS, DIM, NUM_RUNS = 4, 2, 6
-PERIOD, NUM_ROUNDS = 3, 10
+NUM_WORKERS = 4
+DIM = 2
+NUM_RUNS = 6
+PERIOD = 3
+NUM_ROUNDS = 10
 
 
 class Data(NamedTuple):
@@ -38,7 +41,9 @@ def built(build: Callable[..., Algorithm], **given: Any) -> Algorithm:
 
 def run(setting: str, algorithm: Algorithm) -> Recording:
     """Run an algorithm with different workers and noise."""
-    random, n, num_steps = np.random.default_rng(0), algorithm.num_workers, PERIOD * NUM_ROUNDS
+    random = np.random.default_rng(0)
+    n = algorithm.num_workers
+    num_steps = PERIOD * NUM_ROUNDS
     centre = random.standard_normal((NUM_WORKERS, DIM))[:n]
     noise = random.standard_normal((NUM_RUNS, num_steps, NUM_WORKERS, DIM))[:, :, :n]
     keys = watched.keys(num_runs=NUM_RUNS, num_steps=num_steps)

@@ -70,7 +70,8 @@ def is_exponential(levels: Levels) -> Hypothesis:
 
 def is_shorter(levels: Levels) -> Hypothesis:
     """Check that times are exponential, or K = 1 and new times are shorter than used ones."""
-    clock, number = levels.setting.clock, levels.setting.num_awaited
+    clock = levels.setting.clock
+    number = levels.setting.num_awaited
     holds = clock == settings.EXPONENTIAL or (number == 1 and bool(clock.is_new_shorter))
     return Hypothesis("new shorter than used", holds, f"K = {number}")
 

@@ -44,7 +44,8 @@ def outcomes(variant: str, num_workers: int, num_awaited: int) -> Iterator[tuple
         The entries of z at which the K gradients are computed, and for each entry of z the one that it becomes: 0 is
         x_t, i is what worker i has read, and n + 1 is x_{t+1}.
     """
-    workers, new = range(1, num_workers + 1), num_workers + 1
+    workers = range(1, num_workers + 1)
+    new = num_workers + 1
     if variant in ("k_sync_sgd", "k_batch_sync_sgd"):
         yield (0,) * num_awaited, [new] * (num_workers + 1)
     elif variant == "k_async_sgd":
@@ -60,15 +61,19 @@ def run(setting: Setting, *, num_steps: int) -> Moments:
     """Return the second moments of x and of the views, of a quadratic with exponential times."""
     possible = outcomes(setting.variant, setting.num_workers, setting.num_awaited)
     views, becomes = (np.array(entries) for entries in zip(*possible, strict=True))
-    entries, curvature = np.eye(setting.num_workers + 2), np.array(setting.curvature)
-    kept, is_new = entries[becomes][..., :-1], entries[becomes][..., -1]
+    entries = np.eye(setting.num_workers + 2)
+    curvature = np.array(setting.curvature)
+    kept = entries[becomes][..., :-1]
+    is_new = entries[becomes][..., -1]
     # x_{t+1} = x - α λ (1/K) Σ_k v^k in each coordinate
     steps = setting.step_size * curvature[:, None, None] * entries[views].mean(axis=1)
     maps = kept + is_new[..., None] * (entries[0] - steps)[:, :, None, :-1]
 
     size = setting.num_workers + 1
     moment = np.array(setting.start)[:, None, None] ** 2 * np.ones((size, size))
-    square, view_square, gap = [moment[:, 0, 0]], [], []
+    square = [moment[:, 0, 0]]
+    view_square = []
+    gap = []
     for _ in range(num_steps):
         at_views = moment[:, views, views]
         view_square.append(at_views.mean(axis=(1, 2)))

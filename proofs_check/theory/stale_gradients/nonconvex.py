@@ -63,7 +63,8 @@ def mean_slope_sq(levels: Levels) -> np.ndarray:
 
 def bound(levels: Levels, rate: float) -> np.ndarray:
     """Return 2 (f(x_0) - f*)/(α γ' T) + α L σ²/(K γ') for every T >= 1."""
-    setting, numbers = levels.setting, np.arange(1, levels.values.shape[1])
+    setting = levels.setting
+    numbers = np.arange(1, levels.values.shape[1])
     return 2 * (levels.values[:, :1] / numbers + setting.noise_floor) / (setting.step_size * rate)
 
 

@@ -65,8 +65,10 @@ class Levels(NamedTuple):
 @functools.cache
 def exact(setting: Setting) -> Levels:
     """Return the exact means for a quadratic with exponential times, over all schedules and samples."""
-    means, curvature = moments.run(setting, num_steps=NUM_STEPS), np.array(setting.curvature)
-    slopes_sq, differences_sq = means.square @ curvature**2, means.gap @ curvature**2
+    means = moments.run(setting, num_steps=NUM_STEPS)
+    curvature = np.array(setting.curvature)
+    slopes_sq = means.square @ curvature**2
+    differences_sq = means.gap @ curvature**2
     return Levels(
         setting=setting,
         values=(means.square @ curvature / 2)[None],
@@ -172,7 +174,8 @@ def with_other_seeds(setting: Setting) -> Levels:
     It is estimated from other seeds.
     """
     seen, others = (sampled(setting, seed=seed) for seed in (0, 1))
-    gaps, slopes = others.differences_sq, others.slopes_sq[:, :-1]
+    gaps = others.differences_sq
+    slopes = others.slopes_sq[:, :-1]
     width = statistics.band(2 * gaps.shape[1])
     largest = gaps.mean(axis=0) + width * statistics.standard_error(gaps)
     smallest = slopes.mean(axis=0) - width * statistics.standard_error(slopes)

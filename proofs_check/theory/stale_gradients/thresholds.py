@@ -104,7 +104,8 @@ def views(run: Watched) -> np.ndarray:
 
 def weights(run: Watched) -> np.ndarray:
     """Return the weights by the rule."""
-    ages, most = run.staleness, run.given["threshold"]
+    ages = run.staleness
+    most = run.given["threshold"]
     shares = most / np.maximum(most, ages) if run.given["rule"] == "proportional" else ages <= most
     return shares / run.given["schedule"].num_awaited
 

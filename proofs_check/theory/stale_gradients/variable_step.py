@@ -88,7 +88,8 @@ class Compensated(NamedTuple):
 
     def recorded(self) -> Recording:
         """Return the case to test claims in."""
-        number, num_steps = self.found.num_runs, self.found.num_steps
+        number = self.found.num_runs
+        num_steps = self.found.num_steps
         return Recording(f"{self.setting}, C = {self.limit:g}, {number} runs", self, number, num_steps)
 
 
@@ -105,7 +106,8 @@ def _run(label: str, plant: Plant | None = None) -> Compensated:
 
 def rule(seen: Compensated) -> np.ndarray:
     """Return min(C/‖x_t - v_t^k‖², α)."""
-    alpha, distances_sq = seen.setting.step_size, seen.found.distances_sq
+    alpha = seen.setting.step_size
+    distances_sq = seen.found.distances_sq
     return np.divide(
         seen.limit, distances_sq, out=np.full_like(distances_sq, alpha), where=distances_sq > seen.limit / alpha
     )
@@ -118,7 +120,9 @@ def after(seen: Compensated) -> np.ndarray:
 
 def norms_kept(seen: Compensated) -> np.ndarray:
     """Return the bound with the measured norms at views."""
-    run, setting, alphas = seen.found, seen.setting, seen.step_sizes
+    run = seen.found
+    setting = seen.setting
+    alphas = seen.step_sizes
     gaps = norms_sq(run.slopes[:, :-1, None] - run.view_slopes)
     factor = 1 - alphas * setting.smoothness * setting.mean_growth
     lost = alphas * (norms_sq(run.slopes)[:, :-1, None] + factor * norms_sq(run.view_slopes) - gaps)
@@ -127,7 +131,8 @@ def norms_kept(seen: Compensated) -> np.ndarray:
 
 def recursion(seen: Compensated) -> np.ndarray:
     """Return the bound with ᾱ_t + p₀ α/2."""
-    means, setting = seen.step_sizes.mean(axis=2), seen.setting
+    means = seen.step_sizes.mean(axis=2)
+    setting = seen.setting
     return _contracted(seen, means + setting.fresh_share * setting.step_size / 2)
 
 

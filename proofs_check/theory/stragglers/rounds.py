@@ -161,12 +161,15 @@ def are_alike(run: Round) -> Hypothesis:
 
 
 def _round(make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.Deadline, *, is_exact: bool) -> Round:
-    depths, probabilities, drawn = np.zeros((0, NUM_WORKERS)), np.full(NUM_SEEDS, 1 / NUM_SEEDS), deadline
+    depths = np.zeros((0, NUM_WORKERS))
+    probabilities = np.full(NUM_SEEDS, 1 / NUM_SEEDS)
+    drawn = deadline
     if is_exact:
         # every combination of depths is a run with its probability, so expectations are exact sums
         depths = np.array(list(itertools.product(range(NUM_LAYERS + 1), repeat=NUM_WORKERS)))
         probabilities = timing.depths[np.arange(NUM_WORKERS), depths].prod(axis=1)
-        depths, probabilities = depths[probabilities > 0], probabilities[probabilities > 0]
+        depths = depths[probabilities > 0]
+        probabilities = probabilities[probabilities > 0]
         drawn = deadline._replace(draw=partial(_handed_out, depths=depths))
     with float64_on_cpu():
         params, data = (jax.tree.map(jnp.asarray, layers(each)) for each in (START, GRADS))

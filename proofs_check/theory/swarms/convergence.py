@@ -63,7 +63,8 @@ def slope_sq(run: Turns) -> np.ndarray:
 
 def fallen_and_noise(run: Turns) -> float:
     """Return n (f(x_0) - f*)/(α H T) + 2 α L H M²/n."""
-    moved, num_turns = STEP_SIZE * run.declared["local_steps"], run.before.shape[1]
+    moved = STEP_SIZE * run.declared["local_steps"]
+    num_turns = run.before.shape[1]
     fallen = objective(START[0]) - lowest()
     return NUM_WORKERS * fallen / (moved * num_turns) + 2 * moved * SMOOTHNESS * SECOND_MOMENT / NUM_WORKERS
 
@@ -106,7 +107,8 @@ CLAIMS = (
 def tried(plant: Plant = turns.unchanged) -> Iterator[Recording]:
     """Yield workers with different targets and bounded, noisy gradients."""
     for label, given in cases.subset(SETTINGS.items(), number=1):
-        setting, num_steps = f", {label}, {NUM_SEEDS} seeds", NUM_TURNS * given["local_steps"]
+        setting = f", {label}, {NUM_SEEDS} seeds"
+        num_steps = NUM_TURNS * given["local_steps"]
         run = partial(turns.recorded, setting, turns.bounded_grads, TARGETS, num_steps, NUM_SEEDS)
         yield from run(start=START, step_size=STEP_SIZE, plant=plant, **given)
 

@@ -112,7 +112,8 @@ def _decoded(
         short: side of the cells, in units of s.
     """
     with float64_on_cpu():
-        keys, message = jax.random.split(quick_key(0), NUM_DRAWS), jnp.asarray(X + far)
+        keys = jax.random.split(quick_key(0), NUM_DRAWS)
+        message = jnp.asarray(X + far)
         receiver = jnp.asarray(X + place * (Y - X) + far)
         decoded, counted = jax.device_get(_sent(lattice, short)(keys, message, receiver))
     return decoded, counted
@@ -229,7 +230,8 @@ def tried() -> Iterator[Recording]:
 
 def bugs() -> Bugs:
     """Plant unshared shifts, wrong reference points, wrong cells and rounding, levels of a norm, and a wrong count."""
-    nearest, both = functools.partial(Lattice, 4, "nearest"), ("at the boundary", "one point")
+    nearest = functools.partial(Lattice, 4, "nearest")
+    both = ("at the boundary", "one point")
     at_random = compressors.lattice(4, distance=DISTANCE, rounding="stochastic")
     of_a_norm = compressors.qsgd(4)
     with_side_of_nearest = Lattice(4, "stochastic", DISTANCE * 2 / 3)

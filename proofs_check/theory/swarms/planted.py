@@ -26,7 +26,8 @@ def one_sided(step: Taken, *, share: float = 0.5, is_ordered: bool = False) -> A
         share: fraction of the way.
         is_ordered: whether the worker with the smaller number always reads.
     """
-    reached, workers = _reached(step), step.state.next_workers
+    reached = _reached(step)
+    workers = step.state.next_workers
     is_reader = (workers < workers[::-1]) if is_ordered else jnp.array([True, False])
     return _at_meetings(step, jnp.where(is_reader[:, None], reached + share * (reached[::-1] - reached), reached))
 

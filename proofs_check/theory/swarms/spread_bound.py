@@ -70,9 +70,11 @@ def mean_square(run: Turns) -> int:
 
 def fixed_point(run: Turns, gap: float | None = None) -> float:
     """Return the larger fixed point of the recursion for (E Γ)^½, squared; M = 1 and λ₂ is `gap`, if it is given."""
-    m, moved_sq = len(topologies.edges(run.declared["topology"])), STEP_SIZE**2 * mean_square(run)
+    m = len(topologies.edges(run.declared["topology"]))
+    moved_sq = STEP_SIZE**2 * mean_square(run)
     p = (run.gap if gap is None else gap) / (2 * m)
-    b, c = 2 * math.sqrt(moved_sq * 2 * run.degree / m), (2 - 4 / NUM_WORKERS) * moved_sq
+    b = 2 * math.sqrt(moved_sq * 2 * run.degree / m)
+    c = (2 - 4 / NUM_WORKERS) * moved_sq
     return ((b + math.sqrt(b**2 + 4 * p * c)) / (2 * p)) ** 2
 
 
@@ -118,7 +120,8 @@ CLAIMS = (
 def tried(settings: Mapping[str, Mapping[str, Any]] = SETTINGS, plant: Plant = turns.unchanged) -> Iterator[Recording]:
     """Yield workers that gradients of norm 1 push apart along the slowest direction of the graph."""
     for label, given in cases.subset(settings.items(), number=1):
-        setting, data = f", {label}, {NUM_SEEDS} seeds", np.where(turns.slowest(given["topology"]) >= 0, 1.0, -1.0)
+        setting = f", {label}, {NUM_SEEDS} seeds"
+        data = np.where(turns.slowest(given["topology"]) >= 0, 1.0, -1.0)
         yield from turns.recorded(setting, turns.pushes, data, NUM_STEPS, NUM_SEEDS, plant=plant, **given)
 
 
@@ -130,7 +133,8 @@ def bugs() -> Bugs:
         return fixed_point(run, gap=float(1 - eigenvalues[-2]) * run.degree * NUM_WORKERS)
 
     plain, geometric = ({label: SETTINGS[label]} for label in SETTINGS if "complete" in label)
-    more_steps, wrong = partial(planted.more_steps, factor=2), replace(CLAIMS[0], right=with_gap_of_mixing)
+    more_steps = partial(planted.more_steps, factor=2)
+    wrong = replace(CLAIMS[0], right=with_gap_of_mixing)
     yield Bug("those who meet keep what they have", next(tried(plain, planted.never_meeting)), ["fixed point"])
     yield Bug("geometric numbers of steps with twice the mean", next(tried(geometric, more_steps)), ["steps"])
     yield Bug("n (1 - λ₂ of W) r instead of λ₂", next(tried(plain)), [wrong])

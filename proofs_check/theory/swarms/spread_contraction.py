@@ -94,7 +94,8 @@ def tried() -> Iterator[Recording]:
 
 def bugs() -> Bugs:
     """Plant λ₂ of W instead of the Laplacian's, one-sided meetings, and workers that go half of the way."""
-    ring, one_sided = GRAPHS["a ring"], "one of the two averages"
+    ring = GRAPHS["a ring"]
+    one_sided = "one of the two averages"
     of_mixing = float(np.linalg.eigvalsh(ring.mixing_matrix)[-2]) / (2 * len(topologies.edges(ring)))
     wrong = replace(SLOWEST, right=lambda run: (1 - of_mixing) * turns.spread(run.before))
     half_way = next(meetings(COMPLETE, "a complete graph", plant=planted.half_way))

@@ -51,7 +51,8 @@ def of_one_edge(run: Turns) -> np.ndarray:
     is_met = (run.partners != np.arange(run.num_workers))[..., None]
     apart = np.where(is_met, turns.apart(run.before), 0.0)
     gap = norms_sq(apart - np.where(is_met, turns.partners_rows(apart, run.partners), 0.0)).sum(axis=-1) / 2
-    both, added = apart.sum(axis=2), run.steps.sum(axis=2)
+    both = apart.sum(axis=2)
+    added = run.steps.sum(axis=2)
     product = np.einsum("skd,skd->sk", both, added)
     return turns.spread(run.before) - gap / 2 + product + (0.5 - 1 / run.num_workers) * norms_sq(added)
 

@@ -156,7 +156,8 @@ def recorded(
         with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
             algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
         with float64_on_cpu():
-            keys, begun = jax.random.split(quick_key(0), num_seeds), np.zeros(data.shape) if start is None else start
+            keys = jax.random.split(quick_key(0), num_seeds)
+            begun = np.zeros(data.shape) if start is None else start
             roll = jax.vmap(partial(_roll, algorithm=algorithm, num_steps=num_steps), (0, None, None))
             turns, is_due = jax.device_get(jit_fast_compile(roll)(keys, jnp.asarray(begun), jnp.asarray(data)))
         num_turns = int(is_due.sum(axis=1).min())
@@ -209,7 +210,8 @@ def _roll(
         state, before, steps, number = carry
         new_state, info = algorithm.step(base.step_key(key, t), state, data)
         rows = jnp.where(info.workers < 0, algorithm.num_workers, info.workers)
-        steps, number = steps.at[rows].add(info.updates, mode="drop"), number.at[rows].add(1, mode="drop")
+        steps = steps.at[rows].add(info.updates, mode="drop")
+        number = number.at[rows].add(1, mode="drop")
         partners = all_workers.at[state.next_workers].set(state.next_workers[state.next_partners])
         last = state.last_batches if jax.tree.leaves(state.last_batches) else jnp.zeros_like(start)
         lost = jnp.where((partners != all_workers)[:, None], last / 2, 0.0)

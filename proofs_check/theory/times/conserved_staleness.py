@@ -180,13 +180,15 @@ def from_file(plant: machine.Plant) -> Run:
     """Write arrivals to a file line by line, and derive the jobs in flight and their ages from the lines alone."""
     times = machine.tables(("exponential",), num_numbers=200, num_seeds=1)
     alone = machine.on_tables("k_batch_async", 1, times, 3 * NUM_ROUNDS)
-    moments, arrived = np.cumsum(alone.elapsed[0]), alone.workers[0, :, 0]
+    moments = np.cumsum(alone.elapsed[0])
+    arrived = alone.workers[0, :, 0]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "trace.csv"
         lines = [f"{moment:.9f},{worker}" for moment, worker in zip(moments, arrived, strict=True)]
         path.write_text("\n".join(["seconds,worker", *lines]), encoding="utf-8")
         schedule = plant(schedules.from_csv(path, num_workers=NUM_WORKERS, num_awaited=3))
-    reads, out = np.zeros(NUM_WORKERS, np.int64), [np.zeros(NUM_WORKERS, np.int64)]
+    reads = np.zeros(NUM_WORKERS, np.int64)
+    out = [np.zeros(NUM_WORKERS, np.int64)]
     for line, worker in enumerate(arrived):
         reads[worker] = (line + 1) // 3
         if line % 3 == 2:

@@ -62,7 +62,8 @@ def side_by_side(plant: Plant, kind: str) -> tuple[np.ndarray, np.ndarray]:
     """Return seconds per update, [S, J], of K-batch-(a)sync and K-(a)sync, both from the state of the latter."""
 
     def one(rows: Array) -> tuple[Array, Array]:
-        clock, key = machine.by_number(rows), quick_key(0)
+        clock = machine.by_number(rows)
+        key = quick_key(0)
         distinct = machine.make(f"k_{kind}", NUM_AWAITED, clock)
         several = plant(machine.make(f"k_batch_{kind}", NUM_AWAITED, clock))
 
@@ -101,7 +102,8 @@ CLAIMS = (
 def case(plant: Plant) -> Recording:
     """Return both sides of all claims on all distributions of times, with a bug in K-batch-(a)sync."""
     setting = f"K = {NUM_AWAITED} of {NUM_WORKERS}, times: {', '.join(TIMES)}, {NUM_SEEDS} of each"
-    together, alone = moments("k_batch_async", NUM_AWAITED, plant), moments("k_batch_async", 1)
+    together = moments("k_batch_async", NUM_AWAITED, plant)
+    alone = moments("k_batch_async", 1)
     sides = {
         "one update, sync": side_by_side(plant, "sync"),
         "one update, async": side_by_side(plant, "async"),

@@ -176,7 +176,8 @@ def draws(times: Times) -> np.ndarray:
     def one(key: Array, workers: Array) -> Array:
         return jnp.sort(times.clock.draw(key, workers, jnp.zeros_like(workers)))
 
-    over_keys, drawn = jit_fast_compile(jax.vmap(one, (0, None))), {}
+    over_keys = jit_fast_compile(jax.vmap(one, (0, None)))
+    drawn = {}
     for p in times.sizes:
         keys = trajectory.split_key(quick_key(p), number=NUM_DRAWS)
         drawn[p] = np.asarray(over_keys(keys, jnp.arange(p, dtype=jnp.int32)), np.float64)

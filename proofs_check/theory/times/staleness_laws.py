@@ -62,7 +62,8 @@ def shares(run: Run) -> np.ndarray:
 
 def geometric(run: Run) -> np.ndarray:
     """Return the probability of each age, averaged over t."""
-    chance, steps = run.num_awaited / NUM_WORKERS, np.arange(NUM_ROUNDS)[:, None]
+    chance = run.num_awaited / NUM_WORKERS
+    steps = np.arange(NUM_ROUNDS)[:, None]
     never = (1 - chance) ** ages(run)
     return np.where(ages(run) < steps, chance * never, np.where(ages(run) == steps, never, 0.0)).mean(axis=0)
 
@@ -94,7 +95,8 @@ def chance_of_older(runs: tuple[Run, Run]) -> np.ndarray:
 def in_turn(run: Run) -> np.ndarray:
     """Return t - ⌊(a - n + 1)/K⌋ for a >= n, and t before that, [1, J, K]; a round is sorted by worker."""
     num_rounds, k = run.workers.shape[1:]
-    arrivals, updates = np.arange(num_rounds * k).reshape(num_rounds, k), np.arange(num_rounds)[:, None]
+    arrivals = np.arange(num_rounds * k).reshape(num_rounds, k)
+    updates = np.arange(num_rounds)[:, None]
     law = np.where(arrivals >= NUM_WORKERS, updates - (arrivals - NUM_WORKERS + 1) // k, updates)
     return np.take_along_axis(law, np.argsort(arrivals % NUM_WORKERS, axis=1, kind="stable"), axis=1)[None]
 

@@ -73,7 +73,8 @@ def limit(instance: Instance) -> float | tuple[str, ...]:
     if instance.kind != KIND:
         return ("only given gradients have an exact search",)
     statement = instances.statement(KIND, instance.setting, instance.step_size)
-    method, algorithm = statement.methods[instance.setting], instances.build(KIND, instance.setting, instance.step_size)
+    method = statement.methods[instance.setting]
+    algorithm = instances.build(KIND, instance.setting, instance.step_size)
     found = _record(build(instance.setting, instance.step_size), instance.seed)
     reasons = {
         "its program reads the key of the schedule": not evaluation.has_one_schedule(statement, method),
@@ -91,7 +92,8 @@ def limit(instance: Instance) -> float | tuple[str, ...]:
 
 def _has_weights(algorithm: Algorithm, found: Ledger) -> bool:
     """Return whether a ledger, which is recorded with d = 1 + T k, holds for the d of instances; tested as there."""
-    kind, shape = kinds.KINDS[KIND], (kinds.NUM_STEPS, kinds.NUM_WORKERS, kinds.NUM_COORDINATES)
+    kind = kinds.KINDS[KIND]
+    shape = (kinds.NUM_STEPS, kinds.NUM_WORKERS, kinds.NUM_COORDINATES)
     gradients = np.random.default_rng(0).uniform(-1, 1, shape) / kinds.NUM_COORDINATES
     with float64_on_cpu():
         seen = traced.degrees(lambda given: kind.roll(algorithm, given, jnp.asarray(0)), [{KIND: gradients}], [1])

@@ -86,7 +86,8 @@ def statement(kind: str, setting: str, step_size: float) -> Statement:
 
 @functools.cache  # the same object, so that it is compiled once
 def _statement(kind: str, setting: Setting, step_size: float) -> Statement:
-    spec, declared = KINDS[kind], bound(KINDS[kind], build(kind, setting.name, step_size))
+    spec = KINDS[kind]
+    declared = bound(KINDS[kind], build(kind, setting.name, step_size))
     module = next(each for each in settings.variants().values() if each.build is setting.build)
     methods = {setting.name: Method(setting.name, module, {**setting.arguments, "step_size": step_size})}
     claim = f"{setting.name} keeps the bound that it declares"
@@ -110,7 +111,8 @@ def replay(instance: Instance) -> float:
 
 def measured(instance: Instance) -> Instance:
     """Run an instance again, and return it with its largest ratio; with another place only if that is worse."""
-    ratios, place = _ratios(instance), (instance.step, instance.worker)
+    ratios = _ratios(instance)
+    place = (instance.step, instance.worker)
     if place[1] >= ratios.shape[1] or not ratios[place] >= ratios.max() * (1 - ledger.ROUNDING):
         place = divmod(int(np.argmax(ratios)), ratios.shape[1])
     return instance._replace(ratio=float(ratios[place]), step=place[0], worker=place[1])

@@ -30,7 +30,8 @@ from proofs_check.worst_cases.bounds import exact, instances, verdicts
 from proofs_check.worst_cases.bounds.instances import Instance
 from proofs_check.worst_cases.climbing import FAST, climb
 
-TIGHT, ROUNDING = evidence.TIGHT, ledger.ROUNDING
+TIGHT = evidence.TIGHT
+ROUNDING = ledger.ROUNDING
 LARGEST_STEP_SIZE = 16.0
 """Upper end of the search for the largest α that has a bound, for L = 1."""
 
@@ -142,14 +143,16 @@ def _left_out(algorithm: Algorithm, distances: Any, staleness: int) -> str | Non
 
 def _largest_step_size(kind: str, setting: str) -> float:
     """Return the largest α with a declared bound, to nine digits; `instances.STEP_SIZE` if every α has one."""
-    spec, chosen = KINDS[kind], instances.setting_of(setting)
+    spec = KINDS[kind]
+    chosen = instances.setting_of(setting)
 
     def is_declared(step_size: float) -> bool:
         return instances.bound(spec, made(chosen, spec.oracle, spec.num_workers, step_size)) < float("inf")
 
     if is_declared(LARGEST_STEP_SIZE):
         return instances.STEP_SIZE
-    low, high = instances.STEP_SIZE / 4, LARGEST_STEP_SIZE
+    low = instances.STEP_SIZE / 4
+    high = LARGEST_STEP_SIZE
     while high - low > 1e-9 * low:
         middle = (low + high) / 2
         low, high = (middle, high) if is_declared(middle) else (low, middle)

@@ -37,10 +37,12 @@ class Judged(NamedTuple):
 def judged(instance: Instance) -> Judged:
     """Run an instance again, and return what it shows."""
     instance = exact.with_tree_distances(instances.measured(instance))
-    (statement, problem), case = instances.problem(instance), instances.rerun(instance)
+    statement, problem = instances.problem(instance)
+    case = instances.rerun(instance)
     averages = cases.averages_over(case.algorithm, int(case.trajectory.staleness.max()))
     tests = [Hypothesis("a bound for each schedule", False, f"it is an average over `{name}`") for name in averages]
-    check, chosen = judging.judged(statement, problem, problem.method, tests), saved.paths_of(statement, problem)
+    check = judging.judged(statement, problem, problem.method, tests)
+    chosen = saved.paths_of(statement, problem)
     has_one = evaluation.has_one_schedule(statement, saved.method_of(statement, problem))
     found = exact.limit(instance)
     limit, not_exact = (None, found) if isinstance(found, tuple) else (found, ())

@@ -17,5 +17,6 @@ agents = [
     Agent(QuadraticCost(*map(interoperability.from_numpy, own)), state_snapshot_period=10**9)
     for own in zip(*quadratics(int(sys.argv[1])), strict=True)
 ]
-network, algorithm = P2PNetwork(networkx.cycle_graph(len(agents)), agents), DGD(step_size=STEP_SIZE)
+network = P2PNetwork(networkx.cycle_graph(len(agents)), agents)
+algorithm = DGD(step_size=STEP_SIZE)
 serve(lambda length: algorithm.run(network, length))

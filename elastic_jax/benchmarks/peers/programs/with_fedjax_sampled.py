@@ -37,7 +37,8 @@ def rounds(backend: str, shards: list[work.Shard]) -> Callable[[int], tuple[Any,
     start = algorithm.init(jax.device_put(work.SAMPLED.params()))
 
     def compute(length: int) -> tuple[Any, Any]:
-        state, drawn = start, []
+        state = start
+        drawn = []
         for _ in range(length):
             state, by_client = algorithm.apply(state, sampler.sample())
             drawn.append(list(by_client))

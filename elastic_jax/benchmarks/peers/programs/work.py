@@ -73,7 +73,9 @@ def unequal_shards() -> list[Shard]:
 
     A worker has one batch with random labels, and a Dirichlet(0.1) share of the other examples of each class.
     """
-    random, n, (num_pixels, *_, num_classes) = np.random.default_rng(0), SAMPLED.num_workers, SAMPLED.widths
+    random = np.random.default_rng(0)
+    n = SAMPLED.num_workers
+    num_pixels, *_, num_classes = SAMPLED.widths
     counts = random.multinomial((60 - BATCH_SIZE) * n // num_classes, random.dirichlet(np.full(n, 0.1), num_classes))
     counts += random.multinomial(BATCH_SIZE, np.full(num_classes, 1 / num_classes), n).T
     labels = [np.repeat(np.arange(num_classes, dtype=np.int32), own) for own in counts.T]
