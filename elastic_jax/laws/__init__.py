@@ -181,6 +181,7 @@ def _finding(law: Callable[[Case], Any], case: Case, refusal: str | None = None)
     except Exception as error:  # an error in the variant is reported like a broken law
         verdict = BROKEN
         reason = with_users_line(error)
+
     claim = (law.__doc__ or "").partition("\n")[0]
     return Finding(law.__name__.removeprefix("law_").replace("_", " "), claim, case.name, verdict, reason)
 
@@ -196,16 +197,17 @@ ON_DEFAULTS = (
 """Laws that compile their own programs. They are only checked on a variant's defaults."""
 IN_ALL_CASES = (
     law_types,
-    *(
-        law_global_step,
-        law_updates,
-        law_mass,
-        law_consistency,
-        law_ages,
-        law_marks,
-        law_unused_slots,
-        law_delays,
-        law_period,
-    ),
-    *(law_oblivious_schedule, law_bits, law_dependence, law_bytes),
+    law_global_step,
+    law_updates,
+    law_mass,
+    law_consistency,
+    law_ages,
+    law_marks,
+    law_unused_slots,
+    law_delays,
+    law_period,
+    law_oblivious_schedule,
+    law_bits,
+    law_dependence,
+    law_bytes,
 )

@@ -29,17 +29,22 @@ def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> No
     data = settings.quadratics(case.num_workers)
     algorithm = case.build()
     key = jax.random.key(0)
-    start = algorithm.init(key, params)
-    assert all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(start)), "a leaf of the state is not a JAX array"
+    eager_state = algorithm.init(key, params)
+    assert all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(eager_state)), (
+        "a leaf of the state is not a JAX array"
+    )
     state = jax.eval_shape(algorithm.init, key, params)
     new_state, info = jax.eval_shape(algorithm.step, key, state, data)
 
-    assert runs.avals(state) == runs.avals(start), "init is not the same under jit"
+    assert runs.avals(state) == runs.avals(eager_state), "init is not the same under jit"
     assert runs.avals(new_state) == runs.avals(state), "step changes the type of the state"
     assert not any(weak for _, _, weak in runs.avals(state)[0]), "a leaf of the state is weakly typed"
-    floats = [leaf.dtype for leaf in jax.tree.leaves(jax.eval_shape(algorithm.global_params, state))]
-    assert set(floats) == {jnp.dtype(dtype)}, "x has another dtype than params"
-    chex.assert_trees_all_equal_structs(jax.eval_shape(algorithm.global_params, state), params, custom_message="x")
+
+    global_params = jax.eval_shape(algorithm.global_params, state)
+    assert {leaf.dtype for leaf in jax.tree.leaves(global_params)} == {jnp.dtype(dtype)}, (
+        "x has another dtype than params"
+    )
+    chex.assert_trees_all_equal_structs(global_params, params, custom_message="x")
 
     k = info.workers.shape[0]
     for name in ("views", "grads", "updates"):
@@ -50,10 +55,11 @@ def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> No
     assert runs.avals(info.shift)[0] == runs.avals(jax.eval_shape(lambda: params))[0], (
         "shift is not [...] of the dtype of params"
     )
-    of_workers = dict.fromkeys(("workers", "staleness", "num_failures"), np.int32) | {"bits_sent": np.float32}
-    wanted = {name: np.empty(k, kind) for name, kind in of_workers.items()} | {"elapsed": np.float32(0)}
-    found = {name: getattr(info, name) for name in wanted}
-    chex.assert_trees_all_equal_shapes_and_dtypes(found, wanted, custom_message="Info")
+
+    per_worker_dtypes = dict.fromkeys(("workers", "staleness", "num_failures"), np.int32) | {"bits_sent": np.float32}
+    expected_fields = {name: np.empty(k, kind) for name, kind in per_worker_dtypes.items()} | {"elapsed": np.float32(0)}
+    fields = {name: getattr(info, name) for name in expected_fields}
+    chex.assert_trees_all_equal_shapes_and_dtypes(fields, expected_fields, custom_message="Info")
     chex.assert_shape([info.weights, info.losses], (k,), custom_message="weights and losses of Info")
 
 
@@ -61,15 +67,16 @@ def law_traces_once(case: Case, dtype: Any = jnp.float64, *, bare: bool = False)
     """Under jit, a run is traced once, its arrays stay finite, and saved states resume bit for bit."""
     traces = []
 
-    def counting(*arguments: Any) -> Any:
+    def counting_oracle(*arguments: Any) -> Any:
         traces.append(0)
         return settings.oracle(*arguments)
 
     params = jnp.zeros(settings.DIMENSION, dtype) if bare else settings.params(dtype)
     data = settings.quadratics(case.num_workers)
-    algorithm = case.build(counting)
+    algorithm = case.build(counting_oracle)
     step = jit_fast_compile(algorithm.step)
     key = quick_keys.quick_key(3)
+
     states = [algorithm.init(key, params)]
     num_traces = []
     for t in range(6):
@@ -79,23 +86,25 @@ def law_traces_once(case: Case, dtype: Any = jnp.float64, *, bare: bool = False)
     assert num_traces[0] == num_traces[-1] > 0, "step is traced again after its first call"
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves((states[-1], info)) if leaf.dtype.kind == "f")
 
-    saved = jax.tree.map(lambda leaf: jnp.asarray(np.asarray(leaf)), states[3])
+    resumed = jax.tree.map(lambda leaf: jnp.asarray(np.asarray(leaf)), states[3])
     for t in range(3, 6):
-        saved, _ = step(base.step_key(key, t), saved, data)
-    jax.tree.map(np.testing.assert_array_equal, saved, states[-1])
+        resumed, _ = step(base.step_key(key, t), resumed, data)
+    jax.tree.map(np.testing.assert_array_equal, resumed, states[-1])
 
 
 def law_vmaps_over_seeds(case: Case) -> None:
     """Each seed of a vmapped run equals a separate run with that seed, step by step."""
     keys, data = runs.batch_of(case.num_workers)
-    mine = pytrees.take(data, runs.FIRST_SAMPLES)
+    seed_data = pytrees.take(data, runs.FIRST_SAMPLES)
     algorithm = case.build()
     state = algorithm.init(keys[runs.FIRST_SAMPLES, 0], settings.params())
     step = jit_fast_compile(algorithm.step)
     for t in range(5):
-        state, _ = step(base.step_key(keys[runs.FIRST_SAMPLES], t), state, mine)
-        alone = settings.flatten(algorithm.global_params(state))
-        runs.agree(runs.run(case).params[runs.FIRST_SAMPLES, t + 1], alone, "a seed depends on its neighbours")
+        state, _ = step(base.step_key(keys[runs.FIRST_SAMPLES], t), state, seed_data)
+        unbatched_params = settings.flatten(algorithm.global_params(state))
+        runs.agree(
+            runs.run(case).params[runs.FIRST_SAMPLES, t + 1], unbatched_params, "a seed depends on its neighbours"
+        )
 
 
 def law_nothing_hidden(case: Case) -> None:
@@ -120,15 +129,16 @@ def law_oblivious_schedule(case: Case) -> None:
     """
     if case.is_adaptive:
         raise DoesNotApply("a part declares that its schedule depends on the samples")
-    one = runs.run(case).batch(runs.FIRST_SAMPLES).info
-    other = runs.run(case).batch(runs.OTHER_SAMPLES).info
-    unlike = [name for name in SCHEDULED if not np.array_equal(getattr(one, name), getattr(other, name))]
-    undeclared = tuple(name for name in unlike if name not in case.adaptive_fields)
+    info = runs.run(case).batch(runs.FIRST_SAMPLES).info
+    other_info = runs.run(case).batch(runs.OTHER_SAMPLES).info
+    changed_fields = [name for name in SCHEDULED if not np.array_equal(getattr(info, name), getattr(other_info, name))]
+    undeclared = tuple(name for name in changed_fields if name not in case.adaptive_fields)
     assert not undeclared, (
         f"the samples decide on {' and '.join(undeclared)} in `Info`; if that is the method, declare it in the module: "
         f"ADAPTIVE = {undeclared}"
     )
-    is_same = np.all(one.grads == other.grads, axis=-1) & (one.workers >= 0) & (other.workers >= 0)
+
+    is_same = np.all(info.grads == other_info.grads, axis=-1) & (info.workers >= 0) & (other_info.workers >= 0)
     assert not np.any(is_same), "the samples do not depend on their key"
 
 
@@ -138,9 +148,11 @@ def law_strategies(case: Case, dtype: Any = jnp.float64) -> None:
     compiled = jit_fast_compile(functools.partial(runs.simulate, algorithm, settings.params(dtype)))
     keys = jax.random.split(quick_keys.quick_key(8))
     results = {name: compiled(keys, settings.sampling(case.num_workers, name, dtype)) for name in settings.STRATEGIES}
+
     params, info = results["vmap"]
     assert np.all(np.isfinite(params)), "padding is drawn, or the run diverges"
     assert len(np.unique(params, axis=0)) > 2, "nothing moves"
+
     tolerance = TOLERANCES[jnp.dtype(dtype).name]
     for name, (other_params, other_info) in results.items():
         np.testing.assert_array_equal(other_info.workers, info.workers, err_msg=name)
@@ -174,12 +186,12 @@ def _gradients_at(views: jax.Array, workers: jax.Array, data: settings.Sampling)
     keys = jax.random.split(quick_keys.quick_key(8), len(views))
     unravel = jax.vmap(ravel_pytree(settings.params(views.dtype))[1])
 
-    def at(inputs: tuple[jax.Array, jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
+    def evaluate_step(inputs: tuple[jax.Array, jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
         key, views, workers = inputs
         losses, grads = settings.sampling_oracle(stacked.worker_keys(key, workers), unravel(views), data, workers)
         return losses, settings.flatten_rows(grads)
 
-    return lax.map(at, (keys, views, workers))
+    return lax.map(evaluate_step, (keys, views, workers))
 
 
 def law_bytes(case: Case) -> None:

@@ -35,34 +35,37 @@ def _synchronous_sgd(num_workers: int, _kind_of_keys: bool) -> np.ndarray:
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     unravel = jax.vmap(ravel_pytree(settings.params())[1])
 
-    def sgd(params: jax.Array, t: jax.Array, keys: jax.Array, data: Any) -> tuple[jax.Array, jax.Array]:
-        key = base.split_key(base.step_key(keys, t)).samples
-        views = unravel(jnp.tile(params, (num_workers, 1)))
-        _, grads = settings.oracle(stacked.worker_keys(key, workers), views, data, workers)
-        new_params = params - STEP_SIZE * sum(settings.flatten_rows(grads)) / num_workers
-        return new_params, new_params
+    def trajectory(keys: jax.Array, data: Any) -> jax.Array:
+        def step(params: jax.Array, t: jax.Array) -> tuple[jax.Array, jax.Array]:
+            key = base.split_key(base.step_key(keys, t)).samples
+            views = unravel(jnp.tile(params, (num_workers, 1)))
+            _, grads = settings.oracle(stacked.worker_keys(key, workers), views, data, workers)
+            new_params = params - STEP_SIZE * sum(settings.flatten_rows(grads)) / num_workers
+            return new_params, new_params
 
-    def one_run(keys: jax.Array, data: Any) -> jax.Array:
         steps = jnp.arange(runs.NUM_STEPS, dtype=jnp.int32)
-        return lax.scan(lambda params, t: sgd(params, t, keys, data), jnp.zeros(settings.DIMENSION), steps)[1]
+        return lax.scan(step, jnp.zeros(settings.DIMENSION), steps)[1]
 
-    return np.asarray(jit_fast_compile(jax.vmap(one_run))(keys, data))
+    return np.asarray(jit_fast_compile(jax.vmap(trajectory))(keys, data))
 
 
 def law_cooperative(case: Case) -> None:
     """With the arguments in `COOPERATIVE`, the variant equals `cooperative_sgd`, row by row and step by step."""
     if not hasattr(case.module, "COOPERATIVE"):
         raise DoesNotApply("the variant does not declare when it equals `cooperative_sgd`")
-    keys, data = runs.batch_of(case.num_workers)
-    keys, data = pytrees.take((keys, data), runs.FIRST_SAMPLES)
-    plain = {"num_workers": case.num_workers, "step_size": STEP_SIZE}
-    for own, general in case.module.COOPERATIVE:
-        special = case.module.build(settings.oracle, **plain, **own)
-        reference = algorithms.variant("cooperative_sgd").build(settings.oracle, **plain, **general(case.num_workers))
-        own_run, reference_run = (_rows(algorithm, keys, data) for algorithm in (special, reference))
-        for what, first, second in zip(("rows", "x", "weights"), own_run, reference_run, strict=True):
-            runs.agree(first, second, f"{what} of {case.name} at {own}")
-        assert np.abs(np.diff(own_run[0], axis=0)).max() > 0, "nothing moves"
+
+    keys, data = pytrees.take(runs.batch_of(case.num_workers), runs.FIRST_SAMPLES)
+    common = {"num_workers": case.num_workers, "step_size": STEP_SIZE}
+    for arguments, reference_arguments in case.module.COOPERATIVE:
+        variant = case.module.build(settings.oracle, **common, **arguments)
+        reference = algorithms.variant("cooperative_sgd").build(
+            settings.oracle, **common, **reference_arguments(case.num_workers)
+        )
+        variant_run = _rows(variant, keys, data)
+        reference_run = _rows(reference, keys, data)
+        for quantity, actual, expected in zip(("rows", "x", "weights"), variant_run, reference_run, strict=True):
+            runs.agree(actual, expected, f"{quantity} of {case.name} at {arguments}")
+        assert np.abs(np.diff(variant_run[0], axis=0)).max() > 0, "nothing moves"
 
 
 def _rows(algorithm: base.Algorithm, keys: jax.Array, data: Any) -> list[np.ndarray]:
@@ -110,17 +113,24 @@ def law_updates(case: Case) -> None:
         axes = "setting step worker coordinate"
         runs.agree(info.updates, uncompressed, "the update is not -α g", axes=axes, hint=OWN_UPDATES)
         return
+
     compressor: compressors.Compressor = case.arguments["compressor"]
-    kept = compressor.contraction_factor(settings.params())
-    assert kept is not None
+    contraction = compressor.contraction_factor(settings.params())
+    assert contraction is not None
     residual = np.sum((info.updates - uncompressed) ** 2, -1)
     total = np.sum(uncompressed**2, -1)
     if compressor.is_pathwise:
-        assert np.all(residual <= (1 - kept) * total + runs.ROUNDING), "more is lost than the compressor may lose"
+        assert np.all(residual <= (1 - contraction) * total + runs.ROUNDING), (
+            "more is lost than the compressor may lose"
+        )
     else:
-        noise = (residual - (1 - kept) * total)[runs.BOUNDED :].mean((1, 2))
-        assert noise.mean() <= runs.Z * noise.std() / math.sqrt(noise.size), "more is lost than the compressor may lose"
+        excess = (residual - (1 - contraction) * total)[runs.BOUNDED :].mean((1, 2))
+        assert excess.mean() <= runs.Z * excess.std() / math.sqrt(excess.size), (
+            "more is lost than the compressor may lose"
+        )
     assert np.any(residual > runs.ROUNDING), "nothing is lost: this is not C(-α g)"
+
+    # only a deterministic compressor can be compared exactly; two seeds show whether it is one
     unravel = ravel_pytree(settings.params())[1]
     flat = uncompressed[runs.FIRST_SAMPLES].reshape(-1, settings.DIMENSION)
     rows = jax.vmap(unravel)(jnp.asarray(flat))
@@ -130,7 +140,7 @@ def law_updates(case: Case) -> None:
         )
         for seed in (0, 1)
     )
-    if np.array_equal(first, second):  # the compressor is deterministic
+    if np.array_equal(first, second):
         runs.agree(info.updates[runs.FIRST_SAMPLES].reshape(flat.shape), first, "the update is not C(-α g)")
 
 
@@ -141,17 +151,21 @@ def _needs_plain_sgd(case: Case) -> None:
         raise DoesNotApply(f"the updates are not -α g, but {rule}")
 
 
-def _updates_by_layers(case: Case, updates: np.ndarray, whole: np.ndarray) -> None:
+def _updates_by_layers(case: Case, updates: np.ndarray, full_updates: np.ndarray) -> None:
     """Each layer is -α g times a factor: 0 up to some layer, then 1, or a common factor with mean 1."""
-    factors = layers_of(updates * whole).sum(-1) / layers_of(whole**2).sum(-1)
+    factors = layers_of(updates * full_updates).sum(-1) / layers_of(full_updates**2).sum(-1)
     sizes = [leaf.size for leaf in jax.tree.leaves(settings.params())]
-    runs.agree(updates, np.repeat(factors, sizes, axis=-1) * whole, "a layer of the update is not a multiple of -α g")
+    runs.agree(
+        updates, np.repeat(factors, sizes, axis=-1) * full_updates, "a layer of the update is not a multiple of -α g"
+    )
+
     is_reached = factors != 0
     assert np.all(is_reached[..., 1:] >= is_reached[..., :-1]), "a layer is reached before one that comes after it"
     assert not is_reached.all(), "nothing is missing: these are not layers"
     if case.loses_mass:
         runs.agree(factors, is_reached, "a layer that is reached is not -α g")
         return
+
     largest_factors = factors.max(axis=2, keepdims=True)
     runs.agree(
         factors, np.where(is_reached, largest_factors, 0.0), "workers that reached a layer have different factors"
@@ -170,9 +184,9 @@ def layers_of(flat: np.ndarray) -> np.ndarray:
 def _is_mean(values: np.ndarray, expected: Any, law: str) -> None:
     """Raise an error unless the mean over the first axis is within runs.Z standard errors of the expected value."""
     errors = values.std(axis=0) / math.sqrt(len(values))
-    off = np.abs(values.mean(axis=0) - expected)
-    assert np.all(off <= runs.Z * errors + runs.ROUNDING), (
-        f"{law}: off by {off.max():.3g}, {runs.Z} standard errors {errors.max():.3g}"
+    deviation = np.abs(values.mean(axis=0) - expected)
+    assert np.all(deviation <= runs.Z * errors + runs.ROUNDING), (
+        f"{law}: off by {deviation.max():.3g}, {runs.Z} standard errors {errors.max():.3g}"
     )
 
 
@@ -186,12 +200,13 @@ def law_mass(case: Case) -> None:
     if case.loses_mass:
         raise DoesNotApply("the variant declares that updates are partly lost, by a compressor or missing layers")
     if case.is_by_layers:
-        drift = runs.BOUNDED + runs.NUM_SEEDS * [name for name, *_ in settings.bounded(case.num_workers)].index("drift")
-        params, info = jax.tree.map(lambda leaf: leaf[drift : drift + runs.NUM_SEEDS], runs.run(case))
+        start = runs.BOUNDED + runs.NUM_SEEDS * [name for name, *_ in settings.bounded(case.num_workers)].index("drift")
+        params, info = runs.run(case).batch(slice(start, start + runs.NUM_SEEDS))
         generated = STEP_SIZE * runs.NUM_STEPS * info.grads[0, 0, 0]
         assert np.all(generated != 0), "no worker has contributed"
         _is_mean(params[:, -1], -generated, "mass on average")
         return
+
     params, info = runs.run(case).batch(runs.ROLL_CALL)
     generated = np.zeros(settings.DIMENSION)
     shifted = np.zeros(settings.DIMENSION)
@@ -217,8 +232,9 @@ def law_consistency(case: Case) -> dict[str, float]:
         bound = algorithm.consistency_bound(constants, settings.params())
         if bound is None:
             raise DoesNotApply("the variant does not have a bound here")
-        seeds = slice(runs.BOUNDED + index * runs.NUM_SEEDS, runs.BOUNDED + (index + 1) * runs.NUM_SEEDS)
-        ratios[name] = _check_bound(name, runs.run(case).batch(seeds), bound)
+        start = runs.BOUNDED + index * runs.NUM_SEEDS
+        ratios[name] = _check_bound(name, runs.run(case).batch(slice(start, start + runs.NUM_SEEDS)), bound)
+
     bound = algorithm.consistency_bound(settings.UNEVEN_CONSTANTS, settings.params())
     if bound is not None:
         uneven = settings.uneven(case.num_workers)

@@ -21,22 +21,22 @@ def law_ages(case: Case) -> None:
     view looks older if workers have sent nothing since x_s, because x has moved only by what they keep.
     """
     params, info = runs.run(case).batch(runs.FIRST_SAMPLES)
-    judged = 0
+    num_checked = 0
     for t, (views, staleness) in enumerate(zip(info.views, info.staleness, strict=True)):
         assert np.all((staleness >= 0) & (staleness <= t)), f"step {t}: staleness {staleness}"
         distances = np.abs(params[: t + 1] - views[:, None]).max(-1)
         for age, is_past in zip(staleness, distances <= runs.ROUNDING * (1 + t), strict=True):
-            shown = t - np.flatnonzero(is_past)
-            if not shown.size or (age > shown.max() and np.any(params[t - age + 1] == params[t - age])):
+            matching_ages = t - np.flatnonzero(is_past)
+            if not matching_ages.size or (age > matching_ages.max() and np.any(params[t - age + 1] == params[t - age])):
                 continue
-            if age < shown.min() and not info.bits_sent[t - shown.min() : t - age].any():
+            if age < matching_ages.min() and not info.bits_sent[t - matching_ages.min() : t - age].any():
                 continue
-            assert age in shown, (
-                f"step {t}: staleness {age}, the view shows {shown}; pass the ages of views in steps to `base.info` as "
-                "`staleness`"
+            assert age in matching_ages, (
+                f"step {t}: staleness {age}, the view shows {matching_ages}; "
+                "pass the ages of views in steps to `base.info` as `staleness`"
             )
-            judged += 1
-    if not judged:
+            num_checked += 1
+    if not num_checked:
         raise DoesNotApply("no view is a past x, so ages cannot be determined")
 
 
@@ -49,6 +49,7 @@ def law_marks(case: Case) -> None:
     is_used = info.workers >= 0
     if np.all(np.abs(info.views - params[:-1, None])[is_used] <= runs.ROUNDING):
         raise DoesNotApply("all views are x_t")
+
     reasons = view_gaps.with_params(case.build(), settings.params())
     if instruction := view_gaps.unmarked(reasons):
         raise DoesNotApply(instruction)
@@ -113,57 +114,68 @@ def law_period(case: Case) -> None:
     step. Gradients that are averaged, in a warm-up or in a group, are seen at once. A worker's own updates may have
     traces of others at any time, for example from moments that are averaged with other periods.
     """
-    given = dict(case.arguments)
-    if given.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
-        given = base.hyper_parameters(case.build()) | given  # with the defaults, and what follows from these
-    period = given.get("period", given.get("local_steps"))
-    first = given.get("first_group_exchange") or given.get("first_exchange")
-    size = given.get("group_size", 1)
+    arguments = dict(case.arguments)
+    if arguments.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
+        arguments = base.hyper_parameters(case.build()) | arguments  # with the defaults, and what follows from these
+    period = arguments.get("period", arguments.get("local_steps"))
+    first_exchange = arguments.get("first_group_exchange") or arguments.get("first_exchange")
+    group_size = arguments.get("group_size", 1)
     if period is None:
         raise DoesNotApply("the variant does not have a period here")
+
+    # in the roll call each worker moves only its own coordinate, so the other coordinates show what it has received
     info = runs.run(case).batch(runs.ROLL_CALL).info
-    goes_on = case.has_mark(base.Learnt)
+    allow_drift = case.has_mark(base.Learnt)
     changes = set[tuple[int, int]]()
     exchanges = set[tuple[int, int]]()
     for worker in range(case.num_workers):
-        group = worker // size * size + np.arange(size)
-        is_own = info.workers == worker
-        views, updates = (np.delete(rows[is_own], group, axis=1) for rows in (info.views, info.updates))
+        group = worker // group_size * group_size + np.arange(group_size)
+        is_worker = info.workers == worker
+        views, updates = (np.delete(rows[is_worker], group, axis=1) for rows in (info.views, info.updates))
         moves = np.diff(views, axis=0)
-        seen = {own for own in _changes(moves, goes_on=goes_on) if own > given.get("warmup_steps", 0)}
-        changes |= {(worker, own) for own in seen}
+        seen = {step for step in _changes(moves, allow_drift=allow_drift) if step > arguments.get("warmup_steps", 0)}
+        changes |= {(worker, step) for step in seen}
         unexplained = (moves - updates[:-1]) / np.abs(views).max(initial=1)
-        exchanges |= {(worker, own) for own in _changes(unexplained, goes_on=goes_on) if own in seen}
+        exchanges |= {(worker, step) for step in _changes(unexplained, allow_drift=allow_drift) if step in seen}
     changes = exchanges or changes  # if updates are the only way in which others are seen, they must keep the period
+
     if isinstance(period, periods.Period):
-        ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first)
-        early = sorted((worker, own) for worker, own in changes if own not in ends and own - goes_on not in ends)
-        what = f"in {ends}"
+        ends = periods.averagings(period, runs.NUM_STEPS, first_exchange=first_exchange)
+        off_schedule = sorted(
+            (worker, step) for worker, step in changes if step not in ends and step - allow_drift not in ends
+        )
+        expected = f"in {ends}"
     else:
         lengths = np.broadcast_to(period, case.num_workers)
-        what = f"multiples of {period}"
-        parts = given.get("num_fragments", 1)
-        overlap = given.get("overlap", 0)
-        arrivals = np.arange(1, parts + 1)[:, None] * lengths // parts + overlap
-        if first is not None:
-            arrivals = arrivals - lengths // parts + first
-            what = f"{first} plus {what}"
-        since = {(i, own): own - arrivals[:, i] for i, own in changes}
-        early = sorted(at for at, steps in since.items() if np.all((steps < 0) | (steps % lengths[at[0]] > goes_on)))
-        needed = lengths + (first or 0)
+        expected = f"multiples of {period}"
+        num_fragments = arguments.get("num_fragments", 1)
+        arrivals = np.arange(1, num_fragments + 1)[:, None] * lengths // num_fragments + arguments.get("overlap", 0)
+        if first_exchange is not None:
+            arrivals = arrivals - lengths // num_fragments + first_exchange
+            expected = f"{first_exchange} plus {expected}"
+
+        off_schedule = []
+        for worker, step in sorted(changes):
+            since_arrival = step - arrivals[:, worker]
+            if np.all((since_arrival < 0) | (since_arrival % lengths[worker] > allow_drift)):
+                off_schedule.append((worker, step))
+
+        needed = lengths + (first_exchange or 0)
         num_taken = np.bincount(info.workers[info.workers >= 0], minlength=case.num_workers)
         if not changes and np.sum(num_taken > needed) < min(2, case.num_workers):
             raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
-    assert not early, (
-        f"others become visible to (worker, after its steps) {early}, which are not {what}; in between, a view may "
-        "move only by the worker's `updates` in `base.info`, and by a constant from a field marked `Learnt[...]`"
+
+    assert not off_schedule, (
+        f"others become visible to (worker, after its steps) {off_schedule}, which are not {expected}; "
+        "in between, a view may move only by the worker's `updates` in `base.info`, "
+        "and by a constant from a field marked `Learnt[...]`"
     )
-    assert changes or case.num_workers == 1 or given.get("merge") == 1, "workers never learn of each other"
+    assert changes or case.num_workers == 1 or arguments.get("merge") == 1, "workers never learn of each other"
 
 
-def _changes(moves: np.ndarray, *, goes_on: bool) -> list[int]:
-    """Return the steps whose moves [t, d] are not 0, or, with `goes_on`, differ from those of the step before."""
-    if goes_on:
+def _changes(moves: np.ndarray, *, allow_drift: bool) -> list[int]:
+    """Return the steps whose moves [t, d] are not 0, or, with `allow_drift`, differ from those of the step before."""
+    if allow_drift:
         moves = np.diff(moves, axis=0, prepend=0 * moves[:1])
     return [int(step) + 1 for step in np.flatnonzero(np.any(~(np.abs(moves) <= runs.ROUNDING), axis=1))]
 
@@ -183,48 +195,56 @@ def law_bits(case: Case) -> None:
         assert np.all((bits >= 0) & (bits == np.round(bits))), f"{np.unique(bits)} are not numbers of bits"
         assert bits.any(), "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
         return
+
+    info = runs.run(case).info
+    params = settings.params()
+    leaves = jax.tree.leaves(params)
     if case.is_by_layers:
-        results = runs.run(case).info
-        sizes = np.array([8 * leaf.nbytes for leaf in jax.tree.leaves(settings.params())])
-        expected = np.any(layers_of(results.updates[runs.BOUNDED :]), axis=-1) @ sizes
-        np.testing.assert_array_equal(
-            results.bits_sent[runs.BOUNDED :], expected, "bits are not those of the layers sent"
-        )
+        layer_bits = np.array([8 * leaf.nbytes for leaf in leaves])
+        expected = np.any(layers_of(info.updates[runs.BOUNDED :]), axis=-1) @ layer_bits
+        np.testing.assert_array_equal(info.bits_sent[runs.BOUNDED :], expected, "bits are not those of the layers sent")
         return
-    chosen = base.hyper_parameters(case.build()).get("compressor")  # `build` may have a default of its own
-    chosen = chosen if isinstance(chosen, compressors.Compressor) else compressors.identity()
-    compressor = case.arguments.get("compressor", case.arguments.get("quantizer", chosen))
-    bits = runs.run(case).info.bits_sent.astype(float)
-    if "compressor" in case.arguments and (warmup_steps := case.arguments.get("warmup_steps", 0)):
-        first = bits[:, :warmup_steps]
+
+    default = base.hyper_parameters(case.build()).get("compressor")  # `build` may have a default of its own
+    if not isinstance(default, compressors.Compressor):
+        default = compressors.identity()
+    compressor = case.arguments.get("compressor", case.arguments.get("quantizer", default))
+    dense_bits = compressors.identity().bits(params)
+    extra_bits = getattr(case.module, "BITS_BESIDE", 0)
+
+    bits = info.bits_sent.astype(float)
+    warmup_steps = case.arguments.get("warmup_steps", 0)
+    if "compressor" in case.arguments and warmup_steps:
+        assert np.all(bits[:, :warmup_steps] == dense_bits), "the warm-up is not uncompressed"
         bits = bits[:, warmup_steps:]
-        assert np.all(first == compressors.identity().bits(settings.params())), "the warm-up is not uncompressed"
-    bits_per_message = compressor.bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
+
+    bits_per_message = compressor.bits(params) + extra_bits
     if message_bits is not None:
-        bits_per_message = message_bits(settings.params())
+        bits_per_message = message_bits(params)
     num_fragments = case.arguments.get("num_fragments", 1)
     if case.arguments.get("fragments") is not None:  # rows of a leaf are compressed as a leaf of their own
         choice, num_fragments = cuts.check(case.arguments["fragments"], num_fragments)
-        leaves = jax.tree.leaves(settings.params())
         bits_per_message = sum(
             compressor.bits([leaves[index] if rows is None else leaves[index][rows] for index, rows in pieces.items()])
-            for pieces in cuts.pieces(settings.params(), choice, num_fragments)
+            for pieces in cuts.pieces(params, choice, num_fragments)
         )
+
     if num_fragments > 1:
-        sendings = bits[np.any(bits, axis=(1, 2))][:, np.any(bits, axis=(0, 2))]
-        num_complete = sendings.shape[1] // num_fragments * num_fragments
-        bits = sendings[:, :num_complete].reshape(len(sendings), -1, num_fragments, bits.shape[2])
+        fragment_bits = bits[np.any(bits, axis=(1, 2))][:, np.any(bits, axis=(0, 2))]
+        num_complete = fragment_bits.shape[1] // num_fragments * num_fragments
+        bits = fragment_bits[:, :num_complete].reshape(len(fragment_bits), -1, num_fragments, bits.shape[2])
         assert bits.all(), "a fragment is missing"
         bits = bits.sum(axis=2)
-    is_whole = bits == compressors.identity().bits(settings.params()) + getattr(case.module, "BITS_BESIDE", 0)
-    messages = np.where(is_whole & bits[~is_whole].any(), 1, bits / bits_per_message)
-    assert np.all(messages == np.round(messages)), (
+
+    is_dense = bits == dense_bits + extra_bits
+    num_messages = np.where(is_dense & bits[~is_dense].any(), 1, bits / bits_per_message)
+    assert np.all(num_messages == np.round(num_messages)), (
         f"{np.unique(bits)} bits are not multiples of {bits_per_message}; if messages have another size, pass "
         "`message_bits` to `base.bind`, or declare the bits in addition to the parameters in the module: BITS_BESIDE"
     )
-    assert messages.min() >= 0
-    assert messages.max() <= max(1, case.num_workers), f"{messages.max()} messages of one worker in one step"
-    assert messages.max() > 0, "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
+    assert num_messages.min() >= 0
+    assert num_messages.max() <= max(1, case.num_workers), f"{num_messages.max()} messages of one worker in one step"
+    assert num_messages.max() > 0, "nothing is ever sent; pass the bits of each worker to `base.info` as `bits_sent`"
 
 
 def law_dependence(case: Case) -> None:

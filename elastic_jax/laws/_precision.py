@@ -20,7 +20,8 @@ MEAN_TOLERANCE = 0.02
 
 def law_half_precision(case: Case) -> None:
     """If gradients are 0 on average, parameters in bfloat16 stay as close to the start as those in float32."""
-    narrow, wide = (_mean_after(case, dtype) for dtype in (jnp.bfloat16, jnp.float32))
+    narrow = _mean_after(case, jnp.bfloat16)
+    wide = _mean_after(case, jnp.float32)
     assert abs(narrow - wide) <= MEAN_TOLERANCE, (
         f"half precision: parameters of {START} are {narrow:.3g} on average after {MANY_STEPS} steps in bfloat16, and "
         f"{wide:.3g} in float32"
@@ -31,12 +32,12 @@ def _mean_after(case: Case, dtype: jnp.dtype) -> float:
     # 1/3 is not exact in half precision, unlike 1/4
     algorithm = case.build(_noise, step_size=0.01, num_workers=3)
 
-    def after(params: jax.Array) -> jax.Array:
+    def run_and_average(params: jax.Array) -> jax.Array:
         state = algorithm.init(quick_keys.quick_key(1), params)
         state = lax.fori_loop(0, MANY_STEPS, lambda t, state: algorithm.step(_step_key(t), state, ())[0], state)
         return jnp.mean(algorithm.global_params(state).astype(jnp.float32))
 
-    return float(jit_fast_compile(after)(jnp.full(500, START, dtype)))
+    return float(jit_fast_compile(run_and_average)(jnp.full(500, START, dtype)))
 
 
 def _step_key(t: jax.Array) -> jax.Array:

@@ -175,10 +175,12 @@ class Case:
         """
         if self.is_by_layers:
             return not base.hyper_parameters(self.build())[self.module.BY_LAYERS]
-        compressor = self.arguments.get("compressor")
-        has_switch = "error_feedback" in inspect.signature(self.module.build).parameters
-        has_switch = has_switch and not self.has_mark(base.Unmixed)
-        return compressor is not None and has_switch and not self.arguments.get("error_feedback", False)
+        return (
+            "error_feedback" in inspect.signature(self.module.build).parameters
+            and not self.has_mark(base.Unmixed)
+            and self.arguments.get("compressor") is not None
+            and not self.arguments.get("error_feedback", False)
+        )
 
     def has_mark(self, kind: Any) -> bool:
         """Return whether a field of the state has this mark."""
@@ -201,13 +203,13 @@ class Case:
 
     def build(self, oracle: Callable[..., Any] = settings.oracle, **more: Any) -> base.Algorithm:
         """Build the algorithm; `more` overrides the arguments of the case."""
-        given = {"num_workers": NUM_WORKERS, **self.arguments, **more}
+        build_arguments = {"num_workers": NUM_WORKERS, **self.arguments, **more}
         if self.is_plain:
-            given.setdefault("step_size", settings.STEP_SIZE)
+            build_arguments.setdefault("step_size", settings.STEP_SIZE)
         elif "own_optimizers" in inspect.signature(self.module.build).parameters:
-            given.setdefault("own_optimizers", True)
+            build_arguments.setdefault("own_optimizers", True)
         with warnings.catch_warnings(action="ignore", category=arguments.ObjectiveWarning):
-            return self.module.build(oracle, **given)
+            return self.module.build(oracle, **build_arguments)
 
     def refusal(self) -> str | None:
         """Return why `build` rejects the optional arguments of this case, or None if it accepts them.
@@ -216,19 +218,20 @@ class Case:
             TypeError: if `build` does not take `num_workers` or `step_size`, or does not return an algorithm.
         """
         accepted = inspect.signature(self.module.build).parameters
-        takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values())
+        takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values())
         for name in ("num_workers", "step_size"):
-            if name not in accepted and not takes_any:
+            if name not in accepted and not takes_kwargs:
                 raise TypeError(
                     f"`build({', '.join(accepted)})` of {self.name} has no argument {name!r}; it must be "
                     "`build(oracle, *, num_workers, step_size, ...)`"
                 )
+
         try:
-            made: Any = self.build()
+            algorithm: Any = self.build()
         except (TypeError, ValueError) as error:
             return None if self.is_default else f"`build` does not take the value: {error}"
-        if not callable(getattr(made, "step", None)):
-            raise TypeError(f"`build` of {self.name} returns {made!r}; it must return what `base.bind` makes")
+        if not callable(getattr(algorithm, "step", None)):
+            raise TypeError(f"`build` of {self.name} returns {algorithm!r}; it must return what `base.bind` makes")
         return None
 
 
@@ -237,24 +240,29 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
     accepted = inspect.signature(module.build).parameters
     yield Case(name, module, is_default=True)
     for parameter, values in PARTS.items():
+        if parameter not in accepted:
+            continue
+        annotation = str(accepted[parameter].annotation)
         for label, value in values.items():
-            if parameter not in accepted or (getattr(value, "is_paired", False) and "fifo" not in accepted):
+            if getattr(value, "is_paired", False) and "fifo" not in accepted:
                 continue  # delays between pairs of workers are for variants with channels
-            if type(value) is tuple and "Sequence" not in str(accepted[parameter].annotation):
+            if type(value) is tuple and "Sequence" not in annotation:
                 continue  # one number per worker is for variants that take sequences
-            if isinstance(value, periods.Period) and "Period" not in str(accepted[parameter].annotation):
+            if isinstance(value, periods.Period) and "Period" not in annotation:
                 continue  # a period that changes is for variants that take one
-            if parameter == "step_size" and not any(
-                word in str(accepted[parameter].annotation) for word in ("StepSize", "Callable")
-            ):
+            if parameter == "step_size" and "StepSize" not in annotation and "Callable" not in annotation:
                 continue  # a schedule is for variants that take functions
-            memory = "error_feedback" if parameter == "compressor" and "error_feedback" in accepted else None
             yield Case(f"{name}({parameter}={label})", module, {parameter: value})
-            if memory:
-                yield Case(f"{name}({parameter}={label}, {memory}=True)", module, {parameter: value, memory: True})
-    for parameter, default in accepted.items():
-        if isinstance(default.default, bool) and parameter not in ("error_feedback", "own_optimizers"):
-            yield Case(f"{name}({parameter}={not default.default})", module, {parameter: not default.default})
+            if parameter == "compressor" and "error_feedback" in accepted:
+                yield Case(
+                    f"{name}({parameter}={label}, error_feedback=True)",
+                    module,
+                    {parameter: value, "error_feedback": True},
+                )
+
+    for parameter, declared in accepted.items():
+        if isinstance(declared.default, bool) and parameter not in ("error_feedback", "own_optimizers"):
+            yield Case(f"{name}({parameter}={not declared.default})", module, {parameter: not declared.default})
 
 
 def at_its_limit(name: str, module: Any) -> list[Case]:

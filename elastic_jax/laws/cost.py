@@ -88,16 +88,19 @@ PARAMS = {"bias": jax.ShapeDtypeStruct((2**15,), np.float32), "weight": jax.Shap
 """The tree of the other laws, with leaves of equal size, so that a fault in either shows."""
 TINY = {"bias": jax.ShapeDtypeStruct((2,), np.float32), "weight": jax.ShapeDtypeStruct((2, 2), np.float32)}
 """A model so small that only the scalars of the workers count."""
-WORKERS, DELAYS = (64, 1024), (8, 256)
-"""The numbers of workers, and the longest delays, that are compared."""
+WORKERS = 64, 1024
+"""The numbers of workers that are compared."""
+DELAYS = 8, 256
+"""The longest delays that are compared."""
 GLANCE = 8, 64
 """Numbers of workers at which even a step with a Python loop over them compiles in seconds."""
 SMALL = 0.1
 """Passes that a further worker, or a further step of delay, may add for each gradient; copying its row adds 2."""
 SCALARS = 512
 """Operations that an idle worker may cost in every step; a random number takes about 120."""
-NUM_SEEDS, OF_SEEDS = 4, 1.5
-"""So many seeds may cost so many times as much as separate runs."""
+NUM_SEEDS = 4
+OF_SEEDS = 1.5
+"""Largest allowed ratio of the cost of `NUM_SEEDS` vmapped seeds to that of separate runs."""
 LATE: Mapping[str, Callable[[int], Any]] = {
     "delays": delays.uniform,
     "reads": reads.whole,
@@ -122,10 +125,16 @@ def _in_every_step(*_: Any) -> Mapping[str, metrics.Metric]:
 
 
 def _now_and_then(*_: Any) -> Mapping[str, metrics.Metric]:
-    totals = (metrics.total_gradients, metrics.total_bits, metrics.total_seconds)
-    made = (metrics.loss, metrics.consistency_distance_sq, metrics.staleness, *totals)
-    of_params = metrics.metric(lambda moment: _loss(moment.params, moment.data), 100)
-    return {make.__name__: make(10) for make in made} | {"objective": of_params}
+    factories = (
+        metrics.loss,
+        metrics.consistency_distance_sq,
+        metrics.staleness,
+        metrics.total_gradients,
+        metrics.total_bits,
+        metrics.total_seconds,
+    )
+    objective = metrics.metric(lambda moment: _loss(moment.params, moment.data), 100)
+    return {make.__name__: make(10) for make in factories} | {"objective": objective}
 
 
 METRICS: Mapping[str, Metrics] = {
@@ -153,12 +162,12 @@ class Measured(NamedTuple):
 
     def passes(self, when: str) -> np.ndarray:
         """Return float[2]: the passes in bytes and in operations; `when` is a key of `WHEN`."""
-        one = stacked.num_bytes(PARAMS), stacked.num_elements(PARAMS)
-        return np.array(hlo_cost.total(self.work[[*WHEN].index(when)])) / one
+        per_pass = stacked.num_bytes(PARAMS), stacked.num_elements(PARAMS)
+        return np.array(hlo_cost.total(self.work[[*WHEN].index(when)])) / per_pass
 
     def kernel(self, when: str, kind: int) -> str:
         """Return the kernel with the most bytes, kind 0, or operations, kind 1."""
-        return str(max(self.work[[*WHEN].index(when)], key=lambda each: each.cost[kind]).what)
+        return str(max(self.work[[*WHEN].index(when)], key=lambda kernel: kernel.cost[kind]).what)
 
 
 def faults(case: Case) -> Iterator[Fault]:
@@ -172,10 +181,13 @@ def faults(case: Case) -> Iterator[Fault]:
     """
     yield from of_workers(case)
     yield from of_delays(case)
-    if are_few_active := num_active(case, WORKERS[1]) < WORKERS[0]:
+    are_few_active = num_active(case, WORKERS[1]) < WORKERS[0]
+    if are_few_active:
         yield from of_scalars(case)
-    for label, measured in METRICS.items() if case.is_default or are_few_active else ():
-        yield from (fault._replace(what=f"with {label}, {fault.what}") for fault in of_metrics(case, measured))
+    if case.is_default or are_few_active:
+        for label, measured in METRICS.items():
+            for fault in of_metrics(case, measured):
+                yield fault._replace(what=f"with {label}, {fault.what}")
     yield from of_seeds(case)
 
 
@@ -189,28 +201,30 @@ def at_a_glance(case: Case) -> Fault | None:
 def of_workers(case: Case, measured: Metrics | None = None, whens: tuple[str, ...] = (*WHEN,)) -> list[Fault]:
     """Return the faults in which the work for each gradient, or for each message, grows with the number of workers."""
     growth = functools.partial(_growth, lambda n: measure(case, n, measured), WORKERS, "{} workers", whens)
-    found = list(growth())
-    if found and not found[0].reason and all(num_active(case, n) == n for n in WORKERS):
+    worker_faults = list(growth())
+    if worker_faults and not worker_faults[0].reason and all(num_active(case, n) == n for n in WORKERS):
         # A dense mixing has n² messages. To count them takes a run, so this is left until it matters.
         return list(growth([max(n, traffic.sent(case, n, TINY).total) for n in WORKERS]))
-    return found
+    return worker_faults
 
 
 def of_delays(case: Case, measured: Metrics | None = None, whens: tuple[str, ...] = (*WHEN,)) -> list[Fault]:
     """Return the faults in which the work grows with the longest delay."""
 
-    def at(name: str, delay: int) -> Measured:
-        late = Case(case.name, case.module, {**case.arguments, name: LATE[name](delay)})
-        if refusal := late.refusal():
+    def measure_with_delay(name: str, delay: int) -> Measured:
+        delayed_case = Case(case.name, case.module, {**case.arguments, name: LATE[name](delay)})
+        if refusal := delayed_case.refusal():
             raise DoesNotApply(refusal)
-        return measure(late, case.num_workers, measured)
+        return measure(delayed_case, case.num_workers, measured)
 
-    found: list[Fault] = []
+    delay_faults: list[Fault] = []
     for name in inspect.signature(case.module.build).parameters:
         if name in LATE and name not in case.arguments:
             with contextlib.suppress(DoesNotApply):
-                found += _growth(functools.partial(at, name), DELAYS, f"`{name}` up to {{}}", whens)
-    return found
+                delay_faults += _growth(
+                    functools.partial(measure_with_delay, name), DELAYS, f"`{name}` up to {{}}", whens
+                )
+    return delay_faults
 
 
 def of_metrics(case: Case, measured: Metrics) -> list[Fault]:
@@ -221,56 +235,70 @@ def of_metrics(case: Case, measured: Metrics) -> list[Fault]:
 
 def of_scalars(case: Case) -> list[Fault]:
     """Return a fault if idle workers cost more than a few scalars each, or are sorted, in every step."""
-    tiny = measure(case, n := WORKERS[1], is_tiny=True)
+    n = WORKERS[1]
+    tiny = measure(case, n, is_tiny=True)
     workers = f"{n} workers, of which {tiny.num_active} compute"
     reason = tiny.algorithm.extra_cost
-    if (each := hlo_cost.total(tiny.work.always).num_operations / n) > SCALARS:
-        what = f"every step takes {each:.0f} operations for each of {workers}"
+    operations_per_worker = hlo_cost.total(tiny.work.always).num_operations / n
+    if operations_per_worker > SCALARS:
+        what = f"every step takes {operations_per_worker:.0f} operations for each of {workers}"
         return [Fault(f"{what}; most in {tiny.kernel('always', 1)}", reason)]
+
     # the comparisons of a sort are made one by one, so they take far longer than their number says
-    sorts = (what for what, cost in tiny.work.always if what.startswith("sort") and cost.num_operations >= n)
-    return [Fault(f"every step sorts {workers}, in {what}", reason) for what in sorts]
+    return [
+        Fault(f"every step sorts {workers}, in {kernel}", reason)
+        for kernel, cost in tiny.work.always
+        if kernel.startswith("sort") and cost.num_operations >= n
+    ]
 
 
 def of_seeds(case: Case, strategy: str = "auto") -> list[Fault]:
     """Return a fault if a step of several seeds, with this `seed_strategy`, costs more than a step of each."""
-    one = measure(case, n := WORKERS[1])
+    n = WORKERS[1]
+    single = measure(case, n)
     if strategy == "auto":
         with jax.enable_x64(False):
-            strategy = _seeds.plan(one.algorithm, _key(), PARAMS, _data(n), seeds=NUM_SEEDS).strategy
+            strategy = _seeds.plan(single.algorithm, _key(), PARAMS, _data(n), seeds=NUM_SEEDS).strategy
     if strategy == "loop":
         return []
-    together = measure(case, n, seeds=NUM_SEEDS)
+
+    vmapped = measure(case, n, seeds=NUM_SEEDS)
     # under `vmap` a slice becomes a gather, which XLA fuses less: that may add a copy of each active row
-    ratios = together.passes("always") / (NUM_SEEDS * (one.passes("always") + 2 * one.num_active))
+    ratios = vmapped.passes("always") / (NUM_SEEDS * (single.passes("always") + 2 * single.num_active))
     if ratios.max() <= OF_SEEDS:
         return []
     what = f"every step of {NUM_SEEDS} seeds costs {ratios.max():.3g} times as much as in separate runs"
-    return [Fault(f"{what}; most in {together.kernel('always', int(ratios.argmax()))}", None)]
+    return [Fault(f"{what}; most in {vmapped.kernel('always', int(ratios.argmax()))}", None)]
 
 
 def _growth(
-    at: Callable[[int], Measured],
+    measure_at: Callable[[int], Measured],
     sizes: tuple[int, int],
-    words: str,
+    size_template: str,
     whens: tuple[str, ...],
     shares: Sequence[float] = (),
 ) -> Iterator[Fault]:
     """Yield the faults in which the passes grow from the first size to the second, divided by `shares` or by k."""
-    at = functools.cache(at)
+    measure_at = functools.cache(measure_at)
     allowed = SMALL * (sizes[1] - sizes[0])
 
-    def each(place: int, when: str) -> np.ndarray:
-        return at(sizes[place]).passes(when) / (shares[place] if shares else at(sizes[place]).num_active)
+    def passes_per_share(index: int, when: str) -> np.ndarray:
+        measured = measure_at(sizes[index])
+        return measured.passes(when) / (shares[index] if shares else measured.num_active)
 
     for when in whens:
         # if all the work is less than the growth that is allowed, the smaller loop need not be compiled
-        if each(1, when).max() > allowed and (more := each(1, when) - each(0, when)).max() > allowed:
-            small, large = map(at, sizes)
-            kind = int(more.argmax())
-            before, after = (one.passes(when)[kind] / one.num_active for one in (small, large))
+        if passes_per_share(1, when).max() <= allowed:
+            continue
+        increase = passes_per_share(1, when) - passes_per_share(0, when)
+        if increase.max() > allowed:
+            small, large = map(measure_at, sizes)
+            kind = int(increase.argmax())
+            before, after = (measured.passes(when)[kind] / measured.num_active for measured in (small, large))
             amount = f"takes {after:.0f} operations a parameter" if kind else f"moves {after:.0f} sets of parameters"
-            what = f"{WHEN[when]} {amount} for each gradient with {words.format(sizes[1])}, but {before:.0f} with"
+            what = (
+                f"{WHEN[when]} {amount} for each gradient with {size_template.format(sizes[1])}, but {before:.0f} with"
+            )
             yield Fault(f"{what} {sizes[0]}; most in {large.kernel(when, kind)}", large.algorithm.extra_cost)
             return
 
@@ -293,12 +321,15 @@ def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bo
     with jax.enable_x64(False):  # as users run it
         if measured in METRICS.values() and view_gaps.of(algorithm) & SUMMED:
             algorithm = algorithm._replace(global_params=functools.partial(_without_the_sum, algorithm))
-        given: dict[str, Any] = {"metrics": measured and measured(algorithm, params), "seeds": seeds}
-        loop = compile_loop(algorithm, params, _data(num_workers), options=known_options(AS_USUAL), **given)
+        run_metrics = measured(algorithm, params) if measured else None
+        loop = compile_loop(
+            algorithm, params, _data(num_workers), metrics=run_metrics, options=known_options(AS_USUAL), seeds=seeds
+        )
     return Measured(algorithm, hlo_cost.of_loop(loop.as_text() or ""), num_active(case, num_workers))
 
 
 def _without_the_sum(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
+    """Return zeros instead of x, so that the sum over workers, which a metric may cost, is not counted."""
     return stacked.zeros(jax.eval_shape(algorithm.global_params, state))
 
 

@@ -51,74 +51,83 @@ def faults(case: Case) -> Iterator[str]:
     info = runs.run(case).info
     if np.all(_numbers_per_bit(case) * info.bits_sent[info.workers >= 0] >= settings.DIMENSION):
         return  # every gradient comes with enough bits to send it whole
+
     keys, data = runs.batch_of(case.num_workers)
-    same = np.full(len(keys), runs.FIRST_SAMPLES)
-    keys, data = _take((keys, data), same)
+    keys, data = _take((keys, data), np.full(len(keys), runs.FIRST_SAMPLES))
     init, step = runs.programs(case)
     states = init(keys)[0]
-    done = 0
+    steps_done = 0
     for start in _starts(case):
-        for t in range(done, start):
+        for t in range(steps_done, start):
             states, _ = step(states, np.int32(t), keys, data)
-        done = start
+        steps_done = start
         yield from _in_window(case, states, start, keys, data)
 
 
 def _starts(case: Case) -> list[int]:
     """Return the first steps of all windows."""
-    defaults = [each.default for each in inspect.signature(case.module.build).parameters.values()]
-    given = [*defaults, *base.hyper_parameters(case.build()).values()]
-    periods = jax.tree.leaves([each for each in given if type(each) in (int, tuple, list, dict)])
-    late = {each for each in periods if type(each) is int and STARTS[-1] + WINDOW - 2 < each <= LONGEST_PERIOD}
-    return [*STARTS, *sorted(each - WINDOW // 2 for each in late)]
+    defaults = [parameter.default for parameter in inspect.signature(case.module.build).parameters.values()]
+    arguments = [*defaults, *base.hyper_parameters(case.build()).values()]
+    periods = jax.tree.leaves([value for value in arguments if type(value) in (int, tuple, list, dict)])
+    long_periods = {
+        period for period in periods if type(period) is int and STARTS[-1] + WINDOW - 2 < period <= LONGEST_PERIOD
+    }
+    return [*STARTS, *sorted(period - WINDOW // 2 for period in long_periods)]
 
 
 def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: settings.Setting) -> Iterator[str]:
     """Follow copies of a run from a step on; `states`, `keys` and `data` are the same for the whole batch."""
     n = case.num_workers
-    size = len(keys)
+    num_copies = len(keys)
     # copy 0 is unchanged; each worker has one copy with large changes, and pairs with opposite small ones
     large = 1 + np.arange(n)
-    plus, minus = 1 + n + np.arange((size - 1 - n) // (2 * n) * 2 * n).reshape(2, n, -1)
-    random = np.random.default_rng(start)
+    plus, minus = 1 + n + np.arange((num_copies - 1 - n) // (2 * n) * 2 * n).reshape(2, n, -1)
+    rng = np.random.default_rng(start)
     numbers_per_bit = _numbers_per_bit(case)
-    learnt = [_Learnt(plus.shape[1]) for _ in range(n)]
+    budgets = [_Learnt(plus.shape[1]) for _ in range(n)]
+
     for t in range(start, start + WINDOW):
         push = data.push.copy()
         for worker in range(n):
-            changes = random.normal(size=(plus.shape[1], settings.DIMENSION))
+            changes = rng.normal(size=(plus.shape[1], settings.DIMENSION))
             push[large[worker], worker] += changes[0]
             push[plus[worker], worker] += SMALL * changes
             push[minus[worker], worker] -= SMALL * changes
         states, (_, info) = runs.programs(case)[1](states, np.int32(t), keys, data._replace(push=push))
+
         workers = np.asarray(info.workers)
         bits = np.asarray(info.bits_sent)
         values, owners, names = _watched(states, np.asarray(info.views), workers[0], n)
-        is_alike = np.all(workers == workers[0], axis=1)
-        is_silent = is_alike & ~bits.any(axis=1) & ~bits[0].any()
-        is_known = np.isfinite(values).all(axis=0) & (owners >= 0)
-        for worker in range(n):
-            of_others = is_known & (owners != worker)
-            own = values[0, of_others]
-            changed = values[large[worker], of_others]
-            scale = np.abs(values[[0, large[worker]]][:, is_known]).max(initial=1)
-            differs = np.abs(changed - own) > runs.ROUNDING * scale
+        has_same_workers = np.all(workers == workers[0], axis=1)
+        is_silent = has_same_workers & ~bits.any(axis=1) & ~bits[0].any()
+        is_watched = np.isfinite(values).all(axis=0) & (owners >= 0)
+
+        for worker, budget in enumerate(budgets):
+            is_other = is_watched & (owners != worker)
+            baseline = values[0, is_other]
+            changed = values[large[worker], is_other]
+            scale = np.abs(values[[0, large[worker]]][:, is_watched]).max(initial=1)
+            differs = np.abs(changed - baseline) > runs.ROUNDING * scale
             if is_silent[large[worker]] and differs.any():
                 yield (
-                    f"in step {t + 1}, {_listed(names[of_others][differs])} of worker {owners[of_others][differs][0]} "
+                    f"in step {t + 1}, {_listed(names[is_other][differs])} of worker {owners[is_other][differs][0]} "
                     f"began to depend on worker {worker}, but no bits were sent"
                 )
+
             # a worker that is not active may be the partner of one that counts the bits of both
             is_own = workers[0] == worker
-            learnt[worker].allow(numbers_per_bit * float(bits[0, is_own].sum() if is_own.any() else bits[0].sum()))
-            ends = (values[copies[worker]][:, of_others] for copies in (plus, minus))
-            if (new := learnt[worker].too_much(own, *ends)) is not None:
+            worker_bits = bits[0, is_own] if is_own.any() else bits[0]
+            budget.allow(numbers_per_bit * float(worker_bits.sum()))
+            perturbed = (values[copies[worker]][:, is_other] for copies in (plus, minus))
+            is_new = budget.find_unexplained(baseline, *perturbed)
+            if is_new is not None:
                 yield (
-                    f"in steps {start + 1} to {t + 1}, the others received at least {learnt[worker].rank} numbers from "
-                    f"worker {worker}, but its bits are those of {learnt[worker].num_sent:.3g}; in step {t + 1}, "
-                    f"new ones arrived in {_listed(names[of_others][new])}"
+                    f"in steps {start + 1} to {t + 1}, the others received at least {budget.rank} numbers from "
+                    f"worker {worker}, but its bits are those of {budget.num_sent:.3g}; in step {t + 1}, "
+                    f"new ones arrived in {_listed(names[is_other][is_new])}"
                 )
-        sources = np.arange(size)
+
+        sources = np.arange(num_copies)
         sources[large[~is_silent[large]]] = 0  # after a message, the copy begins again
         states = _take(states, sources)
 
@@ -137,9 +146,10 @@ class _Learnt:
     def allow(self, num_sent: float) -> None:
         """Add the numbers that the bits of a step have room for."""
         self.num_sent += num_sent
-        self._num_free = NUM_FREE if num_sent else self._num_free
+        if num_sent:
+            self._num_free = NUM_FREE
 
-    def too_much(self, middle: np.ndarray, plus: np.ndarray, minus: np.ndarray) -> np.ndarray | None:
+    def find_unexplained(self, middle: np.ndarray, plus: np.ndarray, minus: np.ndarray) -> np.ndarray | None:
         """Add what the others hold after a step; if the bits do not explain it, return which entries are new, bool[m].
 
         Args:
@@ -153,15 +163,20 @@ class _Learnt:
         slopes = (plus - minus) / errors
         self._num_entries += slopes.size
         floor = 4 * np.sqrt(self._num_entries)
-        before = self._gram_root
-        directions, sizes, _ = np.linalg.svd(np.hstack([before, slopes]), full_matrices=False)
-        self._gram_root, old_rank, self.rank = directions * sizes, self.rank, int(np.sum(sizes > floor))
+
+        old_root = self._gram_root
+        old_rank = self.rank
+        directions, singular_values, _ = np.linalg.svd(np.hstack([old_root, slopes]), full_matrices=False)
+        self._gram_root = directions * singular_values
+        self.rank = int(np.sum(singular_values > floor))
+
         excess = max(self.rank - self.num_sent - self._num_excused, 0)
         if excess > self._num_free + 1e-3:  # bits are rounded to float32
-            known = np.linalg.qr(before[:, :old_rank])[0]
-            new = np.linalg.norm(slopes - known @ (known.T @ slopes), axis=0)
-            return np.asarray(new >= min(floor, new.max()))
-        self._num_excused, self._num_free = self._num_excused + excess, self._num_free - excess
+            old_basis = np.linalg.qr(old_root[:, :old_rank])[0]
+            residuals = np.linalg.norm(slopes - old_basis @ (old_basis.T @ slopes), axis=0)
+            return np.asarray(residuals >= min(floor, residuals.max()))
+        self._num_excused += excess
+        self._num_free -= excess
         return None
 
 
@@ -170,11 +185,12 @@ def _numbers_per_bit(case: Case) -> float:
 
     Shorter numbers are rounded so coarsely that small changes do not show in them.
     """
-    size = case.build().message_bits
-    if size is None and "bits_sent" in case.adaptive_fields:
-        return 1 / 32
-    size = size or case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity())).bits
-    return float(size(settings.params(jnp.float32)) / size(settings.params()) / 32)
+    message_bits = case.build().message_bits
+    if message_bits is None:
+        if "bits_sent" in case.adaptive_fields:
+            return 1 / 32
+        message_bits = case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity())).bits
+    return float(message_bits(settings.params(jnp.float32)) / message_bits(settings.params()) / 32)
 
 
 def _watched(states: Any, views: np.ndarray, workers: np.ndarray, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -184,8 +200,8 @@ def _watched(states: Any, views: np.ndarray, workers: np.ndarray, n: int) -> tup
     if len(workers) != n or np.all((workers == np.arange(n)) | (workers < 0)):
         parts += [(f"`{name}`", rows, np.arange(n)) for name, rows in _rows(states) if rows.shape[1:2] == (n,)]
     values = [rows.reshape(len(rows), -1).astype(float) for _, rows, _ in parts]
-    owners = [np.repeat(of_rows, rows[0, 0].size) for _, rows, of_rows in parts]
-    names = np.repeat([name for name, _, _ in parts], [len(each) for each in owners])
+    owners = [np.repeat(row_owners, rows[0, 0].size) for _, rows, row_owners in parts]
+    names = np.repeat([name for name, _, _ in parts], [len(part_owners) for part_owners in owners])
     return np.hstack(values), np.concatenate(owners), names
 
 
@@ -193,9 +209,14 @@ def _rows(states: Any) -> Iterator[tuple[str, np.ndarray]]:
     """Yield the leaves [b, rows, ...] of the fields that are marked as stacked, with the names of the fields."""
     for name in getattr(states, "_fields", ()):
         marks = _marks(type(states), name)
-        axis = 2 if base.mark(base.StackedSlots) in marks else 1 if base.mark(base.Stacked) in marks else None
+        if base.mark(base.StackedSlots) in marks:
+            axis = 2
+        elif base.mark(base.Stacked) in marks:
+            axis = 1
+        else:
+            continue
         for leaf in jax.tree.leaves(getattr(states, name)):
-            if axis is not None and leaf.ndim > axis and not arrays.has_key_dtype(leaf):
+            if leaf.ndim > axis and not arrays.has_key_dtype(leaf):
                 yield name, np.moveaxis(np.asarray(leaf), axis, 1)
 
 

@@ -53,8 +53,8 @@ def simulate(algorithm: base.Algorithm, params: Any, keys: jax.Array, data: Any)
     state = algorithm.init(keys[0], params)
     start = settings.flatten(algorithm.global_params(state))
     steps = jnp.arange(NUM_STEPS, dtype=jnp.int32)
-    _, (after, infos) = lax.scan(lambda state, t: _step(algorithm, state, t, keys, data), state, steps)
-    return jnp.concatenate([start[None], after]), infos
+    _, (iterates, infos) = lax.scan(lambda state, t: _step(algorithm, state, t, keys, data), state, steps)
+    return jnp.concatenate([start[None], iterates]), infos
 
 
 def _step(algorithm: base.Algorithm, state: Any, t: jax.Array, keys: jax.Array, data: Any) -> tuple[Any, Any]:
@@ -109,8 +109,8 @@ def run_settings(case: Case, chosen: Sequence[settings.Setting]) -> Iterator[Run
     for first in range(0, len(chosen), per_batch):
         group = chosen[first : first + per_batch]
         data = jax.tree.map(lambda *leaves: np.stack(leaves)[np.arange(len(keys)) % len(leaves)], *group)
-        together = _run_batch(case, keys, data)
-        yield from (together.batch(slice(place, None, len(group))) for place in range(len(group)))
+        batched_run = _run_batch(case, keys, data)
+        yield from (batched_run.batch(slice(index, None, len(group))) for index in range(len(group)))
 
 
 def _run_batch(case: Case, keys: jax.Array, data: settings.Setting) -> Run:
@@ -120,8 +120,8 @@ def _run_batch(case: Case, keys: jax.Array, data: settings.Setting) -> Run:
     for t in range(NUM_STEPS):
         states, result = step(states, np.int32(t), keys, data)
         results.append(result)
-    after, info = pytrees.stack_on_host(results, axis=1)
-    return Run(np.concatenate([np.asarray(start)[:, None], after], axis=1), info)
+    iterates, info = pytrees.stack_on_host(results, axis=1)
+    return Run(np.concatenate([np.asarray(start)[:, None], iterates], axis=1), info)
 
 
 def agree(actual: Any, desired: Any, law: str, tolerance: float = ROUNDING, *, axes: str = "", hint: str = "") -> None:
@@ -140,10 +140,12 @@ def agree(actual: Any, desired: Any, law: str, tolerance: float = ROUNDING, *, a
     scale = max(1.0, float(np.max(np.abs(desired), initial=0.0)))
     is_off = ~(np.abs(got - expected) <= tolerance * scale)
     if is_off.any():
-        place = tuple(int(index) for index in np.argwhere(is_off)[0])
-        where = ", ".join(f"{name} {index}" for name, index in zip(axes.split(), place, strict=False))
-        found = f"{law}: got {got[place]:.6g}, expected {expected[place]:.6g}{where and f', at {where}'}"
-        raise AssertionError("; ".join(filter(None, (found, hint))))
+        position = tuple(int(index) for index in np.argwhere(is_off)[0])
+        where = ", ".join(f"{name} {index}" for name, index in zip(axes.split(), position, strict=False))
+        message = f"{law}: got {got[position]:.6g}, expected {expected[position]:.6g}"
+        if where:
+            message += f", at {where}"
+        raise AssertionError(f"{message}; {hint}" if hint else message)
 
 
 def avals(tree: Any) -> Any:

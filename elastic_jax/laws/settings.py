@@ -55,24 +55,25 @@ def flatten(tree: Any) -> Array:
 
 def oracle(keys: Array, views: Any, data: Setting, workers: Array) -> tuple[Array, Any]:
     """Return losses and the gradients of the module's equation."""
-    k = workers.shape[0]
     unravel = ravel_pytree(pytrees.take(views, 0))[1]
     flat = flatten_rows(views)
-    own_data = jax.tree.map(lambda leaf: jnp.asarray(leaf)[workers].astype(flat.dtype), data)
+    worker_data = jax.tree.map(lambda leaf: jnp.asarray(leaf)[workers].astype(flat.dtype), data)
+
     # 24 random bits are cheap to compile; none is exactly the middle, so no length is 0
     bits = jax.vmap(lambda key: jax.random.bits(key, flat.shape[1:], jnp.uint32))(keys) >> 8
     noise = (bits.astype(flat.dtype) - (2**23 - 0.5)) / 2**22
     lengths = jnp.sqrt(jnp.sum(noise**2, axis=1, keepdims=True))
-    away = flat - own_data.target
+
+    offset = flat - worker_data.target
     grads = (
-        own_data.pull[:, None] * away
-        + own_data.push
-        + own_data.noise[:, None] * noise
-        + own_data.unit[:, None] * noise / lengths
-        + own_data.bounded[:, None] * jnp.tanh(away) / np.sqrt(flat.shape[1]).astype(flat.dtype)
+        worker_data.pull[:, None] * offset
+        + worker_data.push
+        + worker_data.noise[:, None] * noise
+        + worker_data.unit[:, None] * noise / lengths
+        + worker_data.bounded[:, None] * jnp.tanh(offset) / np.sqrt(flat.shape[1]).astype(flat.dtype)
     )
-    losses = 0.5 * own_data.pull * jnp.sum(away**2, axis=1)
-    chex.assert_shape(losses, (k,))
+    losses = 0.5 * worker_data.pull * jnp.sum(offset**2, axis=1)
+    chex.assert_shape(losses, (len(workers),))
     return losses, jax.vmap(unravel)(grads)
 
 

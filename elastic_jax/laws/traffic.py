@@ -85,18 +85,27 @@ def faults(case: Case) -> Iterator[tuple[str, str | None]]:
     many = measure(case, MANY, MANY)
     if few is None:
         raise DoesNotApply(f"with these arguments, the state of {FEW} workers cannot be split over devices")
-    for each in filter(None, (few, many, measure(case, FEW, FEW, 2))):
-        receives = f"{each.where}, a device receives"
-        reason = each.algorithm.extra_traffic
+
+    for measured in filter(None, (few, many, measure(case, FEW, FEW, 2))):
+        receives = f"{measured.where}, a device receives"
+        reason = measured.algorithm.extra_traffic
         # Workers that are active now and then must travel to where their gradients are computed.
-        if each.sent.pauses and each.sent.num_active % each.num_groups == 0 and each.always > SMALL:
-            yield f"{receives} {each.always:.3g} P even if the method sends nothing; exchange in a `lax.cond`", reason
-        if each.dearest > (allowed := 2 * _num_averages(case, each)) + SMALL:
-            yield f"{receives} {each.dearest:.3g} P in a step; the method's messages explain {allowed:.3g} P", reason
+        if measured.sent.pauses and measured.sent.num_active % measured.num_groups == 0 and measured.always > SMALL:
+            yield (
+                f"{receives} {measured.always:.3g} P even if the method sends nothing; exchange in a `lax.cond`",
+                reason,
+            )
+        allowed = 2 * _num_averages(case, measured)
+        if measured.dearest > allowed + SMALL:
+            yield (
+                f"{receives} {measured.dearest:.3g} P in a step; the method's messages explain {allowed:.3g} P",
+                reason,
+            )
+
     if many is not None:
-        of_average = (1 - 1 / many.num_groups) / (1 - 1 / few.num_groups)
-        of_method = max(_num_averages(case, many) / _num_averages(case, few), 1)
-        if many.dearest > of_average * of_method * few.dearest + SMALL:
+        all_reduce_growth = (1 - 1 / many.num_groups) / (1 - 1 / few.num_groups)
+        message_growth = max(_num_averages(case, many) / _num_averages(case, few), 1)
+        if many.dearest > all_reduce_growth * message_growth * few.dearest + SMALL:
             what = f"grows from {few.dearest:.3g} P with {FEW} workers to {many.dearest:.3g} P with {MANY}"
             yield f"what a device receives {what}, faster than the method's messages", many.algorithm.extra_traffic
 
@@ -106,9 +115,9 @@ def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
     for case in of_module(name, module):
         momentum = {"optimizer": PARTS["optimizer"]["momentum"], **case.arguments}
         label = f"{case.name[:-1]}, " if case.arguments else f"{name}("
-        for each in (case, Case(f"{label}optimizer=momentum)", module, momentum)):
-            if each.refusal() is None and (reason := each.build().extra_traffic):
-                yield each, reason
+        for candidate in (case, Case(f"{label}optimizer=momentum)", module, momentum)):
+            if candidate.refusal() is None and (reason := candidate.build().extra_traffic):
+                yield candidate, reason
                 if case.is_default:
                     return
                 break
@@ -117,12 +126,13 @@ def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
 def _num_averages(case: Case, measured: Measured) -> float:
     """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
     sent = measured.sent
-    given = base.hyper_parameters(measured.algorithm)
+    arguments = base.hyper_parameters(measured.algorithm)
     if sent.are_all_active:
         # Controls have an average of their own. So do a warm-up and absent workers: a program does not show whether
         # these are due in the same step as the others.
-        more = case.has_mark(base.Learnt) + bool(given.get("warmup_steps")) + ("members" in case.arguments)
-        return (sent.messages + more) * sent.num_active / measured.num_groups
+        num_extra = case.has_mark(base.Learnt) + bool(arguments.get("warmup_steps")) + ("members" in case.arguments)
+        return (sent.messages + num_extra) * sent.num_active / measured.num_groups
+
     # All devices get the messages of the few active workers, and may need each of their rows of the state.
     state = jax.eval_shape(measured.algorithm.init, jax.random.key(0), PARAMS)
     num_rows = stacked.num_bytes(state) // (measured.algorithm.num_workers * stacked.num_bytes(PARAMS))
@@ -141,6 +151,7 @@ def measure(case: Case, num_workers: int, num_groups: int, devices_per_worker: i
         devices.shardings(jax.eval_shape(algorithm.init, jax.random.key(0), PARAMS), mesh)
     except ValueError:
         return measure(case, num_workers, num_groups // 2, devices_per_worker) if num_groups > 2 else None
+
     data = jax.ShapeDtypeStruct((num_workers, 2), np.float32)
     loop = compile_loop(algorithm, PARAMS, data, mesh=mesh, metrics=METRICS, options=known_options(QUICK))
     received = collectives.traffic(loop.as_text() or "", mesh.size, devices_per_worker).between_workers
@@ -172,7 +183,7 @@ def sent(case: Case, num_workers: int, shapes: base.Params) -> Sent:
     """Return the messages in a run of a case with parameters of these shapes."""
     algorithm = case.build(oracles.from_loss(_loss), num_workers=num_workers)
 
-    def steps(key: Array, data: Array) -> tuple[Array, Array]:
+    def simulate(key: Array, data: Array) -> tuple[Array, Array]:
         def step(state: Any, t: Array) -> tuple[Any, tuple[Array, Array]]:
             state, info = algorithm.step(base.step_key(key, t), state, data)
             return state, (info.bits_sent, info.workers)
@@ -181,14 +192,16 @@ def sent(case: Case, num_workers: int, shapes: base.Params) -> Sent:
         return lax.scan(step, algorithm.init(key, params), jnp.arange(NUM_STEPS))[1]
 
     data = np.linspace(1, 2, 2 * num_workers, dtype=np.float32).reshape(-1, 2)
-    bits, workers = map(np.asarray, jit_fast_compile(steps)(quick_key(0), data))
-    given = base.hyper_parameters(algorithm)
-    dense = 8 * stacked.num_bytes(shapes)
-    part = given.get("compressor") or given.get("quantizer")
-    of_message = (
-        algorithm.message_bits or (part if isinstance(part, compressors.Compressor) else compressors.identity()).bits
-    )
-    messages = bits / np.where(bits % dense == 0, dense, of_message(shapes))  # a warm-up is not compressed
+    bits, workers = map(np.asarray, jit_fast_compile(simulate)(quick_key(0), data))
+
+    arguments = base.hyper_parameters(algorithm)
+    dense_bits = 8 * stacked.num_bytes(shapes)
+    compressor = arguments.get("compressor") or arguments.get("quantizer")
+    if not isinstance(compressor, compressors.Compressor):
+        compressor = compressors.identity()
+    message_bits = algorithm.message_bits or compressor.bits
+    messages = bits / np.where(bits % dense_bits == 0, dense_bits, message_bits(shapes))  # a warm-up is not compressed
+
     k = workers.shape[1]
     are_all_active = k == num_workers and bool(np.all((workers == np.arange(k)) | (workers < 0)))
     is_silent = bits[:-1].sum(axis=1) == 0
