@@ -59,9 +59,9 @@ class Arrival(NamedTuple):
         """End the step: the worker, or all in `is_begun` bool[n], read x_{t+1} of `state` and begin a gradient."""
         num_steps = state.num_steps + 1
         if is_begun is None:
-            old = (state.snapshots, state.read_steps)
-            new = (state.params, num_steps)
-            snapshots, read_steps = stacked.put_row(old, self.worker, new)
+            snapshots, read_steps = stacked.put_row(
+                (state.snapshots, state.read_steps), self.worker, (state.params, num_steps)
+            )
         else:
             snapshots = stacked.fill_rows(state.snapshots, is_begun, state.params)
             read_steps = jnp.where(is_begun, num_steps, state.read_steps)
@@ -112,12 +112,15 @@ def take_step(
         weight: float[]. Its weight in `mean_grad`.
         loss: float[], passed to the optimiser.
     """
-    update_of = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=state.params, loss=loss)
-    update, opt_state = update_of(stacked.like(mean_grad, grad))
-    alone, _ = update_of(grad)
+    apply_optimizer = partial(
+        stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=state.params, loss=loss
+    )
+    update, opt_state = apply_optimizer(stacked.like(mean_grad, grad))
+    single_update, _ = apply_optimizer(grad)
     weight = jnp.where(is_taken, weight, 0.0)
-    shift = stacked.subtract(update, stacked.scale(weight, alone))
-    taken = stacked.add(state.params, update), opt_state, shift
-    untaken = state.params, state.opt_state, stacked.zeros(shift, is_wide=False)
-    params, opt_state, shift = stacked.where(is_taken, taken, untaken)
-    return Step(params, opt_state, alone, weight, shift)
+    shift = stacked.subtract(update, stacked.scale(weight, single_update))
+
+    stepped = stacked.add(state.params, update), opt_state, shift
+    unchanged = state.params, state.opt_state, stacked.zeros(shift, is_wide=False)
+    params, opt_state, shift = stacked.where(is_taken, stepped, unchanged)
+    return Step(params, opt_state, single_update, weight, shift)

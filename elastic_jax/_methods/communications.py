@@ -35,8 +35,8 @@ def of_shares(shares: Shares, *, delay: int) -> Communication:
 
 def _messages_of_neighbours(moment: Any, *, topology: Topology) -> sparse_matrices.Entries | None:
     del moment
-    found = sparse_matrices.of_all(np.asarray(topology.mixing_matrix)[None])
-    return found and found._replace(values=jnp.zeros(len(found.rows), jnp.int32))
+    entries = sparse_matrices.of_all(np.asarray(topology.mixing_matrix)[None])
+    return entries and entries._replace(values=jnp.zeros(len(entries.rows), jnp.int32))
 
 
 @sparse_matrices.listed_by(_messages_of_neighbours)
@@ -47,8 +47,8 @@ def _for_neighbours(moment: Any, *, topology: Topology) -> Array:
 
 
 def _messages_until_pushed(moment: Any, *, shares: Shares, delay: int) -> sparse_matrices.Entries | None:
-    found = sparse_matrices.listed(shares.matrix, base.split_key(moment.key).schedule, moment.num_steps)
-    return found and found._replace(values=jnp.where(found.values != 0, delay, -1))
+    entries = sparse_matrices.listed(shares.matrix, base.split_key(moment.key).schedule, moment.num_steps)
+    return entries and entries._replace(values=jnp.where(entries.values != 0, delay, -1))
 
 
 @sparse_matrices.listed_by(_messages_until_pushed)

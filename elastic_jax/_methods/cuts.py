@@ -42,6 +42,7 @@ def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
         if num_fragments == 1:
             raise ValueError(f"fragments = {fragments!r} is a function; also give num_fragments, an integer >= 2")
         return fragments, num_fragments
+
     is_mapping = isinstance(fragments, Mapping) and all(
         isinstance(part, str) and jax.tree_util.all_leaves([number]) for part, number in fragments.items()
     )
@@ -51,11 +52,13 @@ def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
         else zip(stages.leaf_paths(fragments)[0], jax.tree.leaves(fragments), strict=True)
     )
     entries = tuple((path, _plain(path, number)) for path, number in pairs)
-    used = sorted({int(each) for _, number in entries for each in np.atleast_1d(number)})
+
+    used = sorted({int(fragment) for _, number in entries for fragment in np.atleast_1d(number)})
     if not used or used != list(range(len(used))) or num_fragments not in (1, len(used)):
         last = "F - 1" if num_fragments == 1 else f"num_fragments - 1 = {num_fragments - 1}"
-        shown = reprlib.repr(fragments)
-        raise ValueError(f"fragments = {shown} has the numbers {used}; it must have each of 0, ..., {last}")
+        raise ValueError(
+            f"fragments = {reprlib.repr(fragments)} has the numbers {used}; it must have each of 0, ..., {last}"
+        )
     return Listed(entries, is_mapping), len(used)
 
 
@@ -63,7 +66,7 @@ def _plain(path: str, number: Any, high: int | None = None) -> int | tuple[int, 
     """Return the fragment of a leaf, or those of its rows, as integers in [0, high]."""
     name = f"fragments({path!r})"
     if np.ndim(number) == 1:
-        return tuple(arguments.integer(name, each, low=0, high=high) for each in np.asarray(number).tolist())
+        return tuple(arguments.integer(name, fragment, low=0, high=high) for fragment in np.asarray(number).tolist())
     return arguments.integer(name, number, low=0, high=high)
 
 
@@ -72,32 +75,39 @@ def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces
     paths = stages.leaf_paths(params)[0]
     leaves = jax.tree.leaves(params)
     numbers = _by_size(leaves, num_fragments) if fragments is None else _chosen(fragments, paths)
-    found: list[Pieces] = [{} for _ in range(num_fragments)]
+
+    by_fragment: list[Pieces] = [{} for _ in range(num_fragments)]
     for index, (path, leaf, number) in enumerate(zip(paths, leaves, numbers, strict=True)):
-        own = np.asarray(_plain(path, number, num_fragments - 1))
-        if own.ndim and own.shape != leaf.shape[:1]:
+        assigned = np.asarray(_plain(path, number, num_fragments - 1))
+        if assigned.ndim and assigned.shape != leaf.shape[:1]:
             raise ValueError(
-                f"fragments({path!r}) has {len(own)} numbers for a leaf of shape {leaf.shape}; it must be one number, "
-                "or one for each row along the first axis"
+                f"fragments({path!r}) has {len(assigned)} numbers for a leaf of shape {leaf.shape}; "
+                "it must be one number, or one for each row along the first axis"
             )
-        for fragment in np.unique(own).tolist():
-            found[fragment][index] = None if np.all(own == fragment) else np.flatnonzero(own == fragment)
-    if {} in found:
+        for fragment in np.unique(assigned).tolist():
+            by_fragment[fragment][index] = (
+                None if np.all(assigned == fragment) else np.flatnonzero(assigned == fragment)
+            )
+
+    if {} in by_fragment:
         raise ValueError(
-            f"fragments does not give any leaf the number {found.index({})}; it must use each of 0, ..., "
+            f"fragments does not give any leaf the number {by_fragment.index({})}; it must use each of 0, ..., "
             f"num_fragments - 1 = {num_fragments - 1}"
         )
-    return found
+    return by_fragment
 
 
 def _chosen(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[Any]:
-    """Return the user's value for each path. A mapping that fits as a tree is one: "layer1" is then not "layer10"."""
+    """Return the user's value for each path.
+
+    A mapping is read as a prefix tree if it fits as one, so that "layer1" does not match "layer10".
+    """
     if not isinstance(fragments, Listed):
         return stages.values("fragments", fragments, paths)
     numbers = dict(fragments.entries)
-    above = [[top for top in numbers if not top or f"{path}/".startswith(f"{top}/")] for path in paths]
-    if all(len(tops) == 1 for tops in above) and len({tops[0] for tops in above}) == len(numbers):
-        return [numbers[top] for (top,) in above]
+    matches = [[prefix for prefix in numbers if not prefix or f"{path}/".startswith(f"{prefix}/")] for path in paths]
+    if all(len(prefixes) == 1 for prefixes in matches) and len({prefixes[0] for prefixes in matches}) == len(numbers):
+        return [numbers[prefix] for (prefix,) in matches]
     if not fragments.is_mapping or paths == [""]:
         raise ValueError(
             f"fragments has the paths {list(numbers)}, and the parameters {paths}; it must be a tree like the "
@@ -113,10 +123,11 @@ def _by_size(leaves: list[Any], num_fragments: int) -> list[int]:
             f"num_fragments = {num_fragments} is out of range; it must be an integer in [1, {len(leaves)}], the "
             "number of leaves of the parameters"
         )
-    numbers = np.arange(len(leaves))
-    wanted = stages.equal_stages(numbers, [leaf.shape for leaf in leaves], num_fragments)
+
+    indices = np.arange(len(leaves))
+    balanced = stages.equal_stages(indices, [leaf.shape for leaf in leaves], num_fragments)
     # give every fragment a leaf: its index is at most that of the leaf, and enough leaves are left for later fragments
-    owners = np.clip(wanted, num_fragments - len(leaves) + numbers, numbers)
-    for place in range(1, len(owners)):
-        owners[place] = min(owners[place], owners[place - 1] + 1)
+    owners = np.clip(balanced, num_fragments - len(leaves) + indices, indices)
+    for index in range(1, len(owners)):
+        owners[index] = min(owners[index], owners[index - 1] + 1)
     return owners.tolist()

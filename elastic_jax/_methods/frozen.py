@@ -33,16 +33,18 @@ def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Par
 
     def decorate(global_params: Callable[..., Params]) -> Callable[..., Params]:
         @functools.wraps(global_params)
-        def exact(state: Any, *, optimizer: optax.GradientTransformation | None = None, **given: Any) -> Params:
-            params = global_params(state, **given)
+        def with_frozen_leaves(
+            state: Any, *, optimizer: optax.GradientTransformation | None = None, **kwargs: Any
+        ) -> Params:
+            params = global_params(state, **kwargs)
             are_frozen = () if optimizer is None else _find(optimizer, params)
             return _chosen(are_frozen, stacked.first(getattr(state, field)), params) if are_frozen else params
 
         signature = inspect.signature(global_params)
-        added = inspect.signature(exact, follow_wrapped=False)
-        listed = [*signature.parameters.values(), added.parameters["optimizer"]]
-        vars(exact)["__signature__"] = signature.replace(parameters=listed)
-        return exact
+        wrapper_signature = inspect.signature(with_frozen_leaves, follow_wrapped=False)
+        parameters = [*signature.parameters.values(), wrapper_signature.parameters["optimizer"]]
+        vars(with_frozen_leaves)["__signature__"] = signature.replace(parameters=parameters)
+        return with_frozen_leaves
 
     return decorate
 
@@ -63,15 +65,22 @@ def _around_step(
     optimizer: optax.GradientTransformation,
 ) -> tuple[Any, Info]:
     new_state, info = step(key, state, data)
-    if not (are_frozen := _find(optimizer, info.shift)):
+    are_frozen = _find(optimizer, info.shift)
+    if not are_frozen:
         return new_state, info
-    kept = {name: _chosen(are_frozen, getattr(state, name), getattr(new_state, name)) for name in fields}
-    updates, shift = (_chosen(are_frozen, stacked.zeros(it, is_wide=False), it) for it in (info.updates, info.shift))
-    return new_state._replace(**kept), info._replace(updates=updates, shift=shift)
+
+    restored = {name: _chosen(are_frozen, getattr(state, name), getattr(new_state, name)) for name in fields}
+    updates, shift = (
+        _chosen(are_frozen, stacked.zeros(tree, is_wide=False), tree) for tree in (info.updates, info.shift)
+    )
+    return new_state._replace(**restored), info._replace(updates=updates, shift=shift)
 
 
 def _find(optimizer: optax.GradientTransformation, params: Params) -> tuple[bool, ...]:
-    """Return for each leaf whether it is frozen; () if none is, or all: a step size of 0 shows how workers mix."""
+    """Return for each leaf whether it is frozen; () if none is, or if all are.
+
+    A step size of 0 freezes all leaves, but such a run should still show how workers mix.
+    """
     are_frozen = opt_states.fixed(optimizer, params).updates
     return are_frozen if any(are_frozen) and not all(are_frozen) else ()
 
@@ -80,4 +89,6 @@ def _chosen(are_frozen: tuple[bool, ...], frozen: PyTree, others: PyTree) -> PyT
     """Return the frozen leaves of one tree with the other leaves of another; an empty tree stays empty."""
     leaves, treedef = jax.tree.flatten(others)
     choices = zip(are_frozen, jax.tree.leaves(frozen), leaves, strict=bool(leaves))
-    return jax.tree.unflatten(treedef, [one if is_frozen else other for is_frozen, one, other in choices])
+    return jax.tree.unflatten(
+        treedef, [frozen_leaf if is_frozen else other for is_frozen, frozen_leaf, other in choices]
+    )

@@ -28,6 +28,7 @@ A run folder that does not record `leaf_order` continues with `"names"`, and war
 
 from __future__ import annotations
 
+import itertools
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -59,19 +60,22 @@ def ranks(oracle: Oracle | None, params: Params, data: PyTree = None) -> Sequenc
     """
     if all(isinstance(key, SequenceKey) for path in paths(params) for key in path):
         return None
-    found = oracles.leaf_ranks(base.unchecked(oracle), params, data)
-    return found if found is not None and len(set(found)) > 1 else None
+    leaf_ranks = oracles.leaf_ranks(base.unchecked(oracle), params, data)
+    return leaf_ranks if leaf_ranks is not None and len(set(leaf_ranks)) > 1 else None
 
 
 def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) -> list[int]:
     """Return the numbers of the leaves from the first layer to the last; warn if the order of modules is a guess."""
     keys = paths(params)
-    found = None if leaf_order == "names" else ranks(oracle, params, data)
-    if found is not None:
-        return np.argsort(found, kind="stable").tolist()
-    modules = [module(path) for path in keys]
-    pairs = zip(keys, keys[1:], modules, modules[1:], strict=False)
-    if leaf_order != "names" and any(one != other and is_by_name(*both) for *both, one, other in pairs):
+    leaf_ranks = None if leaf_order == "names" else ranks(oracle, params, data)
+    if leaf_ranks is not None:
+        return np.argsort(leaf_ranks, kind="stable").tolist()
+
+    if leaf_order != "names" and any(
+        module(path) != module(next_path) and is_by_name(path, next_path)
+        for path, next_path in itertools.pairwise(keys)
+    ):
+        modules = [module(path) for path in keys]
         warnings.warn(
             f"{GUESSED}, since the oracle does not show its forward pass: {shown(modules)}. If that is right, pass "
             "leaf_order='names'; otherwise use oracles.from_loss, or a list of arrays as parameters",
@@ -85,8 +89,8 @@ def received(barrier: Barrier, key: Array, step: Array, updates: PyTree, numbers
     """Return `barrier.received`, bool[n, m]; if layers arrive from the last to the first, in the order `numbers()`."""
     if barrier.over != "layers" or getattr(barrier.received, "keywords", {}).get("order") != "reverse":
         return barrier.received(key, step, updates)
-    found = numbers()
-    return by_leaf(barrier.received(key, step, arranged(updates, found)), found)
+    layer_order = numbers()
+    return by_leaf(barrier.received(key, step, arranged(updates, layer_order)), layer_order)
 
 
 def arranged(tree: PyTree, numbers: Sequence[int]) -> list[Any]:
@@ -102,8 +106,8 @@ def by_leaf(columns: Array, numbers: Sequence[int]) -> Array:
 
 def paths(params: Params) -> list[tuple[Any, ...]]:
     """Return the keys that lead to each leaf, without the `.value` of nnx's variables."""
-    found = [path for path, _ in jax.tree_util.tree_leaves_with_path(params)]
-    return [path[:-1] if path[1:] and getattr(path[-1], "name", "") == "value" else path for path in found]
+    full_paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(params)]
+    return [path[:-1] if path[1:] and getattr(path[-1], "name", "") == "value" else path for path in full_paths]
 
 
 def text(path: Sequence[Any]) -> str:
@@ -118,8 +122,8 @@ def module(path: Sequence[Any]) -> str:
 
 def is_by_name(path: Sequence[Any], other: Sequence[Any]) -> bool:
     """Return whether only names, and not places in a list, tell which of two leaves is the first."""
-    parting = next((one for one, two in zip(path, other, strict=False) if one != two), None)
-    return not isinstance(parting, SequenceKey)
+    first_difference = next((key for key, other_key in zip(path, other, strict=False) if key != other_key), None)
+    return not isinstance(first_difference, SequenceKey)
 
 
 def shown(names: Sequence[str]) -> str:
@@ -133,5 +137,5 @@ def sum_if_sent(is_reached: Array, weights: Array, updates: Params) -> Params:
     """Return Σ_i weights[i] updates[i]. If no layer was reached it is 0, and devices of a mesh exchange nothing."""
     if layouts.mesh_of(updates) is None:
         return stacked.weighted_sum(weights, updates)
-    nothing = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), updates)
-    return jax.lax.cond(jnp.any(is_reached), lambda: stacked.weighted_sum(weights, updates), lambda: nothing)
+    zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), updates)
+    return jax.lax.cond(jnp.any(is_reached), lambda: stacked.weighted_sum(weights, updates), lambda: zeros)

@@ -39,10 +39,10 @@ def _divided(total: Array, share: Array) -> Array:
     return total / jnp.where(share > 0, share, 1)
 
 
-def _of_part(shares: Array, own: Array) -> Array:
+def _of_part(shares: Array, local_rows: Array) -> Array:
     """Return a device's part of the mean. Two all-reduces would cost twice as much as the mean of dense messages."""
-    if len(own) == 1:
-        return _divided(*_sums(shares, split.parts(own)))
-    sums = jnp.stack(_sums(shares.reshape(-1, len(own))[lax.axis_index(AXIS)], stacked.wide(own)))
+    if len(local_rows) == 1:
+        return _divided(*_sums(shares, split.parts(local_rows)))
+    sums = jnp.stack(_sums(shares.reshape(-1, len(local_rows))[lax.axis_index(AXIS)], stacked.wide(local_rows)))
     parts = split.parts(sums).reshape(lax.axis_size(AXIS), 2, -1)
-    return _divided(*stacked.weighted_sum(jnp.ones(len(parts)), parts).astype(own.dtype))
+    return _divided(*stacked.weighted_sum(jnp.ones(len(parts)), parts).astype(local_rows.dtype))

@@ -64,11 +64,13 @@ def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[
     A bare array has the path "", in which there is nothing to find.
     """
     if paths != [""] and isinstance(function, partial) and function.func is _number_of_part:
-        for part in (parts := function.keywords["parts"]):
+        parts = function.keywords["parts"]
+        for part in parts:
             if not any(part in path for path in paths):
                 raise ValueError(
                     f"{name} = {parts!r}: {part!r} is not in any path; paths are {paths[0]!r} to {paths[-1]!r}"
                 )
+
         for path in paths:
             part = next((part for part in parts if part in path), "")
             if part[-1:].isdigit() and not re.search(rf"{re.escape(part)}(?!\d)", path):
@@ -129,12 +131,13 @@ def _by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, r
     """Cut the leaves in the order of their ranks. A bias is in the stage of the kernel or scale before it."""
     order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], _first_number(layers.text(keys[leaf]))))
     owners = {order[0]: order[0]}
-    for before, leaf in itertools.pairwise(order):
-        is_bias = len(shapes[leaf]) < len(shapes[before]) or layers.text(keys[leaf][-1:]) == "bias"
-        owners[leaf] = owners[before] if is_bias and keys[leaf][:-1] == keys[before][:-1] else leaf
-    # within a layer as in the tree, so that names which are in the right order give the same stages
-    places = np.argsort(order)
-    stages = equal_stages(sorted(order, key=lambda leaf: (places[owners[leaf]], leaf)), shapes, num_stages)
+    for previous, leaf in itertools.pairwise(order):
+        is_bias = len(shapes[leaf]) < len(shapes[previous]) or layers.text(keys[leaf][-1:]) == "bias"
+        owners[leaf] = owners[previous] if is_bias and keys[leaf][:-1] == keys[previous][:-1] else leaf
+
+    # a layer's leaves keep the order of the tree, so that names which are in the right order give the same stages
+    positions = np.argsort(order)
+    stages = equal_stages(sorted(order, key=lambda leaf: (positions[owners[leaf]], leaf)), shapes, num_stages)
     return [int(stages[owners[leaf]]) for leaf in range(len(keys))]
 
 
@@ -149,9 +152,9 @@ def _warn_of_guess(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> 
         if len(set(modules)) == 1:
             modules = list(map(layers.text, keys))
         names = {stage: [modules[leaf] for leaf in order if stages[leaf] == stage] for stage in stages}
-        listed = "; ".join(f"stage {stage}: {layers.shown(names[stage])}" for stage in sorted(names))
+        summary = "; ".join(f"stage {stage}: {layers.shown(names[stage])}" for stage in sorted(names))
         warnings.warn(
-            f"{layers.GUESSED}, since the forward pass cannot be read from the oracle: {listed}. Give leaf_stages, "
+            f"{layers.GUESSED}, since the forward pass cannot be read from the oracle: {summary}. Give leaf_stages, "
             "or leaf_order='names' if this is right",
             UserWarning,
             stacklevel=1,
@@ -159,7 +162,8 @@ def _warn_of_guess(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> 
 
 
 def _first_number(path: str) -> int:
-    return int(number[0]) if (number := re.search(r"\d+", path)) else -1
+    match = re.search(r"\d+", path)
+    return int(match[0]) if match else -1
 
 
 def equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> np.ndarray:
@@ -179,16 +183,16 @@ def _by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) 
     """
     numbers = [_first_number(path) for path in paths]
     stages = equal_stages(np.argsort(numbers, kind="stable"), shapes, num_stages)
-    kernels: dict[tuple[int, str], int] = {}
-    for place in reversed(range(len(paths))):
-        module = numbers[place], paths[place].rpartition("/")[0]
-        if len(shapes[place]) > 1:
-            kernels[module] = stages[place]
-        stages[place] = kernels.get(module, stages[place])
+    kernel_stages: dict[tuple[int, str], int] = {}
+    for leaf in reversed(range(len(paths))):
+        module = numbers[leaf], paths[leaf].rpartition("/")[0]
+        if len(shapes[leaf]) > 1:
+            kernel_stages[module] = stages[leaf]
+        stages[leaf] = kernel_stages.get(module, stages[leaf])
     return stages.tolist()
 
 
 def leaf_paths(params: Params) -> tuple[list[str], Any]:
     """Return the path of each leaf, and the structure of the tree."""
     leaves, treedef = jax.tree_util.tree_flatten_with_path(params)
-    return [jax.tree_util.keystr(path, simple=True, separator="/") for path, _ in leaves], treedef
+    return [layers.text(path) for path, _ in leaves], treedef

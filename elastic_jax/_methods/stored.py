@@ -38,8 +38,10 @@ def model(state: Any, global_params: Params) -> Params:
     state = of_variant(state)
     for name in getattr(state, "_fields", ()):
         # other annotations are not evaluated, since a user's may have names that exist only inside a function
-        is_named = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
-        is_served = name == "server_params" or (is_named and base.mark(base.Served) in base.marks(type(state), name))
+        mentions_served = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
+        is_served = name == "server_params" or (
+            mentions_served and base.mark(base.Served) in base.marks(type(state), name)
+        )
         field = getattr(state, name) if is_served else ()
         if jax.tree.leaves(field) and jax.tree.map(jnp.shape, field) == jax.tree.map(jnp.shape, global_params):
             return field
@@ -61,13 +63,15 @@ def params(state: Any, global_params: Params, *, axis: int) -> Params:
     """
     if (served := model(state, global_params)) is not global_params:
         return served
+
     for name in getattr(state, "_fields", ()):
         marks = base.marks(type(state), name)
         rows = getattr(state, name)
         if marks & _OF_WORKERS and jax.tree.leaves(rows):
-            if (is_there := is_present(state)) is not None:
+            presence = is_present(state)
+            if presence is not None:
                 take = jax.vmap(stacked.take_row) if axis else stacked.take_row
-                return take(rows, jnp.argmax(is_there, axis))
+                return take(rows, jnp.argmax(presence, axis))
             first = jax.tree.map(lambda leaf: jnp.take(leaf, 0, axis), rows)
             if base.mark(base.Pushed) not in marks:
                 return first

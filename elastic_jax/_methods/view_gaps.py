@@ -41,8 +41,9 @@ def with_params(algorithm: Algorithm, params: Params) -> frozenset[str]:
     state = _shapes(algorithm, params)
     names = getattr(state, "_fields", ())
     marks = {name: base.marks(type(state), name) for name in names}
-    if any(base.mark(base.NotInViews) in words or words & base.REASONS for words in marks.values()):
+    if any(base.mark(base.NotInViews) in field_marks or field_marks & base.REASONS for field_marks in marks.values()):
         return frozenset().union(*(marks[name] & base.REASONS for name in names if _has_floats(getattr(state, name))))
+
     larger = _shapes(algorithm, jax.tree.map(_longer, params))
     return frozenset(
         name for name in names if name not in USUAL and _sizes(getattr(state, name)) != _sizes(getattr(larger, name))

@@ -30,6 +30,7 @@ def checked(
     is_plain_sgd = base.hyper_parameters(algorithm).get("step_size") is not None
     if arguments.flag("own_optimizers", is_meant) or is_plain_sgd or algorithm.num_workers == 1:
         return algorithm
+
     bound: Any = algorithm.init
     init = _Init(bound.func, **bound.keywords)
     init.optimizer = optimizer
@@ -49,9 +50,9 @@ class _Init(partial[Any]):
     optimizer: optax.GradientTransformation
     text: str
 
-    def __call__(self, /, *given: Any, **named: Any) -> Any:
-        state = super().__call__(*given, **named)
-        self.check(named["params"] if "params" in named else given[1], stacklevel=3)
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        state = super().__call__(*args, **kwargs)
+        self.check(kwargs["params"] if "params" in kwargs else args[1], stacklevel=3)
         return state
 
     def check(self, params: Params, *, stacklevel: int) -> None:
