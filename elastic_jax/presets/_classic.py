@@ -121,5 +121,6 @@ def ef_sgd(oracle: Oracle, *, compressor: compressors.Compressor | None = None, 
         compressor: default `compressors.scaled_sign()`, EF-signSGD; `compressors.top_k(0.01)` gives sparsified SGD
             with memory.
     """
-    own = compressors.scaled_sign() if compressor is None else compressor
-    return synchronous_sgd.build(oracle, compressor=own, error_feedback=True, **more)
+    if compressor is None:
+        compressor = compressors.scaled_sign()
+    return synchronous_sgd.build(oracle, compressor=compressor, error_feedback=True, **more)

@@ -65,14 +65,20 @@ def streaming_diloco(
     """
     if num_fragments is None:
         num_fragments = 2 if fragments is None else cuts.check(fragments, 1)[1]
-    first = None
+    first_exchange = None
     if arguments.one_of("convention", convention, ("maxtext", "torchft")) == "torchft":
         H = arguments.positive_integer("period", period)
-        between = H // arguments.integer("num_fragments", num_fragments, low=1, high=H)
-        first = between - arguments.integer("overlap", overlap, low=0, high=between - 1)
-    streaming: dict[str, Any] = {"num_fragments": num_fragments, "fragments": fragments, "overlap": overlap}
+        interval = H // arguments.integer("num_fragments", num_fragments, low=1, high=H)
+        first_exchange = interval - arguments.integer("overlap", overlap, low=0, high=interval - 1)
     return outer_optimizer_sgd.build(
-        oracle, period=period, first_exchange=first, merge=merge, **streaming, **_with_adamw(**more)
+        oracle,
+        period=period,
+        first_exchange=first_exchange,
+        merge=merge,
+        num_fragments=num_fragments,
+        fragments=fragments,
+        overlap=overlap,
+        **_with_adamw(**more),
     )
 
 

@@ -21,22 +21,28 @@ def calls(variant: ModuleType, *, sets: tuple[str, ...] = ()) -> Callable[[Prese
 
     def decorate(preset: Preset) -> Preset:
         signature = inspect.signature(preset)
-        of_build = inspect.signature(variant.build).parameters
-        own = {name: each for name, each in signature.parameters.items() if each.kind is not each.VAR_KEYWORD}
-        passed = {name: each for name, each in of_build.items() if name not in sets}
-        first = {name: passed[name] for name in ("oracle", "num_workers")}
-        listed = first | own | {name: each for name, each in passed.items() if name not in own}
+        build_parameters = inspect.signature(variant.build).parameters
+        leading = {name: build_parameters[name] for name in ("oracle", "num_workers")}
+        explicit = {
+            name: parameter
+            for name, parameter in signature.parameters.items()
+            if parameter.kind is not parameter.VAR_KEYWORD
+        }
+        forwarded = {
+            name: parameter for name, parameter in build_parameters.items() if name not in sets and name not in explicit
+        }
+        parameters = leading | explicit | forwarded
 
         @functools.wraps(preset)
-        def checked(*given: Any, **named: Any) -> Any:
-            for name in named.keys() & sets:
+        def check_and_build(*args: Any, **kwargs: Any) -> Any:
+            for name in kwargs.keys() & sets:
                 raise TypeError(
-                    f"{name} = {named[name]!r} is given, but presets.{preset.__name__} decides it; leave it out, or "
+                    f"{name} = {kwargs[name]!r} is given, but presets.{preset.__name__} decides it; leave it out, or "
                     f"call {variant.__name__.rpartition('.')[2]}.build"
                 )
-            return preset(*given, **named)
+            return preset(*args, **kwargs)
 
-        vars(checked)["__signature__"] = signature.replace(parameters=list(listed.values()))
-        return cast(Preset, checked)
+        vars(check_and_build)["__signature__"] = signature.replace(parameters=list(parameters.values()))
+        return cast(Preset, check_and_build)
 
     return decorate

@@ -47,12 +47,12 @@ def ddp(
     """
     all_reduce = compressors.check(compressor).all_reduce
     is_power_sgd = all_reduce is not None and all_reduce.has_factors
+    if error_feedback is None:
+        error_feedback = is_power_sgd
+    if warmup_steps is None:
+        warmup_steps = 1000 if is_power_sgd else 0
     return data_parallel_sgd.build(
-        oracle,
-        compressor=compressor,
-        error_feedback=is_power_sgd if error_feedback is None else error_feedback,
-        warmup_steps=(1000 if is_power_sgd else 0) if warmup_steps is None else warmup_steps,
-        **more,
+        oracle, compressor=compressor, error_feedback=error_feedback, warmup_steps=warmup_steps, **more
     )
 
 
@@ -132,6 +132,7 @@ def hierarchical_averaging(
         period=h,
         global_period=H // h,
         outer_optimizer=optax.sgd(1.0),
+        # the warm-up is rounded up to whole periods, since PyTorch counts them from step 0
         first_exchange=w + -w % H + 1,
         first_group_exchange=w + -w % h + 1,
         **more,
