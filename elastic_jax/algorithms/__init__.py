@@ -53,21 +53,24 @@ def variant(name: str) -> ModuleType:
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
 
     name = spelled(name)
-    homes = _homes()
-    if name in homes:
-        return importlib.import_module(f"{homes[name]}.{name}")
-    others = registry.installed(GROUP)
-    if name not in others and name in usual_names.presets():
+    packages = _homes()
+    if name in packages:
+        return importlib.import_module(f"{packages[name]}.{name}")
+
+    entry_points = registry.installed(GROUP)
+    if name not in entry_points and name in usual_names.presets():
         module = ModuleType(f"{usual_names.PACKAGE}.{name}")
         build = getattr(importlib.import_module(usual_names.PACKAGE), name)
         vars(module).update(build=build, __doc__=build.__doc__)
         return module
+
     if "." not in name:
-        known = [*homes, *usual_names.presets(), *others]
+        known = [*packages, *usual_names.presets(), *entry_points]
         if name not in known:
             registry.check_not_a_file("variant", name)
         arguments.one_of("algorithm", name, known, listed_by="elastic-jax list", compared=name.casefold())
-    module = others[name].load() if name in others else registry.from_user(name)
+
+    module = entry_points[name].load() if name in entry_points else registry.from_user(name)
     if not callable(getattr(module, "build", None)):
         raise ValueError(f"algorithm = {name!r} has no function `build(oracle, *, num_workers, ...)`; it must have one")
     first = next(iter(inspect.signature(module.build).parameters.values()), None)
@@ -91,7 +94,7 @@ def underlying(name: str) -> str:
 
 
 def _homes() -> dict[str, str]:
-    return {each: family.__name__ for family in FAMILIES for each in registry.names(family.__name__)}
+    return {name: family.__name__ for family in FAMILIES for name in registry.names(family.__name__)}
 
 
 def _bare_name(module: ModuleType) -> str:

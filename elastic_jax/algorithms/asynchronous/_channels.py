@@ -72,12 +72,14 @@ def lose(key: Array, state: Any, messages: PyTree, *, drops: DropModel, max_lost
     is_lost = ~drops.draw(key, t, n)
     if max_lost is not None:  # by sender, until the receiver has lost `max_lost`
         is_lost &= state.num_lost[:, None] + jnp.cumsum(is_lost.astype(jnp.int32), axis=1) <= max_lost
+
     received = state.received_params
     shares = jnp.where(is_lost, 1.0 / n, 0.0)
     if substitute:
         own_shares = jnp.diag(jnp.sum(shares, axis=1))
         received = stacked.add(received, stacked.pooled_sum(own_shares, messages))
         shares = shares - own_shares
+
     due = jnp.where(is_lost, -1, stacked.take_row(state.due_steps, t % num_slots))
     return state._replace(
         due_steps=stacked.put_row(state.due_steps, t % num_slots, due),
@@ -94,20 +96,20 @@ def _by_product(is_due: Array, messages: PyTree) -> PyTree:
 
 @jax.custom_jvp
 def _one_by_one(is_due: Array, messages: PyTree) -> PyTree:
-    number = jnp.sum(is_due)
+    num_due = jnp.sum(is_due)
     slots, receivers, senders = jnp.nonzero(is_due, size=is_due.size)
 
     def add(k: Array, sums: Array, ring: Array) -> Array:
-        message = jnp.where(k < number, ring[slots[k], senders[k]], 0).astype(sums.dtype)
+        message = jnp.where(k < num_due, ring[slots[k], senders[k]], 0).astype(sums.dtype)
         return lax.dynamic_update_index_in_dim(sums, sums[receivers[k]] + message, receivers[k], 0)
 
     sums = stacked.zeros(stacked.first(messages))
-    sums = lax.fori_loop(0, _of_all_seeds(number), lambda k, sums: jax.tree.map(partial(add, k), sums, messages), sums)
+    sums = lax.fori_loop(0, _of_all_seeds(num_due), lambda k, sums: jax.tree.map(partial(add, k), sums, messages), sums)
     return stacked.like(stacked.scale(1.0 / is_due.shape[1], sums), messages)
 
 
 # JAX cannot differentiate a loop of unknown length in reverse mode
-_one_by_one.defjvp(lambda given, tangents: (_one_by_one(*given), _by_product(given[0], tangents[1])))
+_one_by_one.defjvp(lambda primals, tangents: (_one_by_one(*primals), _by_product(primals[0], tangents[1])))
 
 
 @jax.custom_batching.custom_vmap

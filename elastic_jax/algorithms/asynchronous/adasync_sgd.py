@@ -143,8 +143,8 @@ def step(
     # apply: x = x - (α/K) b and b = m = 0, if m = K
     is_full = num_come >= state.num_awaited
     share = 1 / state.num_awaited.astype(float)
-    update_of = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=x, loss=losses[0])
-    update, opt_state = update_of(stacked.like(stacked.scale(share, grad_sum), x))
+    apply_optimizer = partial(stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=x, loss=losses[0])
+    update, opt_state = apply_optimizer(stacked.like(stacked.scale(share, grad_sum), x))
     new_x, opt_state = stacked.where(is_full, (stacked.add(x, update), opt_state), (x, state.opt_state))
     grad_sum, num_come = stacked.where(is_full, (stacked.zeros(grad_sum), 0), (grad_sum, num_come))
 
@@ -162,7 +162,7 @@ def step(
     new_state = state._replace(num_awaited=num_awaited, first_loss=first_loss, window_seconds=seconds)
     new_state = new_state._replace(params=new_x, opt_state=opt_state, grad_sum=grad_sum, num_come=num_come)
     new_state = _read_again(keys.schedule, new_state, arrival, is_full, clock=clock, link=link, waiting=waiting)
-    updates = jax.vmap(lambda grad: update_of(grad)[0])(grads)
+    updates = jax.vmap(lambda grad: apply_optimizer(grad)[0])(grads)
     weight = jnp.where(is_full, share, 0.0)
     applied = stacked.where(is_full, update, stacked.scale(0.0, update))
     shift = stacked.subtract(applied, stacked.weighted_sum(weight[None], updates))  # exactly 0 if K = 1
@@ -191,11 +191,11 @@ def _read_again(
         jobs = stopped = jobs._replace(remaining_times=jnp.where(is_begun, jnp.inf, jobs.remaining_times))
     if waiting != "k_batch_async":
         resting = jnp.isinf(jobs.remaining_times) if waiting == "k_async" else jnp.ones(n, bool)
-        all_begin = partial(
+        restart_resting = partial(
             schedules.begin, jax.random.fold_in(key, n), stopped, clock, resting, message_seconds=seconds
         )
         is_begun = is_full & resting
-        jobs = lax.cond(is_full, all_begin, lambda: jobs)
+        jobs = lax.cond(is_full, restart_resting, lambda: jobs)
     return state._replace(
         num_steps=state.num_steps + 1,
         snapshots=stacked.fill_rows(state.snapshots, is_begun, state.params) if waiting.endswith("_async") else (),

@@ -136,23 +136,25 @@ def step(
     function = jax.random.randint(jax.random.fold_in(keys.samples, _FUNCTION), (), 0, num_functions, jnp.int32)
 
     # compute: g = ∇f_ij(v)
-    own, is_there = (data, worker >= 0) if num_functions == 1 else _function(data, worker, function, num_functions)
-    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, own, arrival.workers)
+    batch, is_valid = (data, worker >= 0) if num_functions == 1 else _function(data, worker, function, num_functions)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, batch, arrival.workers)
 
     # communicate: h = g - a^ij, a^ij = g
-    place = worker * num_functions + function
-    grad, message, tables = _replace_entry(state.tables, place, stacked.first(grads), is_there)
+    index = worker * num_functions + function
+    grad, message, tables = _replace_entry(state.tables, index, stacked.first(grads), is_valid)
 
     # apply: x = x - α (h + ū), ū = ū + h/(n q)
-    update_of = partial(stacked.update_optimizer, optimizer, params=state.params, loss=losses[0])
-    update, opt_state = update_of(stacked.add(message, state.mean_grad), state.opt_state)
+    apply_optimizer = partial(stacked.update_optimizer, optimizer, params=state.params, loss=losses[0])
+    update, opt_state = apply_optimizer(stacked.add(message, state.mean_grad), state.opt_state)
     params = stacked.add(state.params, update)
     mean_grad = stacked.add(state.mean_grad, stacked.scale(1.0 / (num_workers * num_functions), message))
 
     # read again: s^i = x
     new_state = state._replace(params=params, opt_state=opt_state, mean_grad=mean_grad, tables=tables)
-    alone, _ = update_of(grad, state.opt_state)
-    taken = arrivals.Step(params, opt_state, alone, weight=jnp.ones(()), shift=stacked.subtract(update, alone))
+    single_update, _ = apply_optimizer(grad, state.opt_state)
+    taken = arrivals.Step(
+        params, opt_state, single_update, weight=jnp.ones(()), shift=stacked.subtract(update, single_update)
+    )
     info = arrival.info(views, losses, stacked.broadcast(grad, 1), taken)
     return arrival.read_again(keys.schedule, new_state, clock, link), info
 
@@ -256,11 +258,11 @@ def build(
     )
 
 
-def _replace_entry(tables: PyTree, place: Array, grad: PyTree, is_there: Array) -> tuple[PyTree, PyTree, PyTree]:
-    """Return g, g - a^ij and the tables with a^ij = g, for `place` = i q + j; g is NaN unless `is_there`."""
+def _replace_entry(tables: PyTree, index: Array, grad: PyTree, is_valid: Array) -> tuple[PyTree, PyTree, PyTree]:
+    """Return g, g - a^ij and the tables with a^ij = g, for `index` = i q + j; g is NaN unless `is_valid`."""
     entries = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), tables)
-    grad = stacked.where(is_there, grad, stacked.scale(jnp.nan, grad))
-    old, entries = stacked.swap_row(entries, place, grad)
+    grad = stacked.where(is_valid, grad, stacked.scale(jnp.nan, grad))
+    old, entries = stacked.swap_row(entries, index, grad)
     change = stacked.subtract(grad, old)
     return grad, change, jax.tree.map(lambda leaf, table: leaf.reshape(table.shape), entries, tables)
 

@@ -154,22 +154,22 @@ class _Jobs(NamedTuple):
         views, losses, grads, updates = jax.tree.map(
             lambda rows: jnp.swapaxes(rows, 0, 1).reshape(-1, *rows.shape[2:]), self.steps
         )
-        most = len(self.steps[1])
-        places = jnp.tile(jnp.arange(1, most + 1, dtype=jnp.int32), len(weights))
-        lengths = most if self.lengths is None else jnp.repeat(self.lengths, most)
+        max_steps = len(self.steps[1])
+        step_numbers = jnp.tile(jnp.arange(1, max_steps + 1, dtype=jnp.int32), len(weights))
+        lengths = max_steps if self.lengths is None else jnp.repeat(self.lengths, max_steps)
         info = base.info(
-            workers=jnp.repeat(done.workers, most),
+            workers=jnp.repeat(done.workers, max_steps),
             views=views,
             losses=losses,
             grads=grads,
             updates=updates,
-            weights=jnp.repeat(weights, most),
-            staleness=jnp.repeat(staleness, most),
-            bits_sent=jnp.where(places == lengths, 8.0 * stacked.num_bytes(params), 0.0),
+            weights=jnp.repeat(weights, max_steps),
+            staleness=jnp.repeat(staleness, max_steps),
+            bits_sent=jnp.where(step_numbers == lengths, 8.0 * stacked.num_bytes(params), 0.0),
             elapsed=done.elapsed,
             shift=shift,
         )
-        return info if self.lengths is None else options.without_idle(info, places <= lengths, params)
+        return info if self.lengths is None else options.without_idle(info, step_numbers <= lengths, params)
 
 
 def _take_steps(
@@ -177,7 +177,7 @@ def _take_steps(
 ) -> _Jobs:
     """Repeat `local_step(slots, views, opt_states) -> (losses, grads, updates, opt_states)` H times for K workers."""
     lengths = None if isinstance(local_steps, int) else arrays.of_numbers(local_steps, jnp.int32)[done.workers]
-    most = local_steps if isinstance(local_steps, int) else max(local_steps)
+    max_steps = local_steps if isinstance(local_steps, int) else max(local_steps)
 
     def advance(job: tuple[PyTree, PyTree, PyTree], number: Array) -> tuple[tuple[PyTree, PyTree, PyTree], PyTree]:
         views, total, opt_states = job
@@ -187,8 +187,8 @@ def _take_steps(
         return (stacked.add(views, moves), stacked.add(total, moves), opt_states), (views, losses, grads, updates)
 
     job = (starts, stacked.zeros(starts), opt_states)
-    numbers = jnp.arange(most, dtype=jnp.int32)
-    (_, changes, _), steps = lax.scan(advance, job, numbers, unroll=most if most <= MOST_UNROLLED else 1)
+    numbers = jnp.arange(max_steps, dtype=jnp.int32)
+    (_, changes, _), steps = lax.scan(advance, job, numbers, unroll=max_steps if max_steps <= MOST_UNROLLED else 1)
     return _Jobs(changes, steps, lengths)
 
 
@@ -213,12 +213,12 @@ def consistency_bound(
     """
     del params
     moment = schedule.staleness_second_moment
-    most = local_steps if isinstance(local_steps, int) else max(local_steps)
-    if moment == 0 and most == 1:
+    max_steps = local_steps if isinstance(local_steps, int) else max(local_steps)
+    if moment == 0 and max_steps == 1:
         return 0.0
     if moment is None or not is_plain:
         return None
-    return bounds.of_missing_updates(most * moment**0.5 + most - 1, step_size, constants)
+    return bounds.of_missing_updates(max_steps * moment**0.5 + max_steps - 1, step_size, constants)
 
 
 def build(

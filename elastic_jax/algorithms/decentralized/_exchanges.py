@@ -81,17 +81,18 @@ def exchange(
     received = sent
     num_failures = jnp.zeros(partners.shape, jnp.int32)
     if quantizer is not None:
-        apart = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
+        pair_distances = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
         received, num_failures = _of_each(
-            quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, apart
+            quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, pair_distances
         )
     if resend:
         received = stacked.where_rows(num_failures > 0, sent, received)
     if partners.shape[0] > 2:  # two workers always have a partner
         received = stacked.where_rows(is_met, received, references)
+
     if has_distances(quantizer):
-        seen = _norms(quantizer, stacked.subtract(received, references))
-        distances = jnp.where(is_met, jnp.maximum(seen, distances / 2), distances)
+        observed = _norms(quantizer, stacked.subtract(received, references))
+        distances = jnp.where(is_met, jnp.maximum(observed, distances / 2), distances)
     return Received(received, distances, jnp.where(is_met, num_failures, 0))
 
 

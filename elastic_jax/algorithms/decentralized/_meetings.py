@@ -82,12 +82,13 @@ def edges(topology: topologies.Topology) -> Meetings:
     n = topologies.num_workers(topology)
     pairs = topologies.edges(topology)
     _check_someone(topology)
-    # two workers are all workers, whose order is fixed
+
+    # with n = 2 all workers are active, so they must stay in order, see `all_active`
     table = pairs if n == 2 else np.concatenate([pairs, pairs[:, ::-1]])
-    most = int(topologies.degrees(topology).max())
     m = len(pairs)
+    share = int(topologies.degrees(topology).max()) / (2 * m)
     contraction = topologies.laplacian_lambda_2(topology) / (2 * m)
-    apart = partial(_apart_by_edges, num_workers=n, contraction=contraction, share=most / (2 * m))
+    apart = partial(_apart_by_edges, num_workers=n, contraction=contraction, share=share)
     return Meetings(
         draw=partial(_draw_edge, table=table.astype(np.int32)),
         num_workers=n,
@@ -95,7 +96,7 @@ def edges(topology: topologies.Topology) -> Meetings:
         num_draws=m,
         contraction=contraction,
         apart=apart,
-        spread=partial(_spread_of_edges, apart=apart, share=most / (2 * m)),
+        spread=partial(_spread_of_edges, apart=apart, share=share),
     )
 
 
@@ -187,9 +188,9 @@ def advance(
 def pick_one_per_pair(key: Array, partners: Array) -> Array:
     """Return bool[k]: True for one worker of each pair, chosen at random; False for workers that rest."""
     coins = jax.random.bits(key, partners.shape, jnp.uint32)
-    here = jnp.arange(partners.shape[0], dtype=jnp.int32)
+    positions = jnp.arange(partners.shape[0], dtype=jnp.int32)
     is_tie = coins == coins[partners]
-    return (coins > coins[partners]) | (is_tie & (here < partners))
+    return (coins > coins[partners]) | (is_tie & (positions < partners))
 
 
 def _check_someone(topology: topologies.Topology) -> None:

@@ -45,12 +45,14 @@ def swarm(
     unmet = {"local_params": stepped, "base_params": bases, "last_batches": batches}
 
     def meet() -> dict[str, Any]:
-        own = stepped if mode == "blocking" else bases
-        sent = stacked.subtract(own, batches) if mode == "lagged" else own
+        references = stepped if mode == "blocking" else bases
+        sent = stacked.subtract(references, batches) if mode == "lagged" else references
         keys = stacked.worker_keys(step.keys.messages, workers)
         is_resent = resend and _exchanges.has_distances(quantizer)
-        received = _exchanges.exchange(keys, sent, own, radii, partners, quantizer=quantizer, resend=is_resent).rows
-        mean = stacked.scale(0.5, stacked.add(own, received))
+        received = _exchanges.exchange(
+            keys, sent, references, radii, partners, quantizer=quantizer, resend=is_resent
+        ).rows
+        mean = stacked.scale(0.5, stacked.add(references, received))
         if mode == "blocking":
             return unmet | {"local_params": mean}
         batch = stacked.subtract(stepped, bases)
@@ -80,11 +82,11 @@ def gossip_in_turn(step: Step, *, topology: topologies.Topology, num_workers: in
     neighbours = jnp.asarray(np.concatenate(topologies.neighbours(topology)), jnp.int32)
     pair = jnp.stack([worker, neighbours[(jnp.cumsum(degrees) - degrees)[worker] + choice]])
     mean = stacked.broadcast(stacked.worker_mean(stacked.take_rows(step.state.local_params, pair)), 1)
-    own = stacked.add(mean, step.updates)
+    new_params = stacked.add(mean, step.updates)
     views, _ = stacked.take_rows((step.state.read_params, step.state.read_steps), worker[None])
     return Flow(
-        [include_idle(measure_mixing(step, views, own), worker[None], num_workers, length(step.move))],
-        rows={"local_params": (pair, stacked.concatenate(own, mean))},
+        [include_idle(measure_mixing(step, views, new_params), worker[None], num_workers, length(step.move))],
+        rows={"local_params": (pair, stacked.concatenate(new_params, mean))},
         info={"workers": worker},
     )
 
@@ -94,10 +96,10 @@ def push_sum(step: Step, *, shares: Any, delay: int) -> Flow:
     """Numerators and weights are pushed alike, and arrive `delay` steps later. A view is their quotient."""
     state = step.state
     stepped = stacked.add(state.pushed_params, step.updates), state.push_weights
-    kept, sent = shares.push(step.keys.schedule, step.num_steps, stepped)
+    retained, sent = shares.push(step.keys.schedule, step.num_steps, stepped)
     in_flight = state.messages, state.message_weights
     slot = step.num_steps % max(delay, 1)
-    numerators, weights = stacked.add(kept, stacked.take_row(in_flight, slot) if delay else sent)
+    numerators, weights = stacked.add(retained, stacked.take_row(in_flight, slot) if delay else sent)
     messages, message_weights = stacked.put_row(in_flight, slot, sent) if delay else in_flight
     views = stacked.scale_rows(1 / state.push_weights, state.pushed_params)
     return Flow(

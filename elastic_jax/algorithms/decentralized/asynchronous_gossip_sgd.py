@@ -128,14 +128,14 @@ def step(
     mean = stacked.worker_mean(stacked.take_rows(state.local_params, pair))
 
     # apply: x^i = (x^i + x^j)/2 + u, x^j = (x^i + x^j)/2, r = r - r^i, and i starts a new gradient
-    own = stacked.add(mean, stacked.first(updates))
+    new_params = stacked.add(mean, stacked.first(updates))
     later = schedules.wait(state.jobs, elapsed)
-    message_seconds = links.round_trip_seconds(link, own)
-    local_params = stacked.put_row(stacked.put_row(state.local_params, partner, mean), workers[0], own)
+    message_seconds = links.round_trip_seconds(link, new_params)
+    local_params = stacked.put_row(stacked.put_row(state.local_params, partner, mean), workers[0], new_params)
     new_state = State(
         num_steps=state.num_steps + 1,
         local_params=local_params,
-        read_params=stacked.put_row(state.read_params, workers[0], own),
+        read_params=stacked.put_row(state.read_params, workers[0], new_params),
         read_steps=stacked.put_rows(state.read_steps, workers, state.num_steps[None] + 1),
         jobs=schedules.begin_one(key_schedule, later, clock, worker, message_seconds=message_seconds),
         opt_states=stacked.put_rows(state.opt_states, workers, own_states),

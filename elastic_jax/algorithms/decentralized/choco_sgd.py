@@ -247,13 +247,13 @@ def _known_step_size(consensus_step_size: float | None, compressor: compressors.
     """Return γ for parameters [...] of these shapes."""
     if consensus_step_size is not None:
         return consensus_step_size
-    kept = compressor.contraction_factor(params)
-    if kept is None:
+    contraction = compressor.contraction_factor(params)
+    if contraction is None:
         raise ValueError(
             f"consensus_step_size = None uses the δ of the compressor, but {descriptions.as_text(compressor)} is not a "
             "contraction on these parameters; pass a number in (0, 1], or compressor=compressors.contracted(...)"
         )
-    return kept
+    return contraction
 
 
 def _correct(estimates: PyTree, rows: PyTree, *, compressor: compressors.Compressor, keys: Array) -> PyTree:

@@ -108,8 +108,8 @@ def step(
     # communicate: y = W y and π = π + (y - W y)/(α H) if t + 1 is a multiple of H, with messages y
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     sent = views if combine_first else duals.corrected(views, updates, state.duals, size)
-    of_round = partial(duals.step_size_of_round, step_size, state.num_steps, period, first_exchange)
-    mix = partial(_mix, topology=topology, step_size=of_round)
+    round_step_size = partial(duals.step_size_of_round, step_size, state.num_steps, period, first_exchange)
+    mix = partial(_mix, topology=topology, step_size=round_step_size)
     local_params, new_duals = stacked.if_due(is_due, mix, timetables.skip, sent, state.duals)
 
     # apply

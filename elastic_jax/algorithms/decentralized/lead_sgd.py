@@ -108,8 +108,8 @@ def step(
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     size = duals.step_size_now(step_size, state.num_steps)
-    first = stacked.first(state.local_params)
-    to_neighbours, to_known = _step_sizes(consensus_step_size, reference_step_size, compressor, first)
+    params = stacked.first(state.local_params)
+    gamma, eta = _step_sizes(consensus_step_size, reference_step_size, compressor, params)
 
     # read: v^i = x^i
     views = state.local_params
@@ -123,7 +123,7 @@ def step(
     keys = stacked.worker_keys(key_messages, workers)
     messages = compressors.compress_rows(compressor, keys, stacked.subtract(corrected_params, state.references))
     shared_estimates = stacked.add(stacked.wide(state.references), messages)
-    removed = stacked.scale(to_neighbours / 2, topologies.differences(topology, shared_estimates))
+    removed = stacked.scale(gamma / 2, topologies.differences(topology, shared_estimates))
 
     # apply: x^i = y^i - r^i, π^i = π^i + r^i/α, h^i = h^i + η C(y^i - h^i)
     local_params, new_duals = duals.exchanged(corrected_params, removed, state.duals, size)
@@ -131,7 +131,7 @@ def step(
         num_steps=state.num_steps + 1,
         local_params=local_params,
         duals=new_duals,
-        references=stacked.add(state.references, stacked.scale(to_known, messages)),
+        references=stacked.add(state.references, stacked.scale(eta, messages)),
         opt_states=opt_states,
     )
     num_messages = jnp.asarray(topologies.num_messages(topology), jnp.float32)
@@ -142,7 +142,7 @@ def step(
         grads=grads,
         updates=updates,
         weights=jnp.full(num_workers, 1.0 / num_workers),
-        bits_sent=float(compressor.bits(first)) * num_messages,
+        bits_sent=float(compressor.bits(params)) * num_messages,
     )
 
 
@@ -169,8 +169,8 @@ def consistency_bound(
     """
     if compressor.contraction_factor(params) != 1:
         return None
-    to_neighbours, _ = _step_sizes(consensus_step_size, reference_step_size, compressor, params)
-    matrix = topologies.lazy(topology, to_neighbours / 2).mixing_matrix
+    gamma, _ = _step_sizes(consensus_step_size, reference_step_size, compressor, params)
+    matrix = topologies.lazy(topology, gamma / 2).mixing_matrix
     return bounds.of_missing_updates(mixings.corrected_spread(matrix, matrix, matrix), step_size, constants)
 
 
@@ -249,11 +249,11 @@ def _step_sizes(
     if consensus_step_size is not None and reference_step_size is not None:
         return consensus_step_size, reference_step_size
     variance = compressor.variance_factor(params)
-    kept = compressor.contraction_factor(params)
+    contraction = compressor.contraction_factor(params)
     if variance is not None:
         defaults = 1 / (1 + 3 * variance), 1 / (1 + variance)
-    elif kept is not None:
-        defaults = kept / 4, 1.0
+    elif contraction is not None:
+        defaults = contraction / 4, 1.0
     else:
         raise ValueError(
             f"compressor = {descriptions.as_text(compressor)} is neither unbiased nor a contraction on these "

@@ -103,7 +103,7 @@ def step(
     stepped_params = stacked.add(state.pushed_params, updates)
 
     # communicate: P_ii and Σ_{j != i} P_ij, of both y and w
-    kept, arriving = shares.push(key_schedule, state.num_steps, (stepped_params, state.push_weights))
+    retained, arriving = shares.push(key_schedule, state.num_steps, (stepped_params, state.push_weights))
     in_flight = state.messages, state.message_weights
     if delay:
         slot = state.num_steps % delay
@@ -112,7 +112,7 @@ def step(
         in_flight = stacked.put_row(in_flight, slot, sent)
 
     # apply
-    pushed_params, push_weights = stacked.add(kept, arriving)
+    pushed_params, push_weights = stacked.add(retained, arriving)
     messages, message_weights = in_flight
     new_state = State(
         num_steps=state.num_steps + 1,
@@ -221,8 +221,8 @@ def build(
 def _quotients(rows: PyTree, weights: Array) -> PyTree:
     """Return x^i / w^i for every worker: [n, ...] and float[n] -> [n, ...]."""
 
-    def of_leaf(leaf: Array) -> Array:
+    def divide_leaf(leaf: Array) -> Array:
         numbers = products.wide(leaf)
         return (numbers / weights.astype(numbers.dtype).reshape(-1, *[1] * (leaf.ndim - 1))).astype(leaf.dtype)
 
-    return jax.tree.map(of_leaf, rows)
+    return jax.tree.map(divide_leaf, rows)

@@ -154,17 +154,19 @@ def step(
     resend = resend and _exchanges.has_distances(quantizer)
 
     # read: v^i = x^i
-    own = _take(state, meeting)
-    views = own.local_params
+    selected = _take(state, meeting)
+    views = selected.local_params
     if step_weights is not None:
         count = _meetings.steps_per_worker(state.num_steps, num_workers, local_steps, distribution)
-        own = own._replace(opt_states=stacked.at_step(own.opt_states, count, optimizer, stacked.first(views)))
+        selected = selected._replace(
+            opt_states=stacked.at_step(selected.opt_states, count, optimizer, stacked.first(views))
+        )
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, x^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
-    updates, opt_states = stacked.update_optimizers(optimizer, grads, own.opt_states, views, losses)
-    taken, weights = _weighted(updates, workers, step_weights, num_workers)
-    stepped = _moved(own, taken, opt_states, is_active, quantizer)
+    updates, opt_states = stacked.update_optimizers(optimizer, grads, selected.opt_states, views, losses)
+    scaled_updates, weights = _weighted(updates, workers, step_weights, num_workers)
+    stepped = _moved(selected, scaled_updates, opt_states, is_active, quantizer)
 
     # communicate, after the last local step: x^i = (x^i + Q(x^j))/2
     def meet() -> tuple[State, Array]:
@@ -179,7 +181,7 @@ def step(
 
     met, num_failures = stacked.if_due(is_due, meet, lambda: (stepped, jnp.zeros_like(partners)))
     is_met = is_due & (partners != jnp.arange(len(partners), dtype=jnp.int32))
-    met = met._replace(meeting_steps=jnp.where(is_met, state.num_steps + 1, own.meeting_steps))
+    met = met._replace(meeting_steps=jnp.where(is_met, state.num_steps + 1, selected.meeting_steps))
 
     # apply
     bits = _exchanges.bits_sent(quantizer, stacked.first(views), num_failures[partners] if resend else None)
@@ -192,7 +194,7 @@ def step(
         grads=grads,
         updates=updates,
         weights=weights,
-        staleness=state.num_steps - own.meeting_steps,
+        staleness=state.num_steps - selected.meeting_steps,
         bits_sent=jnp.where(is_met, bits, 0.0),
         elapsed=jnp.sum(is_met) / num_workers,
         shift=None if is_conserved else stacked.weighted_sum(jnp.full_like(weights, 1.0 / num_workers), change),
@@ -325,10 +327,10 @@ def _take(state: State, meeting: _meetings.Meetings) -> State:
     return state._replace(**{name: stacked.take_rows(getattr(state, name), rows) for name in _OF_WORKERS})
 
 
-def _put(state: State, meeting: _meetings.Meetings, own: State) -> State:
-    """Write back the rows of `_take`."""
+def _put(state: State, meeting: _meetings.Meetings, selected: State) -> State:
+    """Write back the rows of the k workers that meet next."""
     rows = None if meeting.all_active else state.next_workers
-    fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(own, name)) for name in _OF_WORKERS}
+    fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(selected, name)) for name in _OF_WORKERS}
     return state._replace(**fields)
 
 
@@ -336,42 +338,43 @@ def _weighted(updates: PyTree, workers: Array, table: tuple[float, ...] | None, 
     """Return w_i u^i, and the weights w_i/n of the updates in x."""
     if table is None:
         return updates, jnp.full(len(workers), 1.0 / n)
-    own = jnp.asarray(table)[workers]
-    return stacked.scale_rows(own, updates), own / n
+    weights = jnp.asarray(table)[workers]
+    return stacked.scale_rows(weights, updates), weights / n
 
 
-def _moved(own: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any) -> State:
+def _moved(selected: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any) -> State:
     """Return the rows after x^i = x^i + u^i; workers that have not begun their steps yet stay where they are."""
     if is_active is not None:
         updates = stacked.only_rows(is_active, updates)
-        opt_states = stacked.where_rows(is_active, opt_states, own.opt_states)
-    distances = _exchanges.moved(own.distances, updates, quantizer=quantizer)
-    return own._replace(local_params=stacked.add(own.local_params, updates), opt_states=opt_states, distances=distances)
+        opt_states = stacked.where_rows(is_active, opt_states, selected.opt_states)
+    distances = _exchanges.moved(selected.distances, updates, quantizer=quantizer)
+    return selected._replace(
+        local_params=stacked.add(selected.local_params, updates), opt_states=opt_states, distances=distances
+    )
 
 
-def _offered(own: State, mode: str) -> tuple[PyTree, PyTree]:
+def _offered(selected: State, mode: str) -> tuple[PyTree, PyTree]:
     """Return what workers average and what they send: x^i twice, s^i twice, or s^i and s^i - U_last^i."""
-    kept = own.local_params if mode == "blocking" else own.base_params
-    return kept, stacked.subtract(kept, own.last_batches) if mode == "lagged" else kept
+    params = selected.local_params if mode == "blocking" else selected.base_params
+    return params, stacked.subtract(params, selected.last_batches) if mode == "lagged" else params
 
 
-def _merged(key: Array, own: State, average: PyTree, mode: str) -> State:
+def _merged(key: Array, selected: State, average: PyTree, mode: str) -> State:
     """Return the rows after a meeting: x^i is the average, plus U^i unless they block."""
     if mode == "blocking":
-        return own._replace(local_params=average)
-    batch = stacked.subtract(own.local_params, own.base_params)
+        return selected._replace(local_params=average)
+    batch = stacked.subtract(selected.local_params, selected.base_params)
     live = stacked.add(average, batch)
     if mode == "lagged":
-        return own._replace(local_params=live, base_params=live, last_batches=batch)
-    is_committing = _meetings.pick_one_per_pair(jax.random.fold_in(key, 2), own.next_partners)
-    return own._replace(local_params=live, base_params=stacked.where_rows(is_committing, live, average))
+        return selected._replace(local_params=live, base_params=live, last_batches=batch)
+    is_committing = _meetings.pick_one_per_pair(jax.random.fold_in(key, 2), selected.next_partners)
+    return selected._replace(local_params=live, base_params=stacked.where_rows(is_committing, live, average))
 
 
 def _messages(moment: Any) -> sparse_matrices.Entries:
     """Return 0 for the partner of each worker, which sends only when they meet."""
     workers = moment.state.next_workers
-    partners = moment.state.next_partners
-    return sparse_matrices.Entries(workers, workers[partners], jnp.zeros_like(workers))
+    return sparse_matrices.Entries(workers, workers[moment.state.next_partners], jnp.zeros_like(workers))
 
 
 @sparse_matrices.listed_by(_messages)

@@ -53,13 +53,14 @@ class Stream(NamedTuple):
         bits_sent = jnp.zeros((), jnp.float32)
         opt_states = list(state.outer_opt_states)
         for index, pieces in enumerate(cuts.pieces(state.outer_params, self.fragments, self.num_fragments)):
-            is_sent, has_arrived = self._times(index, state.num_steps, due)
+            is_sent, has_arrived = self._is_sent_and_received(index, state.num_steps, due)
             z = _take(state.outer_params, pieces)
             y, e = (_take(rows, pieces, axis=1) for rows in (state.local_params, state.outer_memories))
             outer = partial(_update, self.optimizer, opt_states[index], z, pieces=pieces, like=state.outer_params)
             unsent = partial(tuple, (z, e, opt_states[index]))
             z, e, opt_states[index] = stacked.if_due(is_sent, partial(send, z, y, e, outer), unsent)
             x, moves = stacked.if_due(has_arrived, receive, lambda y, z: (y, stacked.scale(0.0, z)), y, z)
+
             state = state._replace(
                 outer_params=_put(state.outer_params, pieces, z),
                 local_params=_put(state.local_params, pieces, x, axis=1),
@@ -69,19 +70,19 @@ class Stream(NamedTuple):
             bits_sent = bits_sent + jnp.where(is_sent, float(self.bits(z)), 0.0)
         return state._replace(outer_opt_states=tuple(opt_states)), shift, bits_sent
 
-    def _times(self, index: int, num_steps: Array, due: Due) -> tuple[Array, Array]:
+    def _is_sent_and_received(self, index: int, num_steps: Array, due: Due) -> tuple[Array, Array]:
         """Return whether a fragment is sent after `num_steps` steps, and whether it arrives."""
         if isinstance(self.period, Period) or self.num_fragments + self.overlap == 1:
             return due.workers[0], due.is_end
         since = num_steps - first_sent(index, self.period, self.num_fragments, self.first_exchange)
-        is_sent, has_arrived = ((since >= late) & ((since - late) % self.period == 0) for late in (0, self.overlap))
+        is_sent, has_arrived = ((since >= delay) & ((since - delay) % self.period == 0) for delay in (0, self.overlap))
         return is_sent, has_arrived
 
 
 def first_sent(index: int, period: int, num_fragments: int, first_exchange: int | None) -> int:
     """Return the step after which fragment `index` in [0, F - 1] is first sent."""
-    moved = 0 if first_exchange is None else first_exchange - period // num_fragments
-    return (index + 1) * period // num_fragments + moved
+    offset = 0 if first_exchange is None else first_exchange - period // num_fragments
+    return (index + 1) * period // num_fragments + offset
 
 
 def check_overlap(overlap: int, *, period: Periods, num_fragments: int, is_chosen: bool) -> int:
@@ -93,10 +94,11 @@ def check_overlap(overlap: int, *, period: Periods, num_fragments: int, is_chose
         return arguments.integer("overlap", overlap, low=0, high=period - 1)
     overlap = arguments.integer("overlap", overlap, low=0)
     if overlap or num_fragments > 1:
-        name, value, only = ("overlap", overlap, 0) if overlap else ("num_fragments", num_fragments, 1)
+        name, value, required = ("overlap", overlap, 0) if overlap else ("num_fragments", num_fragments, 1)
         raise ValueError(
             f"{name} = {value} does not work with a period that changes, since fragments are sent and arrive at fixed "
-            f"steps of a round; it must be {only}, or period an integer. For another first round, give first_exchange"
+            f"steps of a round; it must be {required}, or period an integer. "
+            "For another first round, give first_exchange"
         )
     return overlap
 
@@ -123,16 +125,20 @@ def _update(
 def _take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
     """Return these pieces, whose rows are along `axis`; none of an empty tree."""
     leaves = jax.tree.leaves(tree)
-    before = (slice(None),) * axis
-    return [leaves[index] if rows is None else leaves[index][*before, rows] for index, rows in pieces.items() if leaves]
+    leading_axes = (slice(None),) * axis
+    return [
+        leaves[index] if rows is None else leaves[index][*leading_axes, rows]
+        for index, rows in pieces.items()
+        if leaves
+    ]
 
 
 def _put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) -> PyTree:
     """Replace these pieces, whose rows are along `axis`; an empty tree stays empty."""
     leaves, treedef = jax.tree.flatten(tree)
-    before = (slice(None),) * axis
+    leading_axes = (slice(None),) * axis
     for (index, rows), value in zip(pieces.items(), values, strict=bool(leaves)):
-        leaves[index] = value if rows is None else jnp.asarray(leaves[index]).at[*before, rows].set(value)
+        leaves[index] = value if rows is None else jnp.asarray(leaves[index]).at[*leading_axes, rows].set(value)
     return jax.tree.unflatten(treedef, leaves)
 
 

@@ -31,8 +31,8 @@ def check(warmup_steps: int, group_size: int, members: MemberModel, *, num_worke
     if num_workers % group_size:
         raise ValueError(f"group_size = {group_size} is not a divisor of num_workers = {num_workers}; it must be one")
     if members.is_changing and (warmup_steps or group_size > 1):
-        given = f"warmup_steps = {warmup_steps}" if warmup_steps else f"group_size = {group_size}"
-        raise ValueError(f"{given} does not work with members; workers that average gradients must always be present")
+        option = f"warmup_steps = {warmup_steps}" if warmup_steps else f"group_size = {group_size}"
+        raise ValueError(f"{option} does not work with members; workers that average gradients must always be present")
     return warmup_steps, group_size
 
 
@@ -57,8 +57,8 @@ def around_local_step(
 
     # losses are averaged too: an optimiser that reads them must not tell the workers of a group apart
     is_warmup = state.num_steps < warmup_steps
-    in_all, in_group = (partial(_means, worker_weights, size) for size in (len(workers), group_size))
-    means = lax.cond(is_warmup, in_all, in_group, (losses, grads))
+    average_all, average_groups = (partial(_means, worker_weights, size) for size in (len(workers), group_size))
+    means = lax.cond(is_warmup, average_all, average_groups, (losses, grads))
     new_state, info = step(key, state, data, oracle=lambda *_: means)
 
     updates = stacked.like(stacked.update_optimizers(optimizer, grads, state.opt_states, views, losses)[0], views)
@@ -96,6 +96,6 @@ def communication(warmup_steps: int, group_size: int, *, num_workers: int) -> Co
 def _levels(moment: Any, *, warmup_steps: int, group_size: int) -> list[tuple[int, Array]]:
     """Return `Communication.levels`: the gradients in each group, and then what else a worker sends."""
     bits = moment.info.bits_sent
-    of_gradient = jnp.float32(8.0 * stacked.num_bytes(moment.info.grads) / len(bits))
-    in_group = jnp.where(moment.num_steps < warmup_steps, 0, jnp.full_like(bits, of_gradient))
-    return [(group_size, in_group), (len(bits), jnp.where(bits > in_group, bits - in_group, -1))]
+    gradient_bits = jnp.float32(8.0 * stacked.num_bytes(moment.info.grads) / len(bits))
+    group_bits = jnp.where(moment.num_steps < warmup_steps, 0, jnp.full_like(bits, gradient_bits))
+    return [(group_size, group_bits), (len(bits), jnp.where(bits > group_bits, bits - group_bits, -1))]

@@ -57,17 +57,17 @@ def outer_in_fragments(
 ) -> Flow:
     """As `routes.outer` for each fragment, `overlap` steps after it is sent. With several, ρ is measured."""
 
-    def of_fragment(index: int) -> Flow:
+    def fragment_flow(index: int) -> Flow:
         arrival = (
             first_sent(index, period, num_fragments, first_exchange) + overlap if isinstance(period, int) else None
         )
         return outer.flow(step, period=period, num_workers=num_workers, first_exchange=arrival, merge=merge)
 
     if num_fragments == 1:
-        return of_fragment(0)
+        return fragment_flow(0)
     leaves, treedef = jax.tree.flatten(step.state.local_params)
     for index, pieces in enumerate(cuts.pieces(step.params, fragments, num_fragments)):
-        merged = jax.tree.leaves(of_fragment(index).params)
+        merged = jax.tree.leaves(fragment_flow(index).params)
         for leaf, rows in pieces.items():
             leaves[leaf] = merged[leaf] if rows is None else leaves[leaf].at[:, rows].set(merged[leaf][:, rows])
     return mix_to(step, jax.tree.unflatten(treedef, leaves))
@@ -104,9 +104,9 @@ def two_levels(
     rows = stacked.where(is_due, group_means(stepped), stepped)
     merged = add_to_all(stacked.add(rows, pull(1 - merge, rows, stacked.worker_mean(stepped))), step.shift)
     group_updates = group_means(step.updates)
-    kept = jnp.where(is_global, merge, 1.0)
+    retention = jnp.where(is_global, merge, 1.0)
     within = Accounts(~is_due, ~is_due * lengths(stacked.subtract(step.updates, group_updates)))
-    between = Accounts(kept, kept * distances(group_updates, stacked.worker_mean(step.updates)))
+    between = Accounts(retention, retention * distances(group_updates, stacked.worker_mean(step.updates)))
     return Flow([within, between], params={"local_params": stacked.where(is_global, merged, rows)})
 
 

@@ -55,29 +55,30 @@ def around_round(
     server_optimizer: optax.GradientTransformation | None = None,
 ) -> tuple[Any, Info]:
     """Take a step of federated averaging; after a round with the average ȳ, all start from z = z + server(z - ȳ)."""
-    new, info = step(key, state, data)
+    new_state, info = step(key, state, data)
     if jax.tree.leaves(state.last_average):
-        is_due = timetables.is_due(new.num_steps, period, first_exchange)
-        mean = pooling.common_row(new.local_params)
-        return new._replace(last_average=stacked.where(is_due, mean, state.last_average)), info
+        is_due = timetables.is_due(new_state.num_steps, period, first_exchange)
+        mean = pooling.common_row(new_state.local_params)
+        return new_state._replace(last_average=stacked.where(is_due, mean, state.last_average)), info
     if not jax.tree.leaves(state.server_params):
-        return new, info
+        return new_state, info
+
     z = state.server_params
-    mean = pooling.common_row(new.local_params)
+    mean = pooling.common_row(new_state.local_params)
 
     def serve() -> tuple[Params, PyTree, PyTree, Params]:
-        moved = mean
+        new_z = mean
         opt_state = state.server_opt_state
         if server_optimizer is not None:
             loss = jnp.mean(info.losses)
             update, opt_state = stacked.update_optimizer(
                 server_optimizer, stacked.subtract(z, mean), opt_state, z, loss
             )
-            moved = stacked.add(z, update)
-        return moved, opt_state, stacked.broadcast(moved, len(info.workers)), stacked.subtract(moved, mean)
+            new_z = stacked.add(z, update)
+        return new_z, opt_state, stacked.broadcast(new_z, len(info.workers)), stacked.subtract(new_z, mean)
 
-    is_due = timetables.is_due(new.num_steps, period, first_exchange)
+    is_due = timetables.is_due(new_state.num_steps, period, first_exchange)
     z, opt_state, x, shift = stacked.if_due(
-        is_due, serve, lambda: (z, state.server_opt_state, new.local_params, info.shift)
+        is_due, serve, lambda: (z, state.server_opt_state, new_state.local_params, info.shift)
     )
-    return new._replace(local_params=x, server_params=z, server_opt_state=opt_state), info._replace(shift=shift)
+    return new_state._replace(local_params=x, server_params=z, server_opt_state=opt_state), info._replace(shift=shift)

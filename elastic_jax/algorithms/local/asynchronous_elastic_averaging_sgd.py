@@ -137,7 +137,7 @@ def step(
 
     # apply: x^i = x^i - e + u, z = z + e, r = r - r^i and a fresh time for i
     new_params = stacked.add(stacked.subtract(worker_params, force), stacked.first(updates))
-    met = stacked.take_rows(state.meeting_steps, workers)
+    last_meeting = stacked.take_rows(state.meeting_steps, workers)
     is_due_next = timetables.is_due(num_own_steps[0] + 1, period, first_exchange)
     meeting_seconds = jnp.where(is_due_next, links.round_trip_seconds(link, worker_params), 0.0)
     later = schedules.wait(state.jobs, elapsed)
@@ -146,7 +146,9 @@ def step(
         anchor_params=stacked.add(state.anchor_params, force),
         local_params=stacked.put_row(state.local_params, workers[0], new_params),
         num_local_steps=stacked.put_rows(state.num_local_steps, workers, num_own_steps),
-        meeting_steps=stacked.put_rows(state.meeting_steps, workers, jnp.where(is_due, state.num_steps + 1, met)),
+        meeting_steps=stacked.put_rows(
+            state.meeting_steps, workers, jnp.where(is_due, state.num_steps + 1, last_meeting)
+        ),
         jobs=schedules.begin_one(key_schedule, later, clock, worker, message_seconds=meeting_seconds),
         opt_states=stacked.put_rows(state.opt_states, workers, own_states),
     )
@@ -157,7 +159,7 @@ def step(
         grads=grads,
         updates=updates,
         weights=jnp.full(1, 1.0 / (num_workers + 1)),
-        staleness=state.num_steps - met,
+        staleness=state.num_steps - last_meeting,
         bits_sent=jnp.where(is_due, 8.0 * stacked.num_bytes(worker_params), 0.0),
         elapsed=elapsed,
     )
@@ -226,8 +228,9 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    given = 0.9 / num_workers if elasticity is None else elasticity
-    elasticity = arguments.real("elasticity", given, above=0.0, below=1.0)
+    if elasticity is None:
+        elasticity = 0.9 / num_workers
+    elasticity = arguments.real("elasticity", elasticity, above=0.0, below=1.0)
     period = arguments.positive_integer("period", period)
     clock = clocks.check(clock, num_workers=num_workers)
     link = links.check(link)

@@ -143,10 +143,11 @@ def global_params(state: State, *, num_auxiliary: int) -> Params:
     if not num_auxiliary:
         return stacked.worker_mean(state.local_params)
     n = stacked.num_rows(state.local_params)
-    weight = jnp.full(n, 1.0 / (n + num_auxiliary))
-    others = jnp.full(num_auxiliary, 1.0 / (n + num_auxiliary))
+    worker_weights = jnp.full(n, 1.0 / (n + num_auxiliary))
+    auxiliary_weights = jnp.full(num_auxiliary, 1.0 / (n + num_auxiliary))
     return stacked.add(
-        stacked.weighted_sum(weight, state.local_params), stacked.weighted_sum(others, state.auxiliary_params)
+        stacked.weighted_sum(worker_weights, state.local_params),
+        stacked.weighted_sum(auxiliary_weights, state.auxiliary_params),
     )
 
 

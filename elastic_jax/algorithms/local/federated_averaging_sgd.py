@@ -240,8 +240,9 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     period = arguments.positive_integer("period", period)
-    given = num_workers if num_sampled is None else num_sampled
-    num_sampled = arguments.integer("num_sampled", given, low=1, high=num_workers)
+    if num_sampled is None:
+        num_sampled = num_workers
+    num_sampled = arguments.integer("num_sampled", num_sampled, low=1, high=num_workers)
     weights = arguments.weights("worker_weights", worker_weights, number=num_workers)
     arguments.one_of("opt_states_at_joining", opt_states_at_joining, OPT_STATES)
     if server_optimizer is not None:

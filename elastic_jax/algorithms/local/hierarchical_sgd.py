@@ -105,7 +105,8 @@ def init(
 ) -> State:
     """Initial state: workers, groups and outer parameters start from `params` [...]."""
     params = arguments.float_params("params", params)
-    group_params, local_params = (stacked.broadcast(params, number) for number in (num_groups, num_workers))
+    group_params = stacked.broadcast(params, num_groups)
+    local_params = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         outer_params=params,
@@ -153,17 +154,17 @@ def step(
     stepped = state._replace(num_steps=num_steps, local_params=stacked.add(views, updates), opt_states=opt_states)
 
     # communicate, every H₁ steps: z_q = z_q + group(z_q - the mean of y^i in q), and at the end x^i = z_q
-    def in_groups(now: State) -> State:
+    def group_step(now: State) -> State:
         starts = stacked.take_slots(stacked.wide(now.group_params), workers // size)
         y = stacked.pool(now.local_params)
         deltas = _group_means(stacked.subtract(starts, y), num_groups)  # exactly 0 where nothing moved
         moves, new_states = stacked.update_optimizers(group_optimizer, deltas, now.group_opt_states, now.group_params)
         now = now._replace(group_params=stacked.add(now.group_params, moves), group_opt_states=new_states)
-        now = stacked.if_due(is_global, between_groups, lambda same: same, now)
+        now = stacked.if_due(is_global, outer_step, lambda same: same, now)
         return now._replace(local_params=stacked.unpool(stacked.take_slots(now.group_params, workers // size)))
 
     # every H₁ H₂ steps: w = w + outer(the mean of s_q - z_q), s_q = z_q = b z_q + (1 - b) w
-    def between_groups(now: State) -> State:
+    def outer_step(now: State) -> State:
         delta = stacked.worker_mean(stacked.subtract(now.base_params, now.group_params))
         move, opt_state = stacked.update_optimizer(outer_optimizer, delta, now.outer_opt_state, now.outer_params)
         w = stacked.add(now.outer_params, move)
@@ -171,7 +172,7 @@ def step(
         return now._replace(outer_params=w, outer_opt_state=opt_state, group_params=z, base_params=z)
 
     # apply; the first worker of each group also sends for its group
-    new_state = stacked.if_due(is_due, in_groups, lambda same: same, stepped, is_buffered=True)
+    new_state = stacked.if_due(is_due, group_step, lambda same: same, stepped, is_buffered=True)
     num_messages = is_due.astype(jnp.float32) + (is_global & (workers % size == 0)).astype(jnp.float32)
     return new_state, base.info(
         workers=workers,
@@ -221,9 +222,9 @@ def consistency_bound(
     del params
     if merge == 1 or (num_groups > 1 and not is_plain):
         return None
-    in_groups = timetables.longest(period, first_group_exchange)
-    in_all = max(period * global_period / (1 - merge), first_exchange or 0)
-    missing = 2 * (1 - 1 / num_groups) * (in_all - in_groups) + 2 * (1 - 1 / num_workers) * (in_groups - 1)
+    group_steps = timetables.longest(period, first_group_exchange)
+    global_steps = max(period * global_period / (1 - merge), first_exchange or 0)
+    missing = 2 * (1 - 1 / num_groups) * (global_steps - group_steps) + 2 * (1 - 1 / num_workers) * (group_steps - 1)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -292,7 +293,7 @@ def build(
         outer_optimizer = optax.sgd(OUTER_STEP_SIZE, momentum=OUTER_DECAY, nesterov=True)
     outer_optimizer = arguments.optimizer("outer_optimizer", outer_optimizer)
     if num_groups is None:
-        num_groups = 1 + (num_workers % 2 == 0)
+        num_groups = 1 if num_workers % 2 else 2
     num_groups = arguments.integer("num_groups", num_groups, low=1, high=num_workers)
     if num_workers % num_groups:
         raise ValueError(f"num_groups = {num_groups} is not a divisor of num_workers = {num_workers}; it must be one")
@@ -321,9 +322,9 @@ def build(
     )
 
 
-def _first_in_groups(given: int | None, first_exchange: int | None, period: int, global_period: int) -> int | None:
+def _first_in_groups(requested: int | None, first_exchange: int | None, period: int, global_period: int) -> int | None:
     """Return `first_group_exchange` after checking it, or its default; None if that is H₁, as without T."""
-    first = timetables.check(given, "first_group_exchange")
+    first = timetables.check(requested, "first_group_exchange")
     if first is None:
         return None if first_exchange is None else (first_exchange - 1) % period + 1
     last = first_exchange or period * global_period

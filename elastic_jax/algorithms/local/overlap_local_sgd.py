@@ -229,6 +229,6 @@ def _meet(
     """Pull the workers towards the anchor that has arrived, and compute the next one."""
     rows, anchor = stacked.wide((local_params, anchor_params))
     rows = jax.tree.map(lambda rows, one: (1.0 - pull) * rows + pull * one[None], rows, anchor)
-    behind = stacked.subtract(anchor, stacked.worker_mean(rows))
-    anchor_momentum = stacked.add(stacked.scale(anchor_decay, anchor_momentum), behind)
+    pseudo_gradient = stacked.subtract(anchor, stacked.worker_mean(rows))
+    anchor_momentum = stacked.add(stacked.scale(anchor_decay, anchor_momentum), pseudo_gradient)
     return stacked.like(rows, local_params), stacked.subtract(anchor_params, anchor_momentum), anchor_momentum

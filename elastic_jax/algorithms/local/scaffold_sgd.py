@@ -138,14 +138,14 @@ def step(
         changes = _less(*stacked.wide((stepped_params, state.round_start)))
         z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
         size = duals.step_size_of_round(step_size, state.num_steps, period, first_exchange)
-        new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
-        moved = stacked.worker_mean(stacked.subtract(new, own_controls))
-        mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, moved))
+        new_controls = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
+        mean_change = stacked.worker_mean(stacked.subtract(new_controls, own_controls))
+        mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, mean_change))
         drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
-        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
+        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new_controls), mean
 
-    unserved = workers, stepped_params, state.round_start, state.controls, state.mean_control
-    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unserved, is_buffered=True)
+    unchanged = workers, stepped_params, state.round_start, state.controls, state.mean_control
+    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unchanged, is_buffered=True)
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
@@ -258,6 +258,6 @@ def build(
     )
 
 
-def _less(rows: PyTree, one: PyTree) -> PyTree:
+def _less(rows: PyTree, params: PyTree) -> PyTree:
     """Subtract one set of parameters [...] from each of the rows [c, ...]."""
-    return jax.tree.map(lambda leaf, other: leaf - other[None], rows, one)
+    return jax.tree.map(lambda leaf, other: leaf - other[None], rows, params)

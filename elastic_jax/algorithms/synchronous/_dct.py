@@ -30,7 +30,7 @@ def inverse(rows: PyTree, divisor: int | None) -> PyTree:
 
 
 def _in_chunks(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree:
-    def of_chunks(keys: None, blocks: Array) -> Array:
+    def transform_chunks(keys: None, blocks: Array) -> Array:
         del keys
         numbers = products.wide(blocks)
         for _ in range(2):  # along the rows, then along the columns
@@ -40,16 +40,18 @@ def _in_chunks(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree
             numbers = numbers.swapaxes(1, 2)
         return numbers.astype(blocks.dtype)
 
-    def of_leaf(leaf: Array) -> Array:
-        return chunks.apply(of_chunks, leaf, longest=chunks.SIDE, divisor=divisor) if leaf.size else leaf
+    def transform_leaf(leaf: Array) -> Array:
+        return chunks.apply(transform_chunks, leaf, longest=chunks.SIDE, divisor=divisor) if leaf.size else leaf
 
-    of_row = partial(jax.tree.map, _engine.kernels.traced_by_shape(of_leaf))  # a stack would save no kernels
-    return stacked.map_rows(of_row, rows, in_turn=False, is_split=True)
+    transform_row = partial(
+        jax.tree.map, _engine.kernels.traced_by_shape(transform_leaf)
+    )  # a stack would save no kernels
+    return stacked.map_rows(transform_row, rows, in_turn=False, is_split=True)
 
 
 def _matrix(side: int) -> np.ndarray:
     """Return D, float64[s, s]. Its zeros are exact, since the sign of a rounding error would move a parameter."""
-    frequencies, places = np.ogrid[:side, :side]
-    angles = frequencies * (2 * places + 1) % (4 * side)  # in units of π/(2 s)
+    frequencies, positions = np.ogrid[:side, :side]
+    angles = frequencies * (2 * positions + 1) % (4 * side)  # in units of π/(2 s)
     cosines = np.where(angles % (2 * side) == side, 0.0, np.cos(np.pi * angles / (2 * side)))
     return np.sqrt(np.where(frequencies, 2, 1) / side) * cosines

@@ -38,22 +38,25 @@ def start(key: Array, params: Params, compressor: Compressor) -> tuple[Array, ..
 def average(key: Array, rows: PyTree, state: Any, compressor: Compressor, warmup_steps: int) -> Averaged:
     """Average `rows` [n, ...], uncompressed in the first steps; `state` has `num_steps`, `params` and `factors`."""
 
-    def by(own: Compressor) -> Averaged:
-        if own.all_reduce is None:
+    def average_with(hook: Compressor) -> Averaged:
+        if hook.all_reduce is None:
             workers = jnp.arange(stacked.num_rows(rows), dtype=jnp.int32)
-            sent = compressors.compress_rows(own, stacked.worker_keys(key, workers), rows)
+            sent = compressors.compress_rows(hook, stacked.worker_keys(key, workers), rows)
             mean = stacked.worker_mean(sent)
             factors = state.factors
         else:
-            mean, sent, factors = own.all_reduce.mean(rows, state.factors, state.num_steps)
-        return Averaged(stacked.like(mean, state.params), sent, factors, jnp.float32(own.bits(state.params)))
+            mean, sent, factors = hook.all_reduce.mean(rows, state.factors, state.num_steps)
+        return Averaged(stacked.like(mean, state.params), sent, factors, jnp.float32(hook.bits(state.params)))
 
     if not warmup_steps:
-        return by(compressor)
-    return lax.cond(state.num_steps < warmup_steps, lambda: by(compressors.identity()), lambda: by(compressor))
+        return average_with(compressor)
+    return lax.cond(
+        state.num_steps < warmup_steps, lambda: average_with(compressors.identity()), lambda: average_with(compressor)
+    )
 
 
 def communication(compressor: Compressor) -> Communication:
     """Return the collective operations of a step."""
-    own = compressor.all_reduce
-    return communications.of_compressor(compressor) if own is None else Communication(num_rounds=1 + own.has_factors)
+    if compressor.all_reduce is None:
+        return communications.of_compressor(compressor)
+    return Communication(num_rounds=2 if compressor.all_reduce.has_factors else 1)

@@ -138,13 +138,15 @@ def step(
 def _receive(rows: PyTree, shares: Array, updates: PyTree, change: Params, *, has_crash: Array) -> PyTree:
     """Return y^i + Σ_j shares^ij u^j, [n, ...]. In a step without a crash, that sum is `change` for every survivor."""
 
-    def own_sums() -> PyTree:
+    def per_worker_sums() -> PyTree:
         return stacked.pooled_sum(shares, updates)
 
-    def one_sum() -> PyTree:
+    def shared_sum() -> PyTree:
         return stacked.only_rows(jnp.any(shares > 0, axis=1), stacked.broadcast(change, len(shares)))
 
-    return stacked.add(rows, own_sums() if len(shares) <= _FEW else lax.cond(has_crash, own_sums, one_sum))
+    return stacked.add(
+        rows, per_worker_sums() if len(shares) <= _FEW else lax.cond(has_crash, per_worker_sums, shared_sum)
+    )
 
 
 def global_params(state: State) -> Params:
@@ -176,6 +178,7 @@ def consistency_bound(
         return 0.0
     if not isinstance(step_size, float):
         return None
+
     bounds = []
     if constants.grad_second_moment is not None:
         bounds.append((1 + substitute) ** 2 * constants.grad_second_moment)

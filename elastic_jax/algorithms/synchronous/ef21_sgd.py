@@ -68,12 +68,12 @@ def init(
 ) -> State:
     """Initial state: the server stores `params` [...], and all estimates are 0."""
     params = arguments.float_params("params", params)
-    nothing = stacked.broadcast(stacked.zeros(params, is_wide=False), num_workers)
+    zeros = stacked.broadcast(stacked.zeros(params, is_wide=False), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=params,
         opt_state=stacked.init_optimizer(optimizer, params, key),
-        grad_estimates=nothing,
+        grad_estimates=zeros,
         mean_grads=stacked.broadcast(stacked.zeros(params), num_workers) if momentum > 0 else (),
     )
 

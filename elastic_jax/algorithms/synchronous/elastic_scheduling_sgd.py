@@ -154,28 +154,30 @@ def consistency_bound(
     Which updates are late may depend on the gradients, so the bounds count all that could be late. None if the
     optimiser is not SGD with a constant step size, or if the constants are unknown.
     """
-    others = (num_workers - 1) / num_workers
+    q = (num_workers - 1) / num_workers
     if barrier.missing_of_all == 0 or (num_workers == 1 and (substitute or barrier.over == "workers")):
         return 0.0
     if not isinstance(step_size, float):
         return None
+
     over_layers = barrier.over == "layers"
-    square = constants.grad_second_moment
+    second_moment = constants.grad_second_moment
     drift = None
     variance = constants.grad_variance
     if constants.heterogeneity == 0 and constants.smoothness is not None:
-        drift = 2 * constants.smoothness * step_size * others  # times B: the maximum distance of ∇f at the views
+        drift = 2 * constants.smoothness * step_size * q  # times B: the maximum distance of ∇f at the views
+
     bounds = []
     if substitute:
-        if square is not None:
-            bounds.append((2 * others) ** 2 * square)
+        if second_moment is not None:
+            bounds.append((2 * q) ** 2 * second_moment)
         if drift is not None and variance is not None and 3 * drift <= 1:
-            bounds.append(9 / 8 * others * variance if over_layers else (1.5 * others) ** 2 * variance)
-    elif square is not None:
-        bounds.append(min(1.0 if over_layers else others, barrier.missing_of_all) ** 2 * square)
+            bounds.append(9 / 8 * q * variance if over_layers else (1.5 * q) ** 2 * variance)
+    elif second_moment is not None:
+        bounds.append(min(1.0 if over_layers else q, barrier.missing_of_all) ** 2 * second_moment)
         if barrier.missing_of_own is not None and drift is not None and variance is not None:
-            own = barrier.missing_of_own(len(jax.tree.leaves(params)))
-            bounds.append((own * square**0.5 + (variance * others + drift**2 * square) ** 0.5) ** 2)
+            late_fraction = barrier.missing_of_own(len(jax.tree.leaves(params)))
+            bounds.append((late_fraction * second_moment**0.5 + (variance * q + drift**2 * second_moment) ** 0.5) ** 2)
     return step_size**2 * min(bounds) if bounds else None
 
 

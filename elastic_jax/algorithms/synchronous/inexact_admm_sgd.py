@@ -112,8 +112,8 @@ def step(
         second_moments = jax.tree.map(
             lambda old, new: decay * old + (1.0 - decay) * new**2, state.second_moments, residuals
         )
-        shares = _shares(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
-        moves = jax.tree.map(lambda share, left: -share * left, shares, residuals)
+        step_sizes = _shares(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
+        moves = jax.tree.map(lambda size, residual: -size * residual, step_sizes, residuals)
     else:
         second_moments = ()
         moves = stacked.scale(-1.0 / sigma, residuals)
@@ -243,8 +243,8 @@ def _shares(
     """Return 1/(σ + ρ (√q̂ + ε)), q̂ = q/(1 - β^{t+1}): the step size of each parameter."""
     log_decay = math.log(decay) if decay > 0 else -math.inf
 
-    def of_leaf(leaf: Array) -> Array:
-        known = -jnp.expm1((num_steps + 1).astype(leaf.dtype) * log_decay)
-        return 1.0 / (jnp.asarray(sigma, leaf.dtype) + rho * (jnp.sqrt(leaf / known) + epsilon))
+    def leaf_step_sizes(leaf: Array) -> Array:
+        bias_correction = -jnp.expm1((num_steps + 1).astype(leaf.dtype) * log_decay)
+        return 1.0 / (jnp.asarray(sigma, leaf.dtype) + rho * (jnp.sqrt(leaf / bias_correction) + epsilon))
 
-    return jax.tree.map(of_leaf, second_moments)
+    return jax.tree.map(leaf_step_sizes, second_moments)

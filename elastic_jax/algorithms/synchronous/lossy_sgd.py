@@ -99,13 +99,13 @@ def init(
     """Initial state: every worker starts from `params` [...], and no message is missing."""
     params = arguments.float_params("params", params)
     received_params = stacked.broadcast(params, num_workers)
-    nothing = stacked.broadcast(stacked.zeros(received_params, is_wide=False), num_workers)
+    zeros = stacked.broadcast(stacked.zeros(received_params, is_wide=False), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=() if piggyback else params,
         received_params=received_params,
-        pendings=nothing if piggyback else (),
-        stand_ins=jax.tree.map(jnp.copy, nothing) if piggyback and substitute else (),
+        pendings=zeros if piggyback else (),
+        stand_ins=jax.tree.map(jnp.copy, zeros) if piggyback and substitute else (),
         num_missing=jnp.zeros((num_workers, num_workers), jnp.int32),
         opt_states=stacked.init_optimizers(optimizer, received_params, key),
     )
@@ -219,27 +219,28 @@ def consistency_bound(
     """
     del params
     others = num_workers - 1
-    max_numbers = [] if max_missing is None else [max_missing]
+    limits = [] if max_missing is None else [max_missing]
     if drops.rate == 0 or others == 0:
-        max_numbers.append(0)
+        limits.append(0)
     if piggyback and drops.max_consecutive is not None:
-        max_numbers.append(others * drops.max_consecutive)
-    squares = [float(number) ** 2 for number in max_numbers]
+        limits.append(others * drops.max_consecutive)
+    squares = [float(limit) ** 2 for limit in limits]
     if piggyback and drops.rate is not None:
         squares.append((others * drops.rate + (others * drops.rate) ** 2) / (1 - drops.rate) ** 2)
     if min(squares, default=1.0) == 0:
         return 0.0
     if not isinstance(step_size, float):
         return None
+
     bounds = []
     if squares and constants.grad_second_moment is not None:
         bounds.append((1 + substitute) ** 2 * min(squares) * constants.grad_second_moment)
     smoothness = constants.smoothness
     variance = constants.grad_variance
     is_identical = constants.heterogeneity == 0 and not drops.is_adaptive
-    if max_numbers and substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
-        if 6 * step_size * smoothness * min(max_numbers) <= num_workers:
-            bounds.append((1.5 * min(max_numbers)) ** 2 * variance)
+    if limits and substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
+        if 6 * step_size * smoothness * min(limits) <= num_workers:
+            bounds.append((1.5 * min(limits)) ** 2 * variance)
     return (step_size / num_workers) ** 2 * min(bounds) if bounds else None
 
 
