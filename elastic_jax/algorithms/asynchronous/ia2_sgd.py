@@ -213,14 +213,12 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    clock = clocks.check(clock, num_workers=num_workers)
-    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        clock=clock,
-        link=link,
+        clock=clocks.check(clock, num_workers=num_workers),
+        link=links.check(link),
         step_size=size,
     )
