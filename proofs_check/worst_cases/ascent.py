@@ -71,57 +71,75 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
     scanned = scans.scan(statement, method, seed, sizes.num_screened)
     if isinstance(scanned, str):
         return scanned
+
     batch = scanned.members
     seeds = scanned.seeds
     best = scanned.worst
     if np.isfinite(scanned.heights).any():  # or else the sides are 0 or infinite everywhere, up to rounding
-        chosen, places = _starts(scanned, sizes.num_climbed)
-        starts = scans.rows(scanned.variables, chosen)
-        seeds = np.tile(seeds[chosen], 2)
+        start_indices, places = _starts(scanned, sizes.num_climbed)
+        starts = scans.rows(scanned.variables, start_indices)
+        seeds = np.tile(seeds[start_indices], 2)
         with claims.as_numpy():
-            inputs = *batches(paths, scanned.seeds[chosen]), places.reshape(-1, *scanned.counts.shape)
-            named = {"statement": statement, "method": method, "family": family, "num_ascents": sizes.num_ascents}
+            inputs = *batches(paths, scanned.seeds[start_indices]), places.reshape(-1, *scanned.counts.shape)
             is_undefined = bool(np.isinf(scanned.ratios).all(axis=0).any())
-            climbed = jax.device_get(_climb(starts, *inputs, **named, is_undefined=is_undefined))
-        both = scans.constrained(statement, climbed), scans.rows(batch, chosen)
-        batch = jax.tree.map(lambda *leaves: np.concatenate(leaves), *both)
+            climbed = jax.device_get(
+                _climb(
+                    starts,
+                    *inputs,
+                    statement=statement,
+                    method=method,
+                    family=family,
+                    num_ascents=sizes.num_ascents,
+                    is_undefined=is_undefined,
+                )
+            )
+
+        # the starts remain candidates, since an ascent can end below its start
+        candidates = scans.constrained(statement, climbed), scans.rows(batch, start_indices)
+        batch = jax.tree.map(lambda *leaves: np.concatenate(leaves), *candidates)
         ratios = scans.measure(statement, method, family, batch, paths._replace(batch=1), seeds)
-        best = scanned._replace(seeds=seeds, decades=np.tile(scanned.decades[chosen], 2), ratios=ratios).worst
+        best = scanned._replace(seeds=seeds, decades=np.tile(scanned.decades[start_indices], 2), ratios=ratios).worst
     return measured(statement, method, family, scans.rows(batch, best), int(seeds[best]))
 
 
 def _sizes(statement: Statement, paths: Paths) -> Sizes:
-    most = Sizes(None, 64, 300) if paths.num_runs == 1 else Sizes()
-    affordable = WORK // scans.work(statement, paths._replace(num_runs=min(paths.num_runs, BATCH)))
-    num_climbed = int(np.clip(affordable // most.num_ascents, 4, most.num_climbed))
-    return Sizes(None, num_climbed, int(np.clip(affordable // num_climbed, 32, most.num_ascents)))
+    largest = Sizes(None, 64, 300) if paths.num_runs == 1 else Sizes()
+    affordable_steps = WORK // scans.work(statement, paths._replace(num_runs=min(paths.num_runs, BATCH)))
+    num_climbed = int(np.clip(affordable_steps // largest.num_ascents, 4, largest.num_climbed))
+    return Sizes(None, num_climbed, int(np.clip(affordable_steps // num_climbed, 32, largest.num_ascents)))
 
 
-def _starts(scanned: Scan, number: int) -> tuple[np.ndarray, np.ndarray]:
+def _starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the problems to start from, int[number], and the places that each follows, bool[number, places]."""
     heights = scanned.heights
     problems = np.arange(len(heights))
     places = np.flatnonzero(np.isfinite(heights).any(axis=0))
+
     # The same number from each kind of start. Unusual ones are often special points that an ascent cannot leave, so
     # they are taken a third as often, unless one is clearly the worst.
     is_unusual = 2 * problems >= len(problems)
-    tops = heights.max(axis=1)
+    peaks = heights.max(axis=1)
     kinds = problems % members.NUM_KINDS + members.NUM_KINDS * is_unusual
-    ordered = np.argsort(-tops, kind="stable")
+    ordered = np.argsort(-peaks, kind="stable")
     ranks = np.empty(len(heights))
     for kind in np.unique(kinds):
-        of_kind = ordered[kinds[ordered] == kind]
-        ranks[of_kind] = np.arange(len(of_kind))
+        same_kind = ordered[kinds[ordered] == kind]
+        ranks[same_kind] = np.arange(len(same_kind))
     ranks[is_unusual] = 3 * ranks[is_unusual] + 0.5
-    if (usual := tops[~is_unusual].max()) < tops.max() and not np.isclose(usual, tops.max(), rtol=0.05, atol=0):
+    usual_peak = peaks[~is_unusual].max()
+    if usual_peak < peaks.max() and not np.isclose(usual_peak, peaks.max(), rtol=0.05, atol=0):
         ranks[ordered[0]] = -1
-    num_single = number // 2 * (len(places) > 1)
-    highest = ordered[np.argsort(ranks[ordered], kind="stable")][: number - num_single]
+
+    # half of the ascents follow a single place each, taking the places in turn from the highest down
+    num_single = num_starts // 2 if len(places) > 1 else 0
+    highest = ordered[np.argsort(ranks[ordered], kind="stable")][: num_starts - num_single]
     places = places[np.argsort(-heights[:, places].max(axis=0), kind="stable")]
-    single = [(places[j % len(places)], j // len(places)) for j in range(num_single)]
-    others = np.array([np.argsort(-heights[:, place], kind="stable")[rank] for place, rank in single], int)
-    masks = [*np.isfinite(heights[highest]), *(np.arange(heights.shape[1]) == place for place, _ in single)]
-    return np.append(highest, others), np.stack(masks)
+    places_and_ranks = [(places[j % len(places)], j // len(places)) for j in range(num_single)]
+    single_place_starts = np.array(
+        [np.argsort(-heights[:, place], kind="stable")[rank] for place, rank in places_and_ranks], int
+    )
+    masks = [*np.isfinite(heights[highest]), *(np.arange(heights.shape[1]) == place for place, _ in places_and_ranks)]
+    return np.append(highest, single_place_starts), np.stack(masks)
 
 
 def height(statement: Statement, sides: Sides, counts: Any = True) -> Array:
@@ -138,11 +156,13 @@ def measured(statement: Statement, method: Method, family: Family, member: Membe
     way = f"gradient ascent over {family.name}"
     if limit is None or family.evaluate is None:
         return scans.measured(statement, method, family, member, seed, way)
+
     paths = evaluation.paths_of(statement, method)
     limit *= 1 + 1e-9 if paths.is_exact else 0.98  # other samples must keep to it, too
     for attempt in range(10):
         sides = evaluation.of_members(statement, method, family, scans.rows(member, None), paths, seed=seed)
-        if (moment := float(sides.second_moment[0])) <= limit:
+        moment = float(sides.second_moment[0])
+        if moment <= limit:
             return scans.measured(statement, method, family, member, seed, way)
         with claims.as_numpy():
             member = functions.scaled(member, (limit / moment) ** 0.5 * (0.99 if attempt else 1 - 1e-9))
@@ -183,6 +203,6 @@ def _climb(
         evaluate = rewritten.with_finite_derivatives(sides) if is_undefined else sides
         return height(statement, evaluate(members.constrained(statement, variables)), inputs[2])
 
-    of_each = jnp.broadcast_to(signs[:, None], (*keys.shape[:2], *signs.shape[1:]))
-    inputs = keys, of_each, jnp.broadcast_to(places, (len(keys), *places.shape))
+    signs_per_start = jnp.broadcast_to(signs[:, None], (*keys.shape[:2], *signs.shape[1:]))
+    inputs = keys, signs_per_start, jnp.broadcast_to(places, (len(keys), *places.shape))
     return climb(height_of, starts, inputs, num_ascents=num_ascents)[0]

@@ -80,38 +80,44 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Stall | No
         method: one of its methods, linear in its gradients.
         seed: >= 0, of the starts.
     """
-    chosen = class_of(statement)
-    if isinstance(chosen, str):
-        return NoStall(chosen, "skipped")
+    function_class = class_of(statement)
+    if isinstance(function_class, str):
+        return NoStall(function_class, "skipped")
     with float64_on_cpu():
         algorithm = method.build(ledger.oracle, statement.num_workers)
         length = cycles.round_length(algorithm)
         if isinstance(length, str):
             return NoStall(length, "skipped")
+
         lengths = f"{length}" if length > 1 else f"{LENGTHS[0]} to {LENGTHS[-1]}"
-        flat = f"‖∇f‖² <= {steepest.SMALLEST:g} L (f - f*), which counts as ∇f = 0"
-        reason = NoStall(f"every cycle of {lengths} steps that {steepest.NUM_STARTS} searches found has {flat}")
+        threshold_text = f"‖∇f‖² <= {steepest.SMALLEST:g} L (f - f*), which counts as ∇f = 0"
+        reason = NoStall(
+            f"every cycle of {lengths} steps that {steepest.NUM_STARTS} searches found has {threshold_text}"
+        )
         for steps in (length,) if length > 1 else LENGTHS:
             cycle = cycles.of(algorithm, steps)
             if isinstance(cycle, str):
                 return NoStall(cycle, "skipped")
-            data = steepest.search(cycle, chosen, np.random.default_rng(seed), dim=min(steepest.DIM, statement.dim))
+            data = steepest.search(
+                cycle, function_class, np.random.default_rng(seed), dim=min(steepest.DIM, statement.dim)
+            )
             if data is not None:
-                stall = run_again(statement, method, chosen, cycle, data)
+                stall = run_again(statement, method, function_class, cycle, data)
                 if not isinstance(stall, str):
                     return stall
-                reason = reason if reason.verdict == "undecided" else stall
+                if reason.verdict != "undecided":
+                    reason = stall
         return reason
 
 
 def covers(statement: Statement) -> str:
     """Return what the result of `search` is about."""
-    chosen = class_of(statement)
+    function_class = class_of(statement)
     dim = min(steepest.DIM, statement.dim)
     sizes = f"n = {statement.num_workers}, d = {statement.dim}"
-    if isinstance(chosen, str):
+    if isinstance(function_class, str):
         return sizes
-    L, c, δ = chosen
+    L, c, δ = function_class
     workers = f"workers with f ± h for a {δ:.4g}-smooth h" if δ else "equal workers"
     return f"{sizes}, cycles in {dim} dimensions, f with curvatures from {c:.4g} to {L:.4g}, {workers}, and f - f* <= 1"
 
@@ -128,9 +134,13 @@ def class_of(statement: Statement) -> Class | str:
         return "it is for exact gradients of any size, without grad_variance and grad_second_moment"
     if constants.heterogeneity or constants.heterogeneity_at_optimum is not None:
         return "this search cannot limit heterogeneity; set it to 0, or give hessian_heterogeneity"
+
     c = -L if c is None else c
-    largest = (L - c) / 4  # leaves half of the curvatures to F
-    δ = 0.0 if statement.num_workers == 1 or constants.heterogeneity == 0 else min(largest if δ is None else δ, largest)
+    max_dissimilarity = (L - c) / 4  # leaves half of the curvatures to F
+    if statement.num_workers == 1 or constants.heterogeneity == 0:
+        δ = 0.0
+    else:
+        δ = max_dissimilarity if δ is None else min(δ, max_dissimilarity)
     return Class(L - δ, c + δ, δ)
 
 
@@ -141,39 +151,39 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
     `stalls.search` finds a start.
     """
     algorithm = evaluation.algorithm(statement, method, SIMILAR)
+    length = cycle.length
     with claims.as_numpy():
-        member, params, value, slope = jax.device_get(
-            _run(data, chosen=chosen, algorithm=algorithm, length=cycle.length)
-        )
+        member, params, value, slope = jax.device_get(_run(data, chosen=chosen, algorithm=algorithm, length=length))
         inputs = (member, np.zeros(algorithm.num_workers))
         slope_sq = float(slope @ slope)
         if cycle.has_memory:
             points = np.asarray(data.points)
-            around = np.ptp(points, axis=0).max()
-            ended = stalls.search(
+            margin = np.ptp(points, axis=0).max()
+            stall = stalls.search(
                 algorithm,
                 inputs,
-                low=points.min(axis=0) - around,
-                high=points.max(axis=0) + around,
-                num_steps=100 * cycle.length,
-                longest_cycle=5 * cycle.length,
+                low=points.min(axis=0) - margin,
+                high=points.max(axis=0) + margin,
+                num_steps=100 * length,
+                longest_cycle=5 * length,
             )
-            if isinstance(ended, str):
+            if isinstance(stall, str):
                 unreached = f"the search proposes a cycle with ‖∇f‖² = {slope_sq:.3g}, but no start that leads to it"
-                return ended if ended.verdict == "undecided" else NoStall(unreached, "undecided")
-            instance = _instance(statement, method, member._replace(start=ended.start))
-            point = _padded(ended.point, statement.dim)
-            return Stall(ended.grad_norm_sq, ended.value, point, ended.length, None, ended.radius, instance)
-        starts = params[:: cycle.length]
-        extent = np.ptp(params[: cycle.length + 1], axis=0).max()
+                return stall if stall.verdict == "undecided" else NoStall(unreached, "undecided")
+            instance = _instance(statement, method, member._replace(start=stall.start))
+            point = _padded(stall.point, statement.dim)
+            return Stall(stall.grad_norm_sq, stall.value, point, stall.length, None, stall.radius, instance)
+
+        starts = params[::length]
+        extent = np.ptp(params[: length + 1], axis=0).max()
         has_left = ~(np.abs(starts - starts[0]).max(axis=1) <= SAME * extent)
         num_repeats = int(np.argmax(np.append(has_left, True))) - 1
         earlier, later = np.triu_indices(max(num_repeats + 1, 0), 1)  # last digits can have a longer period
         gaps = np.abs(starts[later] - starts[earlier]).max(axis=1)
         if not np.any(gaps <= CLOSED * extent):
             return NoStall("the cycle found does not repeat in a new run")
+
         state = algorithm.init(quick_key(0), jnp.asarray(member.start))
-        length = cycle.length
         if doubt := lasting.doubt(algorithm, inputs, state, step=0, length=length, window=2 * length, is_closed=False):
             return stalls.undecided(slope_sq, doubt)
     instance = _instance(statement, method, member)
@@ -201,7 +211,8 @@ def _run(data: Data, *, chosen: Class, algorithm: Algorithm, length: int) -> tup
     lowest, optimum = interpolation.lowest(mean)
     zeros = jnp.zeros_like(optimum)
     function = similar.of(mean, difference, lowest, algorithm.num_workers)
-    function = function if chosen.dissimilarity else function._replace(signs=jnp.zeros_like(function.signs))
+    if not chosen.dissimilarity:
+        function = function._replace(signs=jnp.zeros_like(function.signs))
     member = Member(function, zeros, zeros, optimum)
 
     def advance(state: Any, step: Array) -> tuple[Any, Array]:

@@ -36,20 +36,20 @@ def climb(
         The variables that are reached, [m, ...], and the mean of their last heights over all batches, [m]. With one
         batch they are the best ones on the way, since a step can leave a kink or cross a jump.
     """
-    number = len(jax.tree.leaves(inputs)[0])
+    num_batches = len(jax.tree.leaves(inputs)[0])
     # steps become small, so that the ascent settles on kinks of the maximum over t
     optimizer = optax.adam(optax.cosine_decay_schedule(0.1, num_ascents, alpha=1e-3))
 
     def ascend(carry: tuple[Any, ...], step: Array) -> tuple[tuple[Any, ...], Array]:
         variables, opt_state, best = carry
-        batch = pytrees.take(inputs, step % number)
-        heights, slopes = jax.vmap(jax.value_and_grad(height_of))(variables, batch)
-        descent = jax.tree.map(lambda leaf: -jnp.nan_to_num(leaf), slopes)
+        batch = pytrees.take(inputs, step % num_batches)
+        heights, grads = jax.vmap(jax.value_and_grad(height_of))(variables, batch)
+        descent = jax.tree.map(lambda leaf: -jnp.nan_to_num(leaf), grads)
         with jax.numpy_dtype_promotion("standard"):
             updates, opt_state = optimizer.update(descent, opt_state)
         best = jax.tree.map(partial(jax.vmap(jnp.where), heights > best[1]), (variables, heights), best)
         return (jax.tree.map(jnp.add, variables, updates), opt_state, best), heights
 
-    first = starts, optimizer.init(starts), (starts, jnp.full(len(jax.tree.leaves(starts)[0]), -jnp.inf))
-    (last, _, best), history = lax.scan(ascend, first, jnp.arange(num_ascents))
-    return best if number == 1 else (last, jnp.mean(history[-min(number, num_ascents) :], axis=0))
+    initial_carry = starts, optimizer.init(starts), (starts, jnp.full(len(jax.tree.leaves(starts)[0]), -jnp.inf))
+    (last, _, best), history = lax.scan(ascend, initial_carry, jnp.arange(num_ascents))
+    return best if num_batches == 1 else (last, jnp.mean(history[-min(num_batches, num_ascents) :], axis=0))

@@ -51,17 +51,18 @@ def round_length(algorithm: Algorithm) -> int | str:
     Args:
         algorithm: built with `ledger.oracle`.
     """
-    seen = ledger.record(algorithm, num_steps=NUM_STEPS)
-    if isinstance(seen, str):
-        return seen
+    run = ledger.record(algorithm, num_steps=NUM_STEPS)
+    if isinstance(run, str):
+        return run
     with float64_on_cpu():
-        if lasting.is_random(algorithm, jnp.zeros(1), ((), jnp.zeros((seen.workers.shape[1], 1)))):
+        if lasting.is_random(algorithm, jnp.zeros(1), ((), jnp.zeros((run.workers.shape[1], 1)))):
             return "its schedule is random"
-    rounding = ROUNDING * np.abs(seen.params[:, 1:]).max()
-    is_apart = np.abs(seen.views - seen.params[:-1, None]).max(axis=(1, 2)) > rounding
-    meetings = 1 + np.flatnonzero(is_apart[:-1] & ~is_apart[1:])
-    lengths = np.diff(meetings, prepend=0)
-    if len(meetings) == 0:
+
+    rounding = ROUNDING * np.abs(run.params[:, 1:]).max()
+    views_differ = np.abs(run.views - run.params[:-1, None]).max(axis=(1, 2)) > rounding
+    averaging_steps = 1 + np.flatnonzero(views_differ[:-1] & ~views_differ[1:])
+    lengths = np.diff(averaging_steps, prepend=0)
+    if len(averaging_steps) == 0:
         return 1
     return int(lengths[0]) if np.all(lengths == lengths[0]) else "its workers meet at irregular times"
 
@@ -75,48 +76,52 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
     """
     n = algorithm.num_workers
     num_cycles = 2 + -(-FADING // length)
-    seen = ledger.record(algorithm, num_steps=num_cycles * length)
-    if isinstance(seen, str):
-        return seen
-    if seen.workers.shape[1] != n or np.any(seen.workers != np.arange(n)):
+    run = ledger.record(algorithm, num_steps=num_cycles * length)
+    if isinstance(run, str):
+        return run
+    if run.workers.shape[1] != n or np.any(run.workers != np.arange(n)):
         return "not every worker computes in every step"
-    if max(np.abs(seen.params[:, 0] - 1).max(), np.abs(seen.views[..., 0] - 1).max()) > ROUNDING:
+    if max(np.abs(run.params[:, 0] - 1).max(), np.abs(run.views[..., 0] - 1).max()) > ROUNDING:
         return "its parameters do not move with x_0"
-    start, last, end = (_sums(seen, cycle, cycle, length) for cycle in (0, num_cycles - 2, num_cycles - 1))
-    rounding = ROUNDING * float(np.abs(seen.params[:, 1:]).max())
+
+    start, last, end = (_sums(run, cycle, cycle, length) for cycle in (0, num_cycles - 2, num_cycles - 1))
+    rounding = ROUNDING * float(np.abs(run.params[:, 1:]).max())
     if np.abs(end - last).max() > rounding:
         return f"it remembers its start for more than {FADING} steps"
-    names = np.arange(length * n + 1)
+
+    point_ids = np.arange(length * n + 1)
     while True:  # views with equal sums are at the same point, where a worker has one gradient, which changes the sums
-        sums = _by_point(last, names, n)
+        sums = _by_point(last, point_ids, n)
         is_equal = np.abs(sums[:, None] - sums).max(axis=(2, 3)) <= rounding
-        if np.array_equal(np.argmax(is_equal, axis=1), names):
+        merged_ids = np.argmax(is_equal, axis=1)
+        if np.array_equal(merged_ids, point_ids):
             break
-        names = np.argmax(is_equal, axis=1)
-    points = np.unique(names)
-    closing = _by_point(_sums(seen, num_cycles - 1, num_cycles - 2, length) - last, names, n)
+        point_ids = merged_ids
+
+    points = np.unique(point_ids)
+    closing = _by_point(_sums(run, num_cycles - 1, num_cycles - 2, length) - last, point_ids, n)
     return Cycle(
         weights=sums[points][..., points],
         closing=closing[..., points],
-        first=int(np.searchsorted(points, names[-1])),
+        first=int(np.searchsorted(points, point_ids[-1])),
         length=length,
         has_memory=bool(np.abs(last - start).max() > rounding),
     )
 
 
-def _sums(seen: Ledger, cycle: int, origin: int, length: int) -> np.ndarray:
+def _sums(run: Ledger, cycle: int, origin: int, length: int) -> np.ndarray:
     """Return the weights of the c n gradients in the views of a cycle, and in its first x_t: float64[c n + 1, c n].
 
     Points are relative to the first x_t of the cycle `origin`, and gradients repeat in every cycle.
     """
-    views = seen.views[cycle * length : (cycle + 1) * length].reshape(-1, seen.views.shape[-1])
-    points = np.concatenate([views, seen.params[cycle * length, None]]) - seen.params[origin * length]
+    views = run.views[cycle * length : (cycle + 1) * length].reshape(-1, run.views.shape[-1])
+    points = np.concatenate([views, run.params[cycle * length, None]]) - run.params[origin * length]
     return points[:, 1:].reshape(len(points), -1, len(views)).sum(axis=1)
 
 
-def _by_point(sums: np.ndarray, names: np.ndarray, num_workers: int) -> np.ndarray:
+def _by_point(sums: np.ndarray, point_ids: np.ndarray, num_workers: int) -> np.ndarray:
     """Add up the weights of gradients that a worker has at the same point: [m, c n] -> [m, n, c n + 1]."""
-    total = np.zeros((len(sums), num_workers, len(names)))
-    for slot, name in enumerate(names[:-1]):
-        total[:, slot % num_workers, name] += sums[:, slot]
+    total = np.zeros((len(sums), num_workers, len(point_ids)))
+    for slot, point_id in enumerate(point_ids[:-1]):
+        total[:, slot % num_workers, point_id] += sums[:, slot]
     return total

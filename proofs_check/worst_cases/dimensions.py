@@ -14,8 +14,9 @@ from proofs_check.own import evaluation, members
 from proofs_check.own.statements import LARGEST_DIMENSION, Method, Statement
 from proofs_check.worst_cases import scans
 
-LARGE, MODERATE = 1000, 100
-"""The large dimension is a multiple of the first number, or of the second if that would take more than `WORK`."""
+LARGE = 1000
+MODERATE = 100
+"""The large dimension is a multiple of `LARGE`, or of `MODERATE` if that would take more than `WORK`."""
 WORK = 500_000
 """The number of entries in the gradients of all runs on one problem."""
 
@@ -30,19 +31,23 @@ def others(statement: Statement, method: Method) -> list[int]:
     per_entry = scans.work(statement, evaluation.paths_of(statement, method)) // statement.dim
     large = LARGE if per_entry * LARGE <= WORK else MODERATE
     denominators = (Fraction(fraction).limit_denominator(10**6).denominator for _, fraction in _fractions(method))
-    fitting = math.lcm(large, _num_layers(statement, method) * math.lcm(*denominators))
-    large = fitting if fitting <= LARGEST_DIMENSION else large
+    divisible = math.lcm(large, _num_layers(statement, method) * math.lcm(*denominators))
+    if divisible <= LARGEST_DIMENSION:
+        large = divisible
     return [large, 1] if statement.dimension == "any" else [large]
 
 
 def remarks(statement: Statement, method: Method) -> Iterator[str]:
     """Yield a sentence for each compressor that does not keep its fraction in the only dimension of a statement."""
     size = statement.dim // _num_layers(statement, method)
-    for name, fraction in _fractions(method) if statement.dimension != "any" else ():
-        if not math.isclose(kept := num_kept(fraction, size), fraction * size):
+    if statement.dimension == "any":
+        return
+    for name, fraction in _fractions(method):
+        num_sent = num_kept(fraction, size)
+        if not math.isclose(num_sent, fraction * size):
             yield (
-                f"With d = {statement.dim}, {name}({fraction:g}) keeps {kept} of {size} entries, a fraction of "
-                f'{kept / size:.3g}. Set DIMENSION to "any", or to a number at which it keeps {fraction:g}.'
+                f"With d = {statement.dim}, {name}({fraction:g}) keeps {num_sent} of {size} entries, a fraction of "
+                f'{num_sent / size:.3g}. Set DIMENSION to "any", or to a number at which it keeps {fraction:g}.'
             )
 
 
@@ -53,10 +58,13 @@ def _num_layers(statement: Statement, method: Method) -> int:
 def _fractions(method: Method) -> list[tuple[str, float]]:
     """Return the name and the fraction of each compressor among the arguments, also inside other parts."""
 
-    def within(record: Any) -> Iterator[tuple[str, float]]:
-        if isinstance(record, Mapping) and str(record.get("part")).startswith("compressors.") and "fraction" in record:
-            yield record["part"], record["fraction"]
-        for each in record.values() if isinstance(record, Mapping) else record if isinstance(record, list) else ():
-            yield from within(each)
+    def find_fractions(record: Any) -> Iterator[tuple[str, float]]:
+        if isinstance(record, Mapping):
+            if str(record.get("part")).startswith("compressors.") and "fraction" in record:
+                yield record["part"], record["fraction"]
+            yield from find_fractions(list(record.values()))
+        elif isinstance(record, list):
+            for child in record:
+                yield from find_fractions(child)
 
-    return list(within(descriptions.as_record({**method.defaults, **method.given})))
+    return list(find_fractions(descriptions.as_record({**method.defaults, **method.given})))

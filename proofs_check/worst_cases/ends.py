@@ -112,45 +112,49 @@ def run(
     states = _init(jnp.asarray(starts), algorithm=algorithm, unravel=unravel)
     window = 2 * longest_cycle
     for first_step in range(0, num_steps, window):
-        states, seen = _advance(
+        states, history = _advance(
             states, data, jnp.int32(first_step), algorithm=algorithm, unravel=unravel, num_steps=window
         )
-        seen = jax.device_get(seen)
-        judged = [_judge(Seen(*rows), smallest=smallest, is_strict=is_strict) for rows in zip(*seen, strict=True)]
-        if all(has_settled for has_settled, _ in judged):
+        history = jax.device_get(history)
+        verdicts = [_judge(Seen(*rows), smallest=smallest, is_strict=is_strict) for rows in zip(*history, strict=True)]
+        if all(has_settled for has_settled, _ in verdicts):
             break
-    have_settled, cycles = zip(*judged, strict=True)
-    return Ends(seen.params[:, -1], cycles, np.array(have_settled), states, first_step + window)
+    have_settled, cycles = zip(*verdicts, strict=True)
+    return Ends(history.params[:, -1], cycles, np.array(have_settled), states, first_step + window)
 
 
-def _judge(seen: Seen, *, smallest: float, is_strict: bool) -> tuple[bool, Cycle | None]:
+def _judge(history: Seen, *, smallest: float, is_strict: bool) -> tuple[bool, Cycle | None]:
     """Return whether a run has settled in its last W steps, and its cycle if ∇f is not zero there."""
-    if not (np.isfinite(seen.params).all() and np.isfinite(seen.slopes_sq).all()):
+    if not (np.isfinite(history.params).all() and np.isfinite(history.slopes_sq).all()):
         return True, None
-    rounding = ROUNDING * np.abs(seen.params).max()
-    counts = _counting(seen.apart_sq <= (1000 * rounding) ** 2)
-    if seen.slopes_sq[counts].max() <= smallest:
+    rounding = ROUNDING * np.abs(history.params).max()
+    is_counted = _counting(history.apart_sq <= (1000 * rounding) ** 2)
+    if history.slopes_sq[is_counted].max() <= smallest:
         return True, None
-    step_size = seen.moved.sum() / max(seen.pulled.sum(), np.finfo(float).tiny)
-    tolerance = CLOSED * step_size * seen.slopes_sq[counts].min() ** 0.5
-    length = period(seen.params, tolerance) if step_size == 0 or tolerance > rounding else 0
+
+    step_size = history.moved.sum() / max(history.pulled.sum(), np.finfo(float).tiny)
+    tolerance = CLOSED * step_size * history.slopes_sq[is_counted].min() ** 0.5
+    length = period(history.params, tolerance) if step_size == 0 or tolerance > rounding else 0
     if is_strict and length:
-        tolerance = min(tolerance, SAME * max(np.abs(seen.params).max(), seen.apart_sq.max() ** 0.5, seen.moved.max()))
-        length = period(seen.params, tolerance)
-    if length == 0 or (is_strict and np.ptp(seen.params[::length], axis=0).max() > tolerance):
+        tolerance = min(
+            tolerance, SAME * max(np.abs(history.params).max(), history.apart_sq.max() ** 0.5, history.moved.max())
+        )
+        length = period(history.params, tolerance)
+    if length == 0 or (is_strict and np.ptp(history.params[::length], axis=0).max() > tolerance):
         return False, None
-    places = np.where(counts, seen.slopes_sq, np.inf)[-length:]
-    first = len(counts) - length + int(np.argmin(places))
-    if places.min() <= smallest:
+
+    cycle_slopes_sq = np.where(is_counted, history.slopes_sq, np.inf)[-length:]
+    first = len(is_counted) - length + int(np.argmin(cycle_slopes_sq))
+    if cycle_slopes_sq.min() <= smallest:
         return True, None
-    points = np.roll(seen.params[-length:], len(counts) - first, axis=0)
-    return True, Cycle(points, float(seen.slopes_sq[first]), float(seen.values[first]))
+    points = np.roll(history.params[-length:], len(is_counted) - first, axis=0)
+    return True, Cycle(points, float(history.slopes_sq[first]), float(history.values[first]))
 
 
 def _counting(agree: np.ndarray) -> np.ndarray:
     """Return the steps, bool[W], in which workers come together; else those in which they agree; else all."""
-    together = agree & ~np.concatenate([[True], agree[:-1]])
-    return next((steps for steps in (together, agree) if steps.any()), np.ones_like(agree))
+    starts_to_agree = agree & ~np.concatenate([[True], agree[:-1]])
+    return next((steps for steps in (starts_to_agree, agree) if steps.any()), np.ones_like(agree))
 
 
 def period(points: np.ndarray, tolerance: float) -> int:
@@ -192,9 +196,9 @@ def _advance(
         return new_state, (ravel_pytree(params)[0], apart_sq, moved, pulled)
 
     steps = first_step + jnp.arange(num_steps, dtype=jnp.int32)
-    states, seen = jax.vmap(lambda state: lax.scan(advance, state, steps))(states)
+    states, history = jax.vmap(lambda state: lax.scan(advance, state, steps))(states)
     evaluate = partial(_evaluate, data=data, seed=jnp.uint32(0), algorithm=algorithm, unravel=unravel)
-    return states, Seen(*seen, *jax.vmap(evaluate)(seen[0]))
+    return states, Seen(*history, *jax.vmap(evaluate)(history[0]))
 
 
 def slopes_sq(
@@ -224,8 +228,8 @@ def _evaluate(
     assert oracle is not None
     keys = stacked.worker_keys(quick_key(seed), workers)
 
-    def at(point: Array) -> tuple[Array, Array]:
+    def evaluate_point(point: Array) -> tuple[Array, Array]:
         losses, grads = oracle(keys, stacked.broadcast(unravel(point), algorithm.num_workers), data, workers)
         return jnp.mean(losses), stacked.norm_sq(stacked.worker_mean(grads))
 
-    return jax.vmap(at)(points)
+    return jax.vmap(evaluate_point)(points)

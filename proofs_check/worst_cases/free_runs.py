@@ -107,61 +107,65 @@ def has_tilts(statement: Statement) -> bool:
 
 def limit(statement: Statement) -> float:
     """Return the largest (1/n) Σ_i ‖∇f_i(x*)‖²."""
-    given = members.heterogeneity(statement)
-    return np.inf if given is None else given
+    heterogeneity = members.heterogeneity(statement)
+    return np.inf if heterogeneity is None else heterogeneity
 
 
 def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
     """Run the method on the gradients, and evaluate the sides on the values; `change` is that of `kinks.call`."""
     statement = problem.statement
     layout = problem.layout
-    L, c = (problem.smoothness, problem.convexity)
+    L = problem.smoothness
     start = jnp.asarray(variables.start)
     is_shared = len(layout.functions) == 1
-    size = start.size
-    tilts = jnp.zeros((statement.num_workers, size))
+    dim = start.size
+
+    tilts = jnp.zeros((statement.num_workers, dim))
     if has_tilts(statement):
         tilts = L * jnp.concatenate([variables.tilts, -jnp.sum(variables.tilts, axis=0, keepdims=True)])
-    slopes = jnp.concatenate([L * variables.slopes, jnp.zeros((1, size)) if is_shared else tilts])
+    slopes = jnp.concatenate([L * variables.slopes, jnp.zeros((1, dim)) if is_shared else tilts])
     values = jnp.concatenate([L * variables.values, jnp.zeros(len(layout.functions))])
-    at_optimum = tilts
-    tilts = tilts if is_shared else jnp.zeros_like(tilts)
-    asked: list[Array] = []
+    slopes_at_optimum = tilts
+    if not is_shared:
+        tilts = jnp.zeros_like(tilts)
 
-    def mean(points: Array) -> tuple[Array, Array]:
-        first = sum(map(len, asked))
-        asked.append(points)
+    queries: list[Array] = []
+
+    def evaluate_mean(points: Array) -> tuple[Array, Array]:
+        first = sum(map(len, queries))
+        queries.append(points)
         rows = layout.of_asked[:, first : first + len(points)]
         return jnp.mean(values[rows], axis=0), jnp.mean(slopes[rows], axis=0)
 
-    def of_views(views: Array, _: Array) -> tuple[Array, Array]:
+    def evaluate_views(views: Array, _: Array) -> tuple[Array, Array]:
         rows = layout.of_views[np.arange(len(views))[:, None], problem.workers]
         tilt = tilts[problem.workers]
         return values[rows] + jnp.sum(tilt * views, axis=-1), slopes[rows] + tilt
 
     is_convex = statement.constants.strong_convexity is not None
-    told = runs.Functions(mean, of_views, jnp.zeros(size) if is_convex else None)
-    member = Member(slopes[layout.of_views] + tilts, jnp.zeros(size), start, jnp.zeros(size))
-    seen = evaluation.roll(statement, problem.method, GRADIENTS, member, problem.keys, problem.signs)
+    evaluators = runs.Functions(evaluate_mean, evaluate_views, jnp.zeros(dim) if is_convex else None)
+    member = Member(slopes[layout.of_views] + tilts, jnp.zeros(dim), start, jnp.zeros(dim))
+    rollout = evaluation.roll(statement, problem.method, GRADIENTS, member, problem.keys, problem.signs)
     algorithm = evaluation.algorithm(statement, problem.method, GRADIENTS)
-    ran = runs.of(seen, statement, problem.method, algorithm, told)
-    (left, right), at = kinks.call(lambda: (runs.sides(statement, ran), list(asked)), change)
+    method_run = runs.of(rollout, statement, problem.method, algorithm, evaluators)
+    (left, right), queried_points = kinks.call(lambda: (runs.sides(statement, method_run), list(queries)), change)
 
-    points = jnp.concatenate([ran.views.reshape(-1, size), *at])[layout.distinct]
+    points = jnp.concatenate([method_run.views.reshape(-1, dim), *queried_points])[layout.distinct]
     functions = []
     margins = []
     first = 0
-    for number, places in enumerate(layout.functions):
-        rows = np.append(np.arange(first, first + len(places)), layout.num_rows + number)
-        first += len(places)
-        data = Data(jnp.concatenate([points[places], jnp.zeros((1, size))]), slopes[rows], values[rows])
+    for index, point_indices in enumerate(layout.functions):
+        rows = np.append(np.arange(first, first + len(point_indices)), layout.num_rows + index)
+        first += len(point_indices)
+        data = Data(jnp.concatenate([points[point_indices], jnp.zeros((1, dim))]), slopes[rows], values[rows])
         functions.append(data)
-        margins.append(interpolation.conditions(*data, L, c))
+        margins.append(interpolation.conditions(*data, L, problem.convexity))
         if not is_convex:  # a step of length 1/L from any point does not lead below f* = 0
             margins.append(data.values - jnp.sum(data.slopes**2, axis=1) / (2 * L))
+
     constants = statement.constants
     if has_tilts(statement) and np.isfinite(limit(statement)):
-        margins.append(limit(statement) - jnp.mean(jnp.sum(at_optimum**2, axis=1))[None])
+        margins.append(limit(statement) - jnp.mean(jnp.sum(slopes_at_optimum**2, axis=1))[None])
     if constants.grad_second_moment is not None:
         margins.append(constants.grad_second_moment - jnp.sum((slopes[:, None] + tilts) ** 2, axis=-1).ravel())
     left, right = (side.ravel()[problem.places] for side in (left, right))

@@ -42,12 +42,13 @@ def of(functions: Sequence[Interpolant], tilts: Array) -> Interpolants:
         tilts: b_i, float[n, d].
     """
     smoothness, convexity, *_ = functions[0]
-    most = max(len(each.offsets) for each in functions)
+    max_points = max(len(function.offsets) for function in functions)
     # a centre that is repeated changes nothing
-    places = [jnp.minimum(jnp.arange(most), len(each.offsets) - 1) for each in functions]
-    centres = jnp.stack([each.centres[place] for each, place in zip(functions, places, strict=True)])
-    offsets = jnp.stack([each.offsets[place] for each, place in zip(functions, places, strict=True)])
+    padded_rows = [jnp.minimum(jnp.arange(max_points), len(function.offsets) - 1) for function in functions]
+    centres = jnp.stack([function.centres[rows] for function, rows in zip(functions, padded_rows, strict=True)])
+    offsets = jnp.stack([function.offsets[rows] for function, rows in zip(functions, padded_rows, strict=True)])
     raw = Interpolants(smoothness, convexity, centres, offsets, tilts, jnp.zeros_like(smoothness))
+
     if convexity < 0:
         if len(functions) > 1:
             raise ValueError("the minimum of the mean of several functions that are not convex is unknown")
@@ -62,23 +63,23 @@ def limited(function: Interpolants, limit: float) -> Interpolants:
         [_at_once(function, jnp.array(i), function.centres[0, 0] * 0)[1] for i in range(len(function.tilts))]
     )
     differences = slopes - jnp.mean(slopes, axis=0)
-    size = jnp.mean(jnp.sum(differences**2, axis=1))
-    factor = jnp.sqrt(jnp.minimum(1.0, limit / jnp.maximum(size, 1e-300)))
+    heterogeneity = jnp.mean(jnp.sum(differences**2, axis=1))
+    factor = jnp.sqrt(jnp.minimum(1.0, limit / jnp.maximum(heterogeneity, 1e-300)))
     return function._replace(tilts=function.tilts + (factor - 1) * differences)
 
 
 def _evaluate(function: Interpolants, worker: Array, x: Array) -> tuple[Array, Array]:
     """Return f_i(x) - f* and ∇f_i(x); worker -1 is the mean f."""
 
-    def one(centres: Array, offsets: Array) -> tuple[Array, Array]:
-        return interpolation.value_and_slope(Interpolant(function.smoothness, function.convexity, centres, offsets), x)
+    def evaluate_one(arrays: tuple[Array, Array]) -> tuple[Array, Array]:
+        return interpolation.value_and_slope(Interpolant(function.smoothness, function.convexity, *arrays), x)
 
     # one after the other: a batch takes as many steps as its slowest function, for all
-    values, slopes = lax.map(lambda arrays: one(*arrays), (function.centres, function.offsets))
+    values, slopes = lax.map(evaluate_one, (function.centres, function.offsets))
     is_mean = worker < 0
-    place = jnp.minimum(worker, len(values) - 1)
-    value = jnp.where(is_mean, jnp.mean(values), values[place])
-    slope = jnp.where(is_mean, jnp.mean(slopes, axis=0), slopes[place])
+    index = jnp.minimum(worker, len(values) - 1)
+    value = jnp.where(is_mean, jnp.mean(values), values[index])
+    slope = jnp.where(is_mean, jnp.mean(slopes, axis=0), slopes[index])
     tilt = jnp.where(is_mean, jnp.mean(function.tilts, axis=0), function.tilts[worker])
     return value + tilt @ x - function.lowest, slope + tilt
 

@@ -26,24 +26,28 @@ WORK = 200_000_000
 
 def judged(statement: Statement, instance: Instance, setting: str, tests: Sequence[Hypothesis] = ()) -> Check:
     """Run an instance, in its own dimension, and return its record. `tests` are further hypotheses."""
-    statement, sides = saved.sized(statement, instance), saved.run(statement, instance)
+    sides = saved.run(statement, instance)
+    statement = saved.sized(statement, instance)
     method = saved.method_of(statement, instance)
-    chosen = saved.batches(statement, instance)[0]
+    paths = saved.batches(statement, instance)[0]
 
     @functools.cache
-    def rounding() -> np.ndarray:
-        problem = statement, method, instance.family, scans.rows(instance.member, None), chosen
-        found = Sides(sides.left[None, : chosen.num_runs], sides.right[None, : chosen.num_runs], sides.second_moment)
-        return accuracy.errors(*problem, found, seed=instance.seed)[0]
+    def rounding_errors() -> np.ndarray:
+        problem = statement, method, instance.family, scans.rows(instance.member, None), paths
+        first_batch = Sides(
+            sides.left[None, : paths.num_runs], sides.right[None, : paths.num_runs], sides.second_moment
+        )
+        return accuracy.errors(*problem, first_batch, seed=instance.seed)[0]
 
-    known = checks.Known(rounding, partial(facts.is_one_sided, statement, method))
-    judge = partial(checks.judged, statement, method.name, setting, tests, chosen=chosen)
+    known = checks.Known(rounding_errors, partial(facts.is_one_sided, statement, method))
+    judge = partial(checks.judged, statement, method.name, setting, tests, chosen=paths)
     check = judge(sides, known=known)
     if (check.ratio or 0.0) >= evidence.TIGHT and sides.left[0].size > 1:
         known = known._replace(counts=facts.counting(statement, statement.methods[instance.method]))
         check = judge(sides, known=known)
-    most = min(MOST_SEEDS, WORK // scans.work(statement, chosen._replace(num_runs=1)))
-    while _is_open(check) and 2 * check.seeds <= most and known.is_one_sided():
+
+    max_seeds = min(MOST_SEEDS, WORK // scans.work(statement, paths._replace(num_runs=1)))
+    while _is_open(check) and 2 * check.seeds <= max_seeds and known.is_one_sided():
         check = judge(saved.run(statement, instance, num_seeds=2 * check.seeds), known=known)
     return check
 

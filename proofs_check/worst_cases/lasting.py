@@ -64,26 +64,30 @@ def doubt(
         is_closed: False if the cycle is only known to a few digits; only integers in the state are followed then.
     """
     advance = partial(_advance, data=data, algorithm=algorithm, num_steps=window)
-    state, (_, kept) = advance(state)
+    state, (_, past_leaves) = advance(state)
     leaves, structure = jax.tree.flatten(state)
     expected = np.asarray(advance(state)[1][0])
     histories = [
         None if past is None or not (is_closed or past.dtype.kind in "iu") else np.concatenate([past, leaf[None]])
-        for past, leaf in zip(jax.device_get(kept), leaves, strict=True)
+        for past, leaf in zip(jax.device_get(past_leaves), leaves, strict=True)
     ]
     rounding = STEADY * max(np.abs(expected).max(), np.finfo(float).tiny)
+
+    # find the shortest stride over which every array repeats or changes steadily
     for stride in range(length, window // 2 + 1, length):
-        changes = [0 if each is None else _change(each, stride, rounding / 1000) for each in histories]
+        changes = [0 if history is None else _change(history, stride, rounding / 1000) for history in histories]
         if all(change is not None for change in changes):
             break
     else:
         return f"the rest of the method's state does not repeat within {window // 2} steps"
+
+    # jump to half a window before each target, so that the run crosses it
     for target in _targets(algorithm):
-        number = (target - window // 2 - step - window) // stride
-        later = [_put_forward(leaf, change, number) for leaf, change in zip(leaves, changes, strict=True)]
-        if number > 0 and all(leaf is not None for leaf in later):
-            found = np.asarray(advance(jax.tree.unflatten(structure, later))[1][0])
-            if not np.abs(found - expected).max() <= rounding:
+        num_strides = (target - window // 2 - step - window) // stride
+        later = [_put_forward(leaf, change, num_strides) for leaf, change in zip(leaves, changes, strict=True)]
+        if num_strides > 0 and all(leaf is not None for leaf in later):
+            actual = np.asarray(advance(jax.tree.unflatten(structure, later))[1][0])
+            if not np.abs(actual - expected).max() <= rounding:
                 return f"{LEAVES} by step {target + window // 2:,}"
     return ""
 
@@ -91,19 +95,19 @@ def doubt(
 def _change(history: np.ndarray, stride: int, rounding: float) -> np.ndarray | None:
     """Return s_t - s_{t-P} for an array of the state, [W + 1, ...], with 0 where it repeats; None if it is unsteady."""
     first, second, third = np.nan_to_num(history[-1 - 2 * stride :: stride].astype(np.float64), posinf=0, neginf=0)
-    allowed = 0.0
+    tolerance = 0.0
     if arrays.has_float_dtype(history):
-        allowed = rounding + max(STEADY, 8 * float(jnp.finfo(history.dtype).eps)) * np.abs(third).max(initial=0.0)
-    if np.any(np.abs(third - 2 * second + first) > allowed):
+        tolerance = rounding + max(STEADY, 8 * float(jnp.finfo(history.dtype).eps)) * np.abs(third).max(initial=0.0)
+    if np.any(np.abs(third - 2 * second + first) > tolerance):
         return None
-    return np.where(np.abs(third - second) > allowed, third - second, 0.0)
+    return np.where(np.abs(third - second) > tolerance, third - second, 0.0)
 
 
-def _put_forward(leaf: Array, change: Any, number: int) -> Array | None:
-    """Return an array of the state after `number` more strides; None if it is a count that would overflow."""
+def _put_forward(leaf: Array, change: Any, num_strides: int) -> Array | None:
+    """Return an array of the state after `num_strides` more strides; None if it is a count that would overflow."""
     if not np.any(change):
         return leaf
-    later = np.asarray(leaf, np.float64) + number * change
+    later = np.asarray(leaf, np.float64) + num_strides * change
     if jnp.issubdtype(leaf.dtype, jnp.integer) and np.abs(later).max() > jnp.iinfo(leaf.dtype).max / 2:
         return None
     return jnp.asarray(later.astype(leaf.dtype))
@@ -111,8 +115,10 @@ def _put_forward(leaf: Array, change: Any, number: int) -> Array | None:
 
 def _targets(algorithm: Algorithm) -> list[int]:
     """Return the steps around which a cycle is tried. An argument such as a long period acts only at its own step."""
-    given = [each for each in jax.tree.leaves(dict(base.hyper_parameters(algorithm))) if isinstance(each, int)]
-    return sorted({*(2**power for power in range(LAST_STEP.bit_length())), LAST_STEP, *given})
+    integer_arguments = [
+        value for value in jax.tree.leaves(dict(base.hyper_parameters(algorithm))) if isinstance(value, int)
+    ]
+    return sorted({*(2**power for power in range(LAST_STEP.bit_length())), LAST_STEP, *integer_arguments})
 
 
 @partial(jit_fast_compile, static_argnames=("algorithm", "num_steps"))
@@ -120,7 +126,7 @@ def _advance(state: Any, *, data: PyTree, algorithm: Algorithm, num_steps: int) 
     """Return the last state, x_t float64[W, d], and a list of the state's arrays [W, ...], with None for keys."""
 
     def advance(state: Any, _: None) -> tuple[Any, Any]:
-        kept = [None if arrays.has_key_dtype(leaf) else leaf for leaf in jax.tree.leaves(state)]
-        return algorithm.step(quick_key(0), state, data)[0], (ravel_pytree(algorithm.global_params(state))[0], kept)
+        leaves = [None if arrays.has_key_dtype(leaf) else leaf for leaf in jax.tree.leaves(state)]
+        return algorithm.step(quick_key(0), state, data)[0], (ravel_pytree(algorithm.global_params(state))[0], leaves)
 
     return lax.scan(advance, state, length=num_steps)

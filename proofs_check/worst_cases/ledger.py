@@ -76,11 +76,11 @@ class Ledger(NamedTuple):
         distance, R. There is no such tree, and the result is None, if a step has several gradients or if their weights
         differ.
         """
-        size = np.abs(self.params[:, 1:]).max()
-        if self.workers.shape[1] > 1 or not size:
+        step_size = np.abs(self.params[:, 1:]).max()
+        if self.workers.shape[1] > 1 or not step_size:
             return None
-        applied = -self.params / size
-        seen = -self.views[:, 0] / size
+        applied = -self.params / step_size
+        seen = -self.views[:, 0] / step_size
         for weights in (applied, seen):
             if np.minimum(np.abs(weights[:, 1:]), np.abs(weights[:, 1:] - 1)).max() > ROUNDING:
                 return None
@@ -94,10 +94,11 @@ class Ledger(NamedTuple):
 
         Return None if a worker has two gradients in a step that need different signs.
         """
-        needed = self.differences[step, slot]
-        needed = np.sign(needed) * (np.abs(needed) > ROUNDING * np.abs(needed).max())
-        of_workers = [np.where(self.workers == worker, needed, 0) for worker in range(num_workers)]
-        has_plus, has_minus = (np.stack([(sign * own > 0).any(axis=1) for own in of_workers], 1) for sign in (1, -1))
+        signs = self.differences[step, slot]
+        signs = np.sign(signs) * (np.abs(signs) > ROUNDING * np.abs(signs).max())
+        by_worker = np.stack([np.where(self.workers == worker, signs, 0) for worker in range(num_workers)], axis=1)
+        has_plus = (by_worker > 0).any(axis=2)
+        has_minus = (by_worker < 0).any(axis=2)
         return None if (has_plus & has_minus).any() else np.where(has_minus, -1.0, 1.0)
 
 
@@ -145,21 +146,22 @@ def record(
     arguments.positive_integer("num_layers", num_layers)
     if base.oracle_of(algorithm) not in (oracle, None):  # None: it is not an argument of `step`
         raise ValueError(_ANOTHER_ORACLE)
+
     with float64_on_cpu():
         keys = _keys(np.asarray(seed), num_steps=num_steps) if keys is None else keys
         run = _compiled(algorithm, jax.ShapeDtypeStruct(keys.shape, keys.dtype), num_layers)
         if isinstance(run, str):
             return run
-        units, others = _vectors(1 + num_steps * num_slots(algorithm, num_layers))
-        seen = jax.device_get(run(keys, units))
-        weights = seen.params[0], seen.views[0]
+        unit_vectors, random_vectors = _vectors(1 + num_steps * num_slots(algorithm, num_layers))
+        unit_run = jax.device_get(run(keys, unit_vectors))
+        weights = unit_run.params[0], unit_run.views[0]
         if is_tested:
-            points = jax.device_get(run(keys, others))
+            points = jax.device_get(run(keys, random_vectors))
             # the weights of the first layer must be those of all layers
-            predicted = (own_weights @ others for own_weights in weights)
+            predicted = (matrix @ random_vectors for matrix in weights)
             if not all(map(_is_close, (points.params, points.views), predicted)):
                 return "its parameters are not a sum of its gradients with fixed weights"
-    return Ledger(*weights, np.asarray(seen.workers, np.int64), np.asarray(seen.staleness, np.int64))
+    return Ledger(*weights, np.asarray(unit_run.workers, np.int64), np.asarray(unit_run.staleness, np.int64))
 
 
 def _is_close(points: np.ndarray, predicted: np.ndarray) -> bool:
@@ -183,9 +185,9 @@ _keys = jax.jit(step_keys, static_argnames="num_steps")
 def _run(keys: Array, vectors: Array, *, algorithm: Algorithm, num_layers: int) -> _Points:
     """Run T steps from x_0 = `vectors[0]`, [d], on the gradients `vectors[1:]`, [T k, d]."""
     rows = vectors[1:].reshape(len(keys) - 1, -1, vectors.shape[1])
-    seen = trajectory.roll(keys, _layers(vectors[0], num_layers), (), rows, algorithm=algorithm)
-    params, views = (jnp.stack(jax.tree.leaves(tree)) for tree in (seen.params, seen.info.views))
-    return _Points(params, views, seen.info.workers, seen.info.staleness)
+    rollout = trajectory.roll(keys, _layers(vectors[0], num_layers), (), rows, algorithm=algorithm)
+    params, views = (jnp.stack(jax.tree.leaves(tree)) for tree in (rollout.params, rollout.info.views))
+    return _Points(params, views, rollout.info.workers, rollout.info.staleness)
 
 
 def _layers(vector: Array, num_layers: int) -> PyTree:
@@ -206,6 +208,7 @@ def _compiled(algorithm: Algorithm, keys: jax.ShapeDtypeStruct, num_layers: int)
     vectors = _vectors(1 + num_steps * num_slots(algorithm, num_layers))[0]
     options = xla.with_users_flags(xla.known_options(xla.QUICK))
     program = jax.jit(run, compiler_options=options).trace(keys, vectors)
+
     num_calls = _num_calls(program.jaxpr.jaxpr)
     if not num_calls:
         raise ValueError(_ANOTHER_ORACLE)
@@ -232,6 +235,6 @@ def _num_calls(program: jax_internals.Jaxpr) -> float:
 def _vectors(number: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the unit vectors, and random vectors of norm 0.1 to 1, as rows: float64[number, number] both."""
     generator = np.random.default_rng(0)
-    others = generator.standard_normal((number, number))
-    norms = np.linalg.norm(others, axis=1, keepdims=True)
-    return np.eye(number), others * generator.uniform(0.1, 1, (number, 1)) / norms
+    random_vectors = generator.standard_normal((number, number))
+    norms = np.linalg.norm(random_vectors, axis=1, keepdims=True)
+    return np.eye(number), random_vectors * generator.uniform(0.1, 1, (number, 1)) / norms

@@ -79,24 +79,24 @@ def verify(
         lowest: the claimed inf f, and a point float64[d] that attains it.
         seed: seed of the sampled points.
     """
-    bottom, minimizer = lowest
-    given = np.concatenate([points, minimizer[None]])
-    least, most, reachable, extent = measure(evaluate, given, smoothness=smoothness, seed=seed)
-    at_given, slopes_at_given = evaluate(given)
-    height = smoothness * extent**2
-    steepness = smoothness * extent
+    minimum, minimizer = lowest
+    all_points = np.concatenate([points, minimizer[None]])
+    least, most, reachable, extent = measure(evaluate, all_points, smoothness=smoothness, seed=seed)
+    actual_values, actual_slopes = evaluate(all_points)
+    value_scale = smoothness * extent**2
+    slope_scale = smoothness * extent
 
-    def equal(name: str, measured: np.ndarray, claimed: np.ndarray, scale: float) -> Measurement:
+    def measure_error(name: str, measured: np.ndarray, claimed: np.ndarray, scale: float) -> Measurement:
         error = float(np.abs(measured - claimed).max())
         return Measurement(name, error, 0.0, error / scale)
 
     return [
-        equal("error of the values at the points", at_given[:-1], values, height),
-        equal("error of the slopes at the points", slopes_at_given[:-1], slopes, steepness),
+        measure_error("error of the values at the points", actual_values[:-1], values, value_scale),
+        measure_error("error of the slopes at the points", actual_slopes[:-1], slopes, slope_scale),
         Measurement("largest curvature", most, smoothness, (most - smoothness) / smoothness),
         Measurement("smallest curvature", least, convexity, (convexity - least) / smoothness),
-        equal("error of the value at the minimiser", at_given[-1], np.asarray(bottom), height),
-        Measurement("smallest value within reach", reachable, bottom, (bottom - reachable) / height),
+        measure_error("error of the value at the minimiser", actual_values[-1], np.asarray(minimum), value_scale),
+        Measurement("smallest value within reach", reachable, minimum, (minimum - reachable) / value_scale),
     ]
 
 
@@ -114,19 +114,20 @@ def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float, seed: i
     """
     extent = max(float(np.linalg.norm(given - given.mean(0), axis=1).max()), np.finfo(float).tiny)
     starts = _starts(given, extent, np.random.default_rng(seed))
-    if not all(np.isfinite(each).all() for each in evaluate(np.concatenate([given, starts]))):
+    if not all(np.isfinite(array).all() for array in evaluate(np.concatenate([given, starts]))):
         return Measured(np.nan, np.nan, np.nan, extent)
-    seen = np.concatenate([given, starts, _partners(evaluate, starts, 2 * DISTANCE * extent)])
-    values, slopes = evaluate(seen)
-    curvatures = _curvatures(seen, values, slopes, DISTANCE * extent)
+
+    points = np.concatenate([given, starts, _partners(evaluate, starts, 2 * DISTANCE * extent)])
+    values, slopes = evaluate(points)
+    curvatures = _curvatures(points, values, slopes, DISTANCE * extent)
     # f falls by at least ‖∇f‖²/(2L) in a gradient step from any point
     reachable = float((values - np.sum(slopes**2, axis=1) / (2 * smoothness)).min())
     return Measured(float(curvatures.min()), float(curvatures.max()), reachable, extent)
 
 
-def _starts(given: np.ndarray, extent: float, generator: np.random.Generator) -> np.ndarray:
+def _starts(points: np.ndarray, extent: float, generator: np.random.Generator) -> np.ndarray:
     """Return points near the given ones and between them, in turn."""
-    first, second = given[generator.integers(len(given), size=(2, NUM_SAMPLES))]
+    first, second = points[generator.integers(len(points), size=(2, NUM_SAMPLES))]
     near = generator.standard_normal(first.shape) * extent * 10 ** generator.uniform(-3, 0, (NUM_SAMPLES, 1))
     between = generator.random((NUM_SAMPLES, 1)) * (second - first)
     return first + np.where(np.arange(NUM_SAMPLES)[:, None] % 2, near, between)
@@ -134,20 +135,20 @@ def _starts(given: np.ndarray, extent: float, generator: np.random.Generator) ->
 
 def _partners(evaluate: Evaluate, starts: np.ndarray, distance: float) -> np.ndarray:
     """Return two partners of each point, in the directions in which the slopes change least and most."""
-    number, size = starts.shape
-    basis = np.linalg.svd(starts, full_matrices=False)[2][:MOST_DIRECTIONS] if size > MOST_DIRECTIONS else np.eye(size)
-    around = (starts[:, None] + distance * basis).reshape(-1, size)
-    slopes = evaluate(np.concatenate([starts, around]))[1]
-    hessians = (slopes[number:].reshape(number, -1, size) - slopes[:number, None]) @ basis.T / distance
+    num_points, dim = starts.shape
+    basis = np.linalg.svd(starts, full_matrices=False)[2][:MOST_DIRECTIONS] if dim > MOST_DIRECTIONS else np.eye(dim)
+    perturbed = (starts[:, None] + distance * basis).reshape(-1, dim)
+    slopes = evaluate(np.concatenate([starts, perturbed]))[1]
+    hessians = (slopes[num_points:].reshape(num_points, -1, dim) - slopes[:num_points, None]) @ basis.T / distance
     directions = np.linalg.eigh(np.nan_to_num(hessians + hessians.transpose(0, 2, 1), posinf=0, neginf=0))[1]
-    return np.concatenate([starts + distance * directions[:, :, place] @ basis for place in (0, -1)])
+    return np.concatenate([starts + distance * directions[:, :, index] @ basis for index in (0, -1)])
 
 
 def _curvatures(points: np.ndarray, values: np.ndarray, slopes: np.ndarray, least_distance: float) -> np.ndarray:
     """Return 2 (f(y) - f(x) - ⟨∇f(x), y - x⟩) / ‖y - x‖² for all pairs that are far enough apart."""
-    found = []
+    curvatures = []
     for point, value, slope in zip(points, values, slopes, strict=True):
-        squares = np.sum((points - point) ** 2, axis=1)
-        is_apart = squares >= least_distance**2
-        found.append(2 * (values - value - (points - point) @ slope)[is_apart] / squares[is_apart])
-    return np.concatenate(found)
+        distances_sq = np.sum((points - point) ** 2, axis=1)
+        is_far_enough = distances_sq >= least_distance**2
+        curvatures.append(2 * (values - value - (points - point) @ slope)[is_far_enough] / distances_sq[is_far_enough])
+    return np.concatenate(curvatures)

@@ -53,24 +53,26 @@ def figure(case: Case, *, headline: str) -> Figure:
     or the last x_t where that is unknown; and the gradients of the first run.
     """
     table = case.gradients(most_rows=12, most_columns=8)
-    above = _above(case, headline)
-    below = _below(case, table)
-    heights = [LINE * len(above), PLOTS, LINE * (len(table.steps) + 1), LINE * len(below)]
-    whole, axes = figures.panels(4, 2, height=sum(heights) + 0.3, height_ratios=heights)
-    for row, lines in ((0, above), (3, below)):
-        _write(figures.merged(whole, axes[row]), lines)
+    header = _above(case, headline)
+    footer = _below(case, table)
+    heights = [LINE * len(header), PLOTS, LINE * (len(table.steps) + 1), LINE * len(footer)]
+    fig, axes = figures.panels(4, 2, height=sum(heights) + 0.3, height_ratios=heights)
+    for row, lines in ((0, header), (3, footer)):
+        _write(figures.merged(fig, axes[row]), lines)
     has_function = case.instance.family.evaluate is not None
-    _draw_sides(axes[1, 0] if has_function else figures.merged(whole, axes[1]), case)
+    _draw_sides(axes[1, 0] if has_function else figures.merged(fig, axes[1]), case)
     if has_function:
         _draw_function(axes[1, 1], case)
-    _draw_gradients(figures.merged(whole, axes[2]), table)
-    return whole
+    _draw_gradients(figures.merged(fig, axes[2]), table)
+    return fig
 
 
 def _lines(text: str, width: int, **style: Any) -> list[Line]:
     """Break a text into lines of at most `width` characters."""
     lines = [part for line in texts.visible(text).splitlines() for part in textwrap.wrap(line, width)]
-    return [(line, style) for line in (lines if len(lines) <= MOST_LINES else [*lines[: MOST_LINES - 1], "…"])]
+    if len(lines) > MOST_LINES:
+        lines[MOST_LINES - 1 :] = ["…"]
+    return [(line, style) for line in lines]
 
 
 def _above(case: Case, headline: str) -> list[Line]:
@@ -78,8 +80,8 @@ def _above(case: Case, headline: str) -> list[Line]:
     color = RED if case.check.verdict == "violated" else "black"
     lines = _lines(headline, 100, weight="bold", color=color) + _lines(f"Claim: {statement.claim}", 110)
     sides = (("measured", statement.left, "left"), ("≤ claimed", statement.right, "right"))
-    for (label, side, name), its_color in zip(sides, figures.COLORS, strict=False):
-        for number, (line, style) in enumerate(_lines(shown.code(side, name), 94, color=its_color, **_CODE)):
+    for (label, side, name), side_color in zip(sides, figures.COLORS, strict=False):
+        for number, (line, style) in enumerate(_lines(shown.code(side, name), 94, color=side_color, **_CODE)):
             lines.append((f"{'' if number else label:>9}   {line}", style))
     return lines
 
@@ -92,10 +94,10 @@ def _below(case: Case, table: Gradients) -> list[Line]:
 def _write(axis: Axes, lines: list[Line]) -> None:
     """Fill a panel with text, from the left edge of the figure. Dollars and backslashes stay what they are."""
     axis.set_axis_off()
-    place = blended_transform_factory(axis.figure.transSubfigure, axis.transAxes)
+    transform = blended_transform_factory(axis.figure.transSubfigure, axis.transAxes)
     for number, (line, style) in enumerate(lines):
         height = 1 - number / len(lines)
-        axis.text(0.015, height, line, transform=place, va="top", parse_math=False, in_layout=False, **style)
+        axis.text(0.015, height, line, transform=transform, va="top", parse_math=False, in_layout=False, **style)
 
 
 def _draw_sides(axis: Axes, case: Case) -> None:
@@ -114,16 +116,19 @@ def _draw_sides(axis: Axes, case: Case) -> None:
             t = case.place[0]
             is_violated = check.verdict == "violated"
             label = f"violated: {' > '.join(values)}" if is_violated else f"closest: {' and '.join(values)}"
-            ring: dict[str, Any] = {
-                "marker": "o",
-                "markersize": 7,
-                "fillstyle": "none",
-                "color": RED if is_violated else "black",
-            }
-            axis.plot([t, t], curves[:, t], label=f"t = {t}, {label}", **ring)
+            axis.plot(
+                [t, t],
+                curves[:, t],
+                label=f"t = {t}, {label}",
+                marker="o",
+                markersize=7,
+                fillstyle="none",
+                color=RED if is_violated else "black",
+            )
         axis.set(xlabel=case.axis, xlim=(-0.04 * curves.shape[1], 1.04 * curves.shape[1] - 1))
         axis.xaxis.set_major_locator(MaxNLocator(integer=True))
         axis.legend()
+
     axis.set_title("Both sides of the claim")
     if (floor := case.floor()) is not None:
         axis.set(yscale="log", ylim=(floor / 2, 2 * np.nanmax(curves)))
@@ -152,16 +157,18 @@ def _draw_function(axis: Axes, case: Case) -> None:
     origin, name = (params[-1], "x_T") if np.isnan(optimum).any() else (optimum, "x^*")
     length = float(np.linalg.norm(params[0] - origin)) or 1.0
     direction = (params[0] - origin) / length
-    places = (params - origin) @ direction
-    low = min(places.min(), 0.0)
-    high = max(places.max(), 0.0)
+    positions = (params - origin) @ direction
+
+    low = min(positions.min(), 0.0)
+    high = max(positions.max(), 0.0)
     grid = np.linspace(low - 0.1 * (high - low), high + 0.1 * (high - low), 200)
     points = np.concatenate([origin + grid[:, None] * direction, params])
     with claims.as_numpy():
-        along, at_params = np.split(_values(instance.member, points, family=instance.family), [len(grid)])
-    axis.plot(grid, along, color=figures.GREY, label="f on this line")
-    axis.plot(places, at_params, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")
-    axis.annotate("$x_0$", (places[0], at_params[0]), textcoords="offset points", xytext=(-12, 0))
+        line_values, run_values = np.split(_values(instance.member, points, family=instance.family), [len(grid)])
+
+    axis.plot(grid, line_values, color=figures.GREY, label="f on this line")
+    axis.plot(positions, run_values, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")
+    axis.annotate("$x_0$", (positions[0], run_values[0]), textcoords="offset points", xytext=(-12, 0))
     axis.set(xlabel=f"position on the line from ${name}$ to $x_0$", ylabel="$f - f^*$", title="The function")
     axis.legend()
     _label_in_full(axis.xaxis)
@@ -174,19 +181,23 @@ def _draw_gradients(axis: Axes, table: Gradients) -> None:
     if not table.steps.size:
         axis.set_axis_off()
         return
+
     numbers = np.column_stack([table.entries, table.norms])
     shades = np.column_stack([np.where(np.isfinite(table.entries), table.entries, 0.0), np.zeros(len(numbers))])
     axis.imshow(shades / (np.abs(shades).max() or 1.0), cmap="PuOr", vmin=-2.5, vmax=2.5, aspect="auto")
     for (row, column), number in np.ndenumerate(numbers):
         axis.text(column, row, f"{number + 0.0:.3g}", ha="center", va="center", size=6.5)
-    rows = [
-        f"t = {t}" + f", worker {worker}" * bool(table.workers.any()) + f", age {age}" * bool(table.ages.any())
-        for t, worker, age in zip(table.steps, table.workers, table.ages, strict=True)
-    ]
+
+    template = "t = {0}"
+    if table.workers.any():
+        template += ", worker {1}"
+    if table.ages.any():
+        template += ", age {2}"
+    labels = list(map(template.format, table.steps, table.workers, table.ages))
     for row in table.gaps:
         axis.axhline(row - 0.5, color="black", linestyle=":")
-    axis.set_yticks(range(len(rows)), rows)
-    axis.set_xticks(range(numbers.shape[1]), [*(f"g[{each}]" for each in table.coordinates), "‖g‖"])
+    axis.set_yticks(range(len(labels)), labels)
+    axis.set_xticks(range(numbers.shape[1]), [*(f"g[{coordinate}]" for coordinate in table.coordinates), "‖g‖"])
     axis.tick_params(length=0, labeltop=True, labelbottom=False)
     axis.spines[:].set_visible(False)
     axis.grid(visible=False)

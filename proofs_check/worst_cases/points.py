@@ -13,7 +13,6 @@ from collections.abc import Iterator
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import claims
 from proofs_check.own import evaluation, facts, members
 from proofs_check.own.functions import Member
@@ -49,35 +48,39 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
         return "functions through points do not keep to a hessian_heterogeneity"
     if statement.dim > members.MOST_DIRECTIONS:
         return f"d = {statement.dim}, and this search can have {members.MOST_DIRECTIONS}"
-    chosen = evaluation.paths_of(statement, method)
-    if chosen.num_runs > 1:
-        return f"expectations need {chosen.num_runs} runs, and this search follows one"
-    with float64_on_cpu(), claims.as_numpy():
-        keys = chosen.keys(seed)[0]
-        signs = chosen.signs(seed)[0]
+    paths = evaluation.paths_of(statement, method)
+    if paths.num_runs > 1:
+        return f"expectations need {paths.num_runs} runs, and this search follows one"
+
+    with claims.as_numpy():
+        keys = paths.keys(seed)[0]
+        signs = paths.signs(seed)[0]
         try:
-            random = queries.random(statement, method, keys, signs, number=NUM_RANDOM, seed=seed)
+            random_runs = queries.random(statement, method, keys, signs, number=NUM_RANDOM, seed=seed)
         except claims.UnknownError as unknown:
             return f"run.{unknown} is unknown"
-        if not random.is_each_once:
+        if not random_runs.is_each_once:
             return "a worker computes two gradients in a step"
-        layout = queries.lay_out(random, free_runs.num_functions(statement))
+
+        layout = queries.lay_out(random_runs, free_runs.num_functions(statement))
         if max(map(len, layout.functions)) > 2 * MAX_POINTS:  # half of them can turn out not to be needed
             return f"a function is evaluated at more than {MAX_POINTS} points"
-        places = np.flatnonzero(facts.counting(statement, method).ravel() & np.isfinite(random.ratios).any(axis=0))
+        places = np.flatnonzero(facts.counting(statement, method).ravel() & np.isfinite(random_runs.ratios).any(axis=0))
         if not len(places):
             return "the sides are 0 or not finite on random functions"
-        random = random._replace(ratios=random.ratios[:, places])
-        problem = Problem(statement, method, keys, signs, random.workers[0], layout, places)
-        structure = quotients.examine(problem, next(_starts(problem, random)))
+        random_runs = random_runs._replace(ratios=random_runs.ratios[:, places])
+        problem = Problem(statement, method, keys, signs, random_runs.workers[0], layout, places)
+
+        structure = quotients.examine(problem, next(_starts(problem, random_runs)))
         if not structure.is_needed.any():
             return "the sides do not depend on the function"
-        problem = problem._replace(layout=queries.lay_out(random, len(layout.functions), structure.is_needed))
+        problem = problem._replace(layout=queries.lay_out(random_runs, len(layout.functions), structure.is_needed))
         if max(map(len, problem.layout.functions)) > MAX_POINTS:
             return f"a function is evaluated at more than {MAX_POINTS} points"
+
         climb = quotients.climber(problem, structure.kinks)
         outcomes: list[Outcome] = []
-        for start, distance in zip(_starts(problem, random), DISTANCES, strict=True):
+        for start, distance in zip(_starts(problem, random_runs), DISTANCES, strict=True):
             if distance > 1 and not outcomes:
                 break
             if (outcome := climb(start, distance)) is not None:
@@ -91,46 +94,54 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
         return _run_again(problem, max(outcomes, key=quotients.height), seed)
 
 
-def _starts(problem: Problem, random: Queries) -> Iterator[Variables]:
+def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
     """Yield the data of the worst random functions: of the general ones, the Huber functions and the quadratics."""
-    heights = np.nan_to_num(random.ratios.max(axis=1), nan=-np.inf, posinf=-np.inf)
+    heights = np.nan_to_num(random_runs.ratios.max(axis=1), nan=-np.inf, posinf=-np.inf)
     kinds = np.arange(len(heights)) % 4
     for group in ((2, 3), (1,), (0,)):
-        numbers = np.flatnonzero(np.isin(kinds, group))
-        yield _data(problem, random, int(numbers[heights[numbers].argmax()]))
+        indices = np.flatnonzero(np.isin(kinds, group))
+        yield _data(problem, random_runs, int(indices[heights[indices].argmax()]))
 
 
-def _data(problem: Problem, random: Queries, number: int) -> Variables:
+def _data(problem: Problem, random_runs: Queries, number: int) -> Variables:
     """Return the values and gradients of a random function, slightly changed."""
     L = problem.smoothness
     layout = problem.layout
-    start, tilts, points, values, slopes = (array[number] for array in random[:5])
+    start, tilts, points, values, slopes = (array[number] for array in random_runs[:5])
     if problem.convexity < 0:  # x* is unknown: put it where a gradient step from the best point leads
-        reached = values - np.sum(slopes**2, axis=1) / (2 * L)
-        best = reached.argmin()
+        values_after_step = values - np.sum(slopes**2, axis=1) / (2 * L)
+        best = values_after_step.argmin()
         start = start - points[best] + slopes[best] / L
-        values = values - reached[best]
-    own = tilts if len(layout.functions) > 1 else np.zeros((1, start.size))
-    rows = [(layout.distinct[places], tilt) for places, tilt in zip(layout.functions, own, strict=True)]
-    free = Variables(
+        values = values - values_after_step[best]
+
+    function_tilts = tilts if len(layout.functions) > 1 else np.zeros((1, start.size))
+    rows = [
+        (layout.distinct[point_indices], tilt)
+        for point_indices, tilt in zip(layout.functions, function_tilts, strict=True)
+    ]
+    variables = Variables(
         start,
         np.concatenate([slopes[row] + tilt for row, tilt in rows]) / L,
         np.concatenate([values[row] + points[row] @ tilt for row, tilt in rows]) / L,
         tilts[: -1 if free_runs.has_tilts(problem.statement) else 0] / L,
     )
+
     generator = np.random.default_rng(number)
-    sizes = [np.abs(leaf).mean() if leaf.size else 0.0 for leaf in free]
+    sizes = [np.abs(leaf).mean() if leaf.size else 0.0 for leaf in variables]
     return Variables(
-        *(leaf + NOISE * size * generator.standard_normal(leaf.shape) for leaf, size in zip(free, sizes, strict=True))
+        *(
+            leaf + NOISE * size * generator.standard_normal(leaf.shape)
+            for leaf, size in zip(variables, sizes, strict=True)
+        )
     )
 
 
 def _run_again(problem: Problem, outcome: Outcome, seed: int) -> Found:
     """Run the method on functions through the points that were found."""
-    through = [interpolation.through(*data, problem.smoothness, problem.convexity) for data in outcome.functions]
+    functions = [interpolation.through(*data, problem.smoothness, problem.convexity) for data in outcome.functions]
     zeros = jnp.zeros_like(outcome.start)
     limit = free_runs.limit(problem.statement)
-    function = interpolants.limited(interpolants.of(through, outcome.tilts), limit)
+    function = interpolants.limited(interpolants.of(functions, outcome.tilts), limit)
     member = Member(function, zeros, outcome.start, zeros if problem.convexity >= 0 else zeros + jnp.nan)
     way = "search over functions through points"
     return scans.measured(problem.statement, problem.method, INTERPOLANTS, member, seed, way)

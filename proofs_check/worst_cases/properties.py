@@ -42,23 +42,24 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
             values, slopes = _evaluated(family, member, points, jnp.full(len(points), worker))
         return np.asarray(values), np.asarray(slopes)
 
-    def slopes_at(points: np.ndarray) -> np.ndarray:
+    def worker_slopes(points: np.ndarray) -> np.ndarray:
         return np.stack([evaluate(worker, points)[1] for worker in range(statement.num_workers)])
 
     # x* is 0 if it is known. With these points, the pairs are far enough apart for rounding not to hide curvature.
-    params = np.concatenate([params, params[:1] - slopes_at(params[:1])[:MOST_WORKERS, 0] / L, 0 * params[:1]])
+    params = np.concatenate([params, params[:1] - worker_slopes(params[:1])[:MOST_WORKERS, 0] / L, 0 * params[:1]])
     workers = range(min(statement.num_workers, MOST_WORKERS))
-    of_each = [membership.measure(partial(evaluate, worker), params, smoothness=L) for worker in workers]
-    of_mean = membership.measure(partial(evaluate, -1), params, smoothness=L)
-    least = min(each.least for each in of_each)
-    most = max(each.most for each in of_each)
-    height = L * of_mean.extent**2
-    tests = [
+    per_worker = [membership.measure(partial(evaluate, worker), params, smoothness=L) for worker in workers]
+    overall = membership.measure(partial(evaluate, -1), params, smoothness=L)
+    least = min(measurement.least for measurement in per_worker)
+    most = max(measurement.most for measurement in per_worker)
+    value_scale = L * overall.extent**2
+    hypotheses = [
         Hypothesis("largest curvature", most <= L * (1 + TOLERANCE), f"{most:.6g}, claimed <= {L:.6g}"),
         Hypothesis("smallest curvature", least >= c - TOLERANCE * L, f"{least:.6g}, claimed >= {c:.6g}"),
-        Hypothesis("f >= f*", of_mean.reachable >= -TOLERANCE * height, f"f - f* reaches {of_mean.reachable:.3g}"),
+        Hypothesis("f >= f*", overall.reachable >= -TOLERANCE * value_scale, f"f - f* reaches {overall.reachable:.3g}"),
     ]
-    slopes = slopes_at(params)
+
+    slopes = worker_slopes(params)
     spreads = np.sum((slopes - slopes.mean(axis=0)) ** 2, axis=2).mean(axis=0)
     squares = {
         "ζ²": (spreads.max(), constants.heterogeneity),
@@ -67,10 +68,10 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     }
     for name, (measured, claimed) in squares.items():
         if claimed is not None:
-            rounding = 1e-13 * (L * of_mean.extent + np.abs(slopes).max()) * (name != "σ²")
+            rounding = 1e-13 * (L * overall.extent + np.abs(slopes).max()) * (name != "σ²")
             holds = bool(measured**0.5 <= claimed**0.5 * (1 + TOLERANCE / 10) + rounding)
-            tests.append(Hypothesis(name, holds, f"{measured:.6g}, claimed <= {claimed:.6g}"))
-    return tests
+            hypotheses.append(Hypothesis(name, holds, f"{measured:.6g}, claimed <= {claimed:.6g}"))
+    return hypotheses
 
 
 _evaluated = jit_fast_compile(functions.of_workers, static_argnames="family")

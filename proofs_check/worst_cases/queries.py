@@ -56,28 +56,27 @@ class Queries(NamedTuple):
 
 def random(statement: Statement, method: Method, keys: Array, signs: Array, *, number: int, seed: int) -> Queries:
     """Run a method on random ridge functions of the class, all with the schedule of `keys`."""
-    num_steps = len(signs)
-    batch = jax.tree.map(jnp.asarray, members.random(statement, num_steps, number, seed=seed))
+    batch = jax.tree.map(jnp.asarray, members.random(statement, len(signs), number, seed=seed))
 
-    def one(member: Member) -> tuple[Any, ...]:
-        asked: list[Array] = []
+    def run_member(member: Member) -> tuple[Any, ...]:
+        queried_points: list[Array] = []
 
-        def mean(points: Array) -> tuple[Array, Array]:
-            asked.append(points)
+        def evaluate_mean(points: Array) -> tuple[Array, Array]:
+            queried_points.append(points)
             return functions.mean(RIDGES, member, points)
 
         is_convex = statement.constants.strong_convexity is not None
-        of_views = partial(evaluation._of_views, RIDGES, member)
-        told = runs.Functions(mean, of_views, member.optimum if is_convex else None)
-        seen = evaluation.roll(statement, method, RIDGES, member, keys, signs)
-        run = runs.of(seen, statement, method, evaluation.algorithm(statement, method, RIDGES), told)
+        evaluate_views = partial(evaluation._of_views, RIDGES, member)
+        evaluators = runs.Functions(evaluate_mean, evaluate_views, member.optimum if is_convex else None)
+        rollout = evaluation.roll(statement, method, RIDGES, member, keys, signs)
+        run = runs.of(rollout, statement, method, evaluation.algorithm(statement, method, RIDGES), evaluators)
         left, right = runs.sides(statement, run)
-        points = jnp.concatenate([run.views.reshape(-1, run.views.shape[-1]), *asked])
+        points = jnp.concatenate([run.views.reshape(-1, run.views.shape[-1]), *queried_points])
         values, slopes = functions.mean(RIDGES, member, points)
         ratios = evaluation.ratios(left, right).ravel()
         return member.start, member.function.tilts, points, values, slopes, run.workers, ratios
 
-    return Queries(*jax.device_get(jit_fast_compile(jax.vmap(one))(batch)))
+    return Queries(*jax.device_get(jit_fast_compile(jax.vmap(run_member))(batch)))
 
 
 class Layout(NamedTuple):
@@ -113,22 +112,23 @@ def lay_out(queries: Queries, num_functions: int, is_needed: np.ndarray | None =
     _, num_steps, num_active = queries.workers.shape
     distances = np.abs(points[:, :, None] - points[:, None]).max(axis=3)
     is_same = (distances <= EQUAL * np.abs(points).max(axis=(1, 2), keepdims=True)).all(axis=0)
-    distinct, of_points = np.unique(is_same.argmax(axis=1), return_inverse=True)
+    distinct, point_ids = np.unique(is_same.argmax(axis=1), return_inverse=True)
 
     workers = queries.workers[0]
-    of_steps = of_points[: queries.num_views].reshape(num_steps, num_active)
-    is_used = np.zeros((num_functions, len(distinct)), bool)
-    is_used[:, of_points[queries.num_views :]] = True
+    view_ids = point_ids[: queries.num_views].reshape(num_steps, num_active)
+    query_ids = point_ids[queries.num_views :]
     active = workers >= 0
-    is_used[np.minimum(workers[active], num_functions - 1), of_steps[active]] = True
+    # the function and the point of each active view
+    view_entries = np.minimum(workers[active], num_functions - 1), view_ids[active]
+    is_used = np.zeros((num_functions, len(distinct)), bool)
+    is_used[:, query_ids] = True
+    is_used[view_entries] = True
     if is_needed is not None:
         is_used[is_used] = is_needed
 
     optima = is_used.sum() + np.arange(num_functions)
     rows = np.where(is_used, np.cumsum(is_used).reshape(is_used.shape) - 1, optima[:, None])
-    of_views = np.zeros((num_steps, queries.tilts.shape[1]), int)
+    view_rows = np.zeros((num_steps, queries.tilts.shape[1]), int)
     steps = np.nonzero(active)[0]
-    of_views[steps, workers[active]] = rows[np.minimum(workers[active], num_functions - 1), of_steps[active]]
-    return Layout(
-        distinct, tuple(np.flatnonzero(each) for each in is_used), of_views, rows[:, of_points[queries.num_views :]]
-    )
+    view_rows[steps, workers[active]] = rows[view_entries]
+    return Layout(distinct, tuple(map(np.flatnonzero, is_used)), view_rows, rows[:, query_ids])

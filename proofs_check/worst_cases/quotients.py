@@ -90,35 +90,35 @@ def examine(problem: Problem, variables: Variables) -> Structure:
     """Find out on what the sides depend, from runs on changed data of a random function."""
     signs: list[int] = []
 
-    def note(sign: int, operands: Sequence[Array], result: Array) -> Array:
+    def record_sign(sign: int, operands: Sequence[Array], result: Array) -> Array:
         del operands
         signs.append(sign)
         return result
 
-    jax.eval_shape(lambda variables: free_runs.run(problem, variables, note).left, variables)
+    jax.eval_shape(lambda variables: free_runs.run(problem, variables, record_sign).left, variables)
     program = jit_fast_compile(lambda variables, additions: _plain(problem, variables, additions)[0])
-    none = np.zeros(len(signs))
+    no_additions = np.zeros(len(signs))
 
-    ends = []
-    moves = []
-    for row in range(problem.layout.num_rows):  # whatever depends on a NaN is one
+    affects_sides = []
+    affects_points = []
+    for row in range(problem.layout.num_rows):  # a NaN spreads to everything that depends on this row
         slopes, values = (jnp.asarray(leaf).at[row].set(jnp.nan) for leaf in (variables.slopes, variables.values))
-        outcome = program(variables._replace(slopes=slopes, values=values), none)
-        ends.append(np.isnan(outcome.left).any() or np.isnan(outcome.right).any())
-        moves.append(np.concatenate([np.isnan(data.points[:-1, 0]) for data in outcome.functions]))
-    is_needed = np.array(ends)
-    for _ in ends:  # a gradient is needed, too, if a point of a needed row depends on it
-        is_needed |= np.array(moves) @ is_needed
+        outcome = program(variables._replace(slopes=slopes, values=values), no_additions)
+        affects_sides.append(np.isnan(outcome.left).any() or np.isnan(outcome.right).any())
+        affects_points.append(np.concatenate([np.isnan(data.points[:-1, 0]) for data in outcome.functions]))
+    is_needed = np.array(affects_sides)
+    for _ in affects_sides:  # a gradient is needed, too, if a point of a needed row depends on it
+        is_needed |= np.array(affects_points) @ is_needed
 
-    before = _ratios(program(variables, none))
-    place = before.argmax()
+    base_ratios = _ratios(program(variables, no_additions))
+    place = base_ratios.argmax()
     kinks = []
-    for number, sign in enumerate(signs):
-        additions = np.where(np.arange(len(signs)) == number, 1e-4, 0.0)
-        growth = _ratios(program(variables, additions))[place] - before[place]
+    for index, sign in enumerate(signs):
+        additions = np.where(np.arange(len(signs)) == index, 1e-4, 0.0)
+        growth = _ratios(program(variables, additions))[place] - base_ratios[place]
         kinks.append(Kink(sign, bool(growth * sign < 0)))
-    scaled = [height(program(each, none)) for each in _scaled(variables)]
-    return Structure(is_needed, kinks, _edge(scaled) is not None)
+    heights = [height(program(candidate, no_additions)) for candidate in _scaled(variables)]
+    return Structure(is_needed, kinks, _edge(heights) is not None)
 
 
 def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, float], Outcome | None]:
@@ -127,7 +127,7 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
     Its second argument is the distance of the start from where left / right depends on the scale, 1 for there. Its
     programs are compiled once for all starts.
     """
-    plain = jit_fast_compile(partial(_plain, problem))
+    run = jit_fast_compile(partial(_plain, problem))
 
     @partial(jit_fast_compile, static_argnames="unravel")
     def program(flat: Array, numbers: Numbers, *, unravel: Callable[[Array], Any]) -> Any:
@@ -142,9 +142,10 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
     def climb(start: Variables, distance: float) -> Outcome | None:
         candidates = _scaled(start)
         growth = GROWTH
-        edge = _edge([height(plain(each)[0]) for each in candidates])
+        edge = _edge([height(run(candidate)[0]) for candidate in candidates])
         variables = candidates[len(candidates) // 2] if edge is None else candidates[edge].times(distance)
-        outcome, extrema = plain(variables)
+        outcome, extrema = run(variables)
+
         # the start can violate conditions, and be better than all functions of the class
         best = None
         quotient = UNDERSTATED * height(outcome)
@@ -159,14 +160,16 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
             relative = [value / unit for value, unit in zip(free, units, strict=True)]
             flat, unravel = ravel_pytree((variables.times(1 / length), relative))
             numbers = Numbers(quotient, limit, scale, place, length, units)
+
             solution, violation = _solve(partial(program, unravel=unravel), np.asarray(flat), numbers)
             variables = unravel(jnp.asarray(solution))[0].times(length)
-            outcome, extrema = plain(variables)
+            outcome, extrema = run(variables)
             if violation > VIOLATION:  # SLSQP often succeeds if it starts again from where it ended
                 num_failures += 1
                 if num_failures > MAX_FAILURES or violation > HOPELESS:
                     break
                 continue
+
             gain = height(outcome) - quotient
             if best is None or gain > 0:
                 best = outcome
@@ -174,7 +177,7 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
                 break
             quotient = height(outcome)
             if float(_oriented(outcome)[1][place]) > 0.99 * limit:
-                growth = growth**2
+                growth **= 2
         return best
 
     return climb
@@ -224,11 +227,11 @@ def _objective_and_margins(
 ) -> Array:
     """Return left - q right, in its unit, and then everything that must be >= 0."""
     extrema = zip(free, numbers.extrema, strict=True)
-    others = iter(kinks)
+    remaining_kinks = iter(kinks)
     margins: list[Array] = []
 
     def change(sign: int, operands: Sequence[Array], result: Array) -> Array:
-        if not next(others).is_free:
+        if not next(remaining_kinks).is_free:
             return result
         relative, unit = next(extrema)
         margins.extend(jnp.ravel(sign * (relative - operand / unit)) for operand in operands)
@@ -237,31 +240,31 @@ def _objective_and_margins(
     outcome = free_runs.run(problem, variables.times(numbers.length), change)
     left, right = (side[numbers.place] for side in _oriented(outcome))
     objective = (left - numbers.quotient * right) / numbers.scale
-    room = 1 - right / numbers.limit
+    slack = 1 - right / numbers.limit
     return jnp.concatenate(
-        [jnp.stack([objective, room]), outcome.margins / (problem.smoothness * numbers.length**2), *margins]
+        [jnp.stack([objective, slack]), outcome.margins / (problem.smoothness * numbers.length**2), *margins]
     )
 
 
 def _solve(program: Callable[..., Any], start: np.ndarray, numbers: Numbers) -> tuple[np.ndarray, float]:
     """Return the solution for one q, float64[variables], and by how much it violates the conditions."""
-    last: dict[bytes, tuple[np.ndarray, np.ndarray]] = {}
+    cache: dict[bytes, tuple[np.ndarray, np.ndarray]] = {}
 
-    def at(flat: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def evaluate(flat: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         key = flat.tobytes()
-        if key not in last:
-            last.clear()
+        if key not in cache:
+            cache.clear()
             results, slopes = program(flat, numbers)
-            last[key] = np.asarray(results), np.asarray(slopes)
-        return last[key]
+            cache[key] = np.asarray(results), np.asarray(slopes)
+        return cache[key]
 
-    conditions = {"type": "ineq", "fun": lambda flat: at(flat)[0][1:], "jac": lambda flat: at(flat)[1][1:]}
+    conditions = {"type": "ineq", "fun": lambda flat: evaluate(flat)[0][1:], "jac": lambda flat: evaluate(flat)[1][1:]}
     solution = optimize.minimize(
-        lambda flat: -at(flat)[0][0],
+        lambda flat: -evaluate(flat)[0][0],
         start,
-        jac=lambda flat: -at(flat)[1][0],
+        jac=lambda flat: -evaluate(flat)[1][0],
         method="SLSQP",
         constraints=conditions,
         options={"maxiter": NUM_ITERATIONS, "ftol": TOLERANCE},
     ).x
-    return solution, -float(at(solution)[0][1:].min())
+    return solution, -float(evaluate(solution)[0][1:].min())

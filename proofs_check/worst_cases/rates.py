@@ -122,13 +122,13 @@ def _declared(method: Method, rate: Rate, name: str) -> Any:
         return rate.known[name]
     if name not in claims.NAMES or name in _OF_FUNCTIONS:
         return None
-    known = rate.constants._replace(grad_second_moment=1.0, grad_variance=rate.constants.grad_variance or 0.0)
+    constants = rate.constants._replace(grad_second_moment=1.0, grad_variance=rate.constants.grad_variance or 0.0)
     algorithm = method.build(_no_oracle, rate.num_workers)
     if name == "constant":
-        bound = algorithm.consistency_bound(known, jnp.zeros(DIM))
+        bound = algorithm.consistency_bound(constants, jnp.zeros(DIM))
         return None if bound is None or method.step_size is None else float(bound) ** 0.5 / method.step_size
     with jax.ensure_compile_time_eval():
-        return claims.NAMES[name](Case("", algorithm, None, known, method.step_size))  # type: ignore[arg-type]
+        return claims.NAMES[name](Case("", algorithm, None, constants, method.step_size))  # type: ignore[arg-type]
 
 
 def _no_oracle(*_: Any) -> Any:
@@ -219,15 +219,18 @@ def _final(num_steps: int, num_gradients: int = 1) -> float:
     return float(2 * np.log(num_steps * num_gradients) / (0.9 * num_steps))
 
 
-def _forms(id: str, variant: str, given: Mapping[str, Any], *forms: tuple[int, float, Constants]) -> list[Rate]:
+def _forms(id: str, variant: str, arguments: Mapping[str, Any], *forms: tuple[int, float, Constants]) -> list[Rate]:
     """Return a rate for each (place in CLAIMS, α, class of functions)."""
-    return [Rate(id, form, variant, {**given, "step_size": a}, constants) for form, a, constants in forms]
+    return [
+        Rate(id, form, variant, {**arguments, "step_size": step_size}, constants)
+        for form, step_size, constants in forms
+    ]
 
 
-def _at_limit(variant: str, given: Mapping[str, Any], step_size: Side) -> tuple[str, dict[str, Any]]:
+def _at_limit(variant: str, arguments: Mapping[str, Any], step_size: Side) -> tuple[str, dict[str, Any]]:
     """Return a variant that mixes two workers, and its arguments with the α of a theorem for L = 1."""
-    algorithm = algorithms.variant(variant).build(_no_oracle, num_workers=2, **given)
-    return variant, {**given, "step_size": float(step_size(network.declared(algorithm, 1.0)))}
+    algorithm = algorithms.variant(variant).build(_no_oracle, num_workers=2, **arguments)
+    return variant, {**arguments, "step_size": float(step_size(network.declared(algorithm, 1.0)))}
 
 
 _SINGLE = {"clock": clocks.constant()}
@@ -263,9 +266,9 @@ RATES = (
     *_forms("CO:T5", "local_sgd", {"period": 2}, (4, 0.25, _CONVEX), (5, 0.25, _CONVEX)),
     *_forms("CO:T6", "local_sgd", {"period": 2}, (1, 0.125, _UNLIKE_CONVEX), (2, 0.125, _UNLIKE_CONVEX)),
     *(
-        Rate("CO:T7", form, *_at_limit(variant, given, heterogeneous_sharp.largest_step_size), _UNLIKE, num_steps=6)
+        Rate("CO:T7", form, *_at_limit(variant, arguments, heterogeneous_sharp.largest_step_size), _UNLIKE, num_steps=6)
         for form in (1, 2)
-        for variant, given in (
+        for variant, arguments in (
             ("local_sgd", {"period": 3}),
             ("gossip_sgd", {"period": 3, "mixing": partial(instances.lazy, share=0.25)}),
             ("cooperative_sgd", instances.ANCHORED["H = 3, lazy and an anchor"]),
@@ -278,9 +281,16 @@ RATES = (
     ),
     *(
         Rate(
-            "CO:T9", 0, *_at_limit(variant, given, partial(linear_speedup.step_size, num_steps=80)), _NOT, num_steps=80
+            "CO:T9",
+            0,
+            *_at_limit(variant, arguments, partial(linear_speedup.step_size, num_steps=80)),
+            _NOT,
+            num_steps=80,
         )
-        for variant, given in (("local_sgd", {"period": 2}), ("gossip_sgd", {"period": 1, "mixing": instances.lazy}))
+        for variant, arguments in (
+            ("local_sgd", {"period": 2}),
+            ("gossip_sgd", {"period": 1, "mixing": instances.lazy}),
+        )
     ),
     Rate("SG:T1", "K-sync", "k_sync_sgd", _SYNC, _STRONG, left=last_value, right=contracted_value),
     Rate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NOT, left=mean_slope_sq, right=mean_square),

@@ -11,7 +11,8 @@ from proofs_check.page import plots
 from proofs_check.worst_cases import shown
 from proofs_check.worst_cases.shown import Case
 
-MOST_ROWS, MOST_COLUMNS = 20, 8
+MOST_ROWS = 20
+MOST_COLUMNS = 8
 """The size of the table of gradients."""
 
 
@@ -19,14 +20,15 @@ def section(case: Case) -> str:
     """Return a counterexample as HTML; its record has to be violated."""
     check = case.check
     plot = ""
-    if (curves := case.curves()).shape[1] > 1:
-        keys = (
+    curves = case.curves()
+    if curves.shape[1] > 1:
+        legend = (
             '<span class="nowrap"><span class="key exact"></span>measured</span> &ensp;'
             '<span class="nowrap"><span class="key bound"></span>claimed bound</span> &ensp;'
             f'<span class="nowrap"><span class="ring"></span>violated at {escape(check.where)}</span>'
         )
-        drawn = plots.sides(curves, case.place[0], case.axis, floor=case.floor())
-        plot = f"<figure><figcaption><b>Both sides</b><br>{keys}</figcaption>{drawn}</figure>"
+        svg = plots.sides(curves, case.place[0], case.axis, floor=case.floor())
+        plot = f"<figure><figcaption><b>Both sides</b><br>{legend}</figcaption>{svg}</figure>"
     return (
         f'<section class="refutation"><h4>Counterexample</h4><p>{escape(report.violation(check))}</p>'
         f'{_inequality(case)}<div class="figures">{plot}{_gradients(case)}</div></section>'
@@ -37,16 +39,16 @@ def _inequality(case: Case) -> str:
     """Return the code of both sides with the claimed sign, above their values with the sign that was found."""
     statement = case.statement
     measured, claimed = report.apart(case.check.measured, case.check.claimed)
-    mean = ", mean over runs" * (case.check.seeds > 1)
+    mean = ", mean over runs" if case.check.seeds > 1 else ""
     left, right = (
         f'<div><span class="soft small">{label}: <code>{name}(run)</code>{mean}</span>'
         f"<pre>{escape(shown.code(side, name))}</pre></div>"
         for label, name, side in (("measured", "left", statement.left), ("claimed bound", "right", statement.right))
     )
-    at = f"at {escape(case.check.where)}: " if case.check.where else ""
+    location = f"at {escape(case.check.where)}: " if case.check.where else ""
     return (
         f'<div class="inequality">{left}<b class="sign">≤</b>{right}</div>'
-        f'<p class="found violated">but {at}<b class="nowrap">{measured} &gt; {claimed}</b></p>'
+        f'<p class="found violated">but {location}<b class="nowrap">{measured} &gt; {claimed}</b></p>'
     )
 
 
@@ -54,25 +56,29 @@ def _gradients(case: Case) -> str:
     table = case.gradients(most_rows=MOST_ROWS, most_columns=MOST_COLUMNS)
     labels = {"step t": table.steps, "worker": table.workers, "age of the view": table.ages}
     labels = {name: column for name, column in labels.items() if column.any() or column is table.steps}
-    headings = [*labels, *(f"g[{each}]" for each in table.coordinates), "‖g‖"]
+    headings = [*labels, *(f"g[{coordinate}]" for coordinate in table.coordinates), "‖g‖"]
     rows = [
         _row([column[row] for column in labels.values()], [*entries, table.norms[row]])
         for row, entries in enumerate(table.entries)
     ]
     for row in table.gaps[::-1]:
         rows.insert(row, f'<tr><th scope="row">⋮</th><td colspan="{len(headings) - 1}"></td></tr>')
+
     start = ", ".join(f"{entry + 0.0:.4g}" for entry in case.params[0, table.coordinates])
-    where = " in these coordinates" * (len(table.coordinates) < case.params.shape[1])
+    where = " in these coordinates" if len(table.coordinates) < case.params.shape[1] else ""
     start = f"The start x<sub>0</sub> is ({start}){where}."
     file = "" if case.file is None else f"The whole problem is in <code>{escape(str(case.file))}</code>."
     return (
         '<figure class="gradients"><figcaption><b>The gradients g that the method got</b></figcaption>'
-        f'<div class="scroll"><table><thead><tr>{"".join(f"<th scope=col>{each}</th>" for each in headings)}</tr>'
+        f'<div class="scroll"><table><thead><tr>{"".join(f"<th scope=col>{name}</th>" for name in headings)}</tr>'
         f"</thead><tbody>{''.join(rows)}</tbody></table></div>"
         f'<p class="soft small">{escape(table.note)} {start} {file}</p></figure>'
     )
 
 
 def _row(labels: list[np.integer], numbers: list[float]) -> str:
-    cells = [*(f'<th scope="row">{each}</th>' for each in labels), *(f"<td>{each + 0.0:.4g}</td>" for each in numbers)]
+    cells = [
+        *(f'<th scope="row">{label}</th>' for label in labels),
+        *(f"<td>{number + 0.0:.4g}</td>" for number in numbers),
+    ]
     return f"<tr>{''.join(cells)}</tr>"

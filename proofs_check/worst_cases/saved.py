@@ -58,8 +58,8 @@ def families() -> dict[str, tuple[Family, Any]]:
     """Return {name: (family, type of its functions, a named tuple, or None for an array)}."""
     from proofs_check.worst_cases.similar import SIMILAR, Similar
 
-    every = {**functions.FAMILIES, **interpolants.FAMILIES, SIMILAR: Similar, QUADRATICS: None}
-    return {each.name: (each, kind) for each, kind in every.items()}
+    function_types = {**functions.FAMILIES, **interpolants.FAMILIES, SIMILAR: Similar, QUADRATICS: None}
+    return {family.name: (family, kind) for family, kind in function_types.items()}
 
 
 def path_of(statement: str, method: str, folder: Path) -> Path:
@@ -73,13 +73,22 @@ def save(instance: Instance, folder: Path) -> Path:
     files.check_local("folder", folder)
     folder.mkdir(parents=True, exist_ok=True)
     path = path_of(instance.statement, instance.method, folder)
+
     member = instance.member
-    fields = {"format": FORMAT, "statement": instance.statement, "method": instance.method, "seed": instance.seed}
-    fields |= {"family": instance.family.name, "has_jax_keys": instance.has_jax_keys, "notes": dict(instance.notes)}
+    fields = {
+        "format": FORMAT,
+        "statement": instance.statement,
+        "method": instance.method,
+        "seed": instance.seed,
+        "family": instance.family.name,
+        "has_jax_keys": instance.has_jax_keys,
+        "notes": dict(instance.notes),
+    }
     function = member.function._asdict() if hasattr(member.function, "_asdict") else {"": member.function}
     arrays = {f"function.{name}": np.asarray(value) for name, value in function.items()}
     arrays |= {name: np.asarray(getattr(member, name)) for name in ("noise", "start", "optimum")}
-    arrays |= {} if instance.delays is None else {"delays": instance.delays}
+    if instance.delays is not None:
+        arrays["delays"] = instance.delays
     np.savez_compressed(path, fields=json.dumps(fields), **arrays)  # type: ignore[arg-type]
     return path
 
@@ -96,22 +105,24 @@ def load(path: Path, *, without_format: Callable[..., Instance] | None = None) -
     files.check_local("path", path)
     try:
         with np.load(path) as stored:
-            arrays = {name: stored[name] for name in stored.files}
+            arrays = dict(stored)
         fields = json.loads(str(arrays.pop("fields")))
         if "format" not in fields and without_format is not None:
             return without_format(fields, arrays)
-        version, name = int(fields["format"]), fields["family"]
+        version = int(fields["format"])
+        name = fields["family"]
     except (KeyError, TypeError, ValueError, AttributeError, EOFError, zipfile.BadZipFile) as error:
         raise ValueError(f"{path} is not a counterexample that `elastic-jax tighten` saved") from error
     if version > FORMAT:
         raise ValueError(f"{path} is of format {version}; a later version of the library reads it")
+
     family, kind = families()[arguments.one_of(f"family of {path}", name, families())]
-    given = {name.removeprefix("function."): arrays[name] for name in arrays if name.startswith("function.")}
-    function = given[""] if kind is None else kind(**given)
+    function_arrays = {name.removeprefix("function."): arrays[name] for name in arrays if name.startswith("function.")}
+    function = function_arrays[""] if kind is None else kind(**function_arrays)
     member = Member(function, arrays["noise"], arrays["start"], arrays["optimum"])
-    further = {name: fields[name] for name in ("has_jax_keys", "notes") if name in fields}
+    optional_fields = {name: fields[name] for name in ("has_jax_keys", "notes") if name in fields}
     table = arrays.get("delays")
-    return Instance(fields["statement"], fields["method"], family, member, fields["seed"], table, **further)
+    return Instance(fields["statement"], fields["method"], family, member, fields["seed"], table, **optional_fields)
 
 
 def method_of(statement: Statement, instance: Instance) -> Method:
@@ -128,28 +139,30 @@ def with_delays(method: Method, table: np.ndarray) -> Method:
 @cache
 def _with_delays(method: Method, table: tuple[tuple[int, ...], ...]) -> Method:
     """Return the same object for the same delays, so that it is compiled once."""
-    chosen = delays.trace(table)
-    drawn = method.given.get("delays")
-    if isinstance(drawn, delays.DelayModel):  # the method and the sides may read these, and the claim is about them
-        chosen = chosen._replace(max_delay=max(drawn.max_delay, chosen.max_delay), mean=drawn.mean)
-    return replace(method, given={**method.given, "delays": chosen})
+    model = delays.trace(table)
+    original = method.given.get("delays")
+    if isinstance(original, delays.DelayModel):  # the method and the sides may read these, and the claim is about them
+        model = model._replace(max_delay=max(original.max_delay, model.max_delay), mean=original.mean)
+    return replace(method, given={**method.given, "delays": model})
 
 
 def paths_of(statement: Statement, instance: Instance) -> Paths:
     """Return the runs over which the expectations of an instance are taken."""
     statement = sized(statement, instance)
     # all runs are in memory at once, so there are fewer in high dimensions
-    most = max(paths.MOST_SEARCHED, min(paths.MOST_JUDGED, 32 * paths.MOST_JUDGED // statement.dim))
-    chosen = evaluation.paths_of(statement, method_of(statement, instance), most)
-    chosen = chosen._replace(has_jax_keys=instance.has_jax_keys)
-    return chosen if chosen.is_exact else chosen._replace(num_runs=NUM_SEEDS)
+    max_runs = max(paths.MOST_SEARCHED, min(paths.MOST_JUDGED, 32 * paths.MOST_JUDGED // statement.dim))
+    run_paths = evaluation.paths_of(statement, method_of(statement, instance), max_runs)
+    run_paths = run_paths._replace(has_jax_keys=instance.has_jax_keys)
+    return run_paths if run_paths.is_exact else run_paths._replace(num_runs=NUM_SEEDS)
 
 
 def batches(statement: Statement, instance: Instance, num_seeds: int = NUM_SEEDS) -> list[Paths]:
     """Return all paths, or batches of samples that no search has seen: searches use the first two."""
-    chosen = paths_of(statement, instance)
+    run_paths = paths_of(statement, instance)
     numbers = range(2, 2 + num_seeds // paths.NUM_SEEDS)
-    return [chosen] if chosen.is_exact else [chosen._replace(num_runs=paths.NUM_SEEDS, batch=j) for j in numbers]
+    return (
+        [run_paths] if run_paths.is_exact else [run_paths._replace(num_runs=paths.NUM_SEEDS, batch=j) for j in numbers]
+    )
 
 
 def sized(statement: Statement, instance: Instance) -> Statement:
@@ -163,10 +176,10 @@ def sized(statement: Statement, instance: Instance) -> Statement:
 def run(statement: Statement, instance: Instance, *, num_seeds: int = NUM_SEEDS) -> Sides:
     """Run a method again on a saved problem; both sides in all runs, [S, ...]."""
     problem = sized(statement, instance), method_of(statement, instance), instance.family
-    one = jax.tree.map(lambda leaf: np.asarray(leaf)[None], instance.member)
+    batch = jax.tree.map(lambda leaf: np.asarray(leaf)[None], instance.member)
     parts = [
-        evaluation.of_members(*problem, one, chosen, seed=instance.seed)
-        for chosen in batches(statement, instance, num_seeds)
+        evaluation.of_members(*problem, batch, run_paths, seed=instance.seed)
+        for run_paths in batches(statement, instance, num_seeds)
     ]
     left, right, moments = (np.concatenate(leaves, min(1, leaves[0].ndim - 1)) for leaves in zip(*parts, strict=True))
     return Sides(left[0], right[0], moments.mean())
@@ -179,21 +192,22 @@ def first_run(statement: Statement, instance: Instance) -> np.ndarray:
 
 def first_steps(statement: Statement, instance: Instance) -> tuple[np.ndarray, ...]:
     """Return x_t [T + 1, d], the gradients [T, k, d], their workers and their staleness [T, k] in the first run."""
-    statement, chosen = sized(statement, instance), batches(statement, instance)[0]
+    run_paths = batches(statement, instance)[0]
+    statement = sized(statement, instance)
     method = method_of(statement, instance)
     with claims.as_numpy():
-        keys = chosen.keys(instance.seed)[0]
-        signs = chosen.signs(instance.seed)[0]
-        found = _steps(instance.member, keys, signs, statement=statement, method=method, family=instance.family)
-        return tuple(map(np.asarray, found))
+        keys = run_paths.keys(instance.seed)[0]
+        signs = run_paths.signs(instance.seed)[0]
+        arrays = _steps(instance.member, keys, signs, statement=statement, method=method, family=instance.family)
+        return tuple(map(np.asarray, arrays))
 
 
 @partial(jit_fast_compile, static_argnames=("statement", "method", "family"))
 def _steps(
     member: Member, keys: Array, signs: Array, *, statement: Statement, method: Method, family: Family
 ) -> tuple[Array, ...]:
-    seen = evaluation.roll(statement, method, family, member, keys, signs)
-    return flat(seen.params, 1), flat(seen.info.grads, 2), seen.info.workers, seen.info.staleness
+    rollout = evaluation.roll(statement, method, family, member, keys, signs)
+    return flat(rollout.params, 1), flat(rollout.info.grads, 2), rollout.info.workers, rollout.info.staleness
 
 
 def __getattr__(name: str) -> Any:

@@ -64,31 +64,33 @@ class Scan(NamedTuple):
 
 def work(statement: Statement, chosen: Paths) -> int:
     """Return the number of entries in the gradients of all runs on one problem, and twice those of its function."""
-    of_function = 2 * members.MOST_DIRECTIONS * (statement.constants.smoothness is not None)
-    return (chosen.num_runs * chosen.num_steps * statement.num_workers + of_function) * statement.dim
+    function_work = 2 * members.MOST_DIRECTIONS if statement.constants.smoothness is not None else 0
+    return (chosen.num_runs * chosen.num_steps * statement.num_workers + function_work) * statement.dim
 
 
 @functools.lru_cache(maxsize=4)  # several searches start from it
 def scan(statement: Statement, method: Method, seed: int = 0, number: int | None = None) -> Scan | str:
     """Run a method on `number` random problems, by default as many as take a few seconds; or say why it cannot."""
-    chosen = evaluation.paths_of(statement, method)
+    run_paths = evaluation.paths_of(statement, method)
     family = members.family(statement)
-    number = number or int(np.clip(WORK // work(statement, chosen), FEWEST_PROBLEMS, MOST_PROBLEMS))
+    number = number or int(np.clip(WORK // work(statement, run_paths), FEWEST_PROBLEMS, MOST_PROBLEMS))
+
     generator = np.random.default_rng(seed)
     num_far = 3 * number // 8
     decades = np.append(np.zeros(number - num_far), np.linspace(-members.FARTHEST, members.FARTHEST, num_far))
-    drawn = [
-        members.raw(statement, chosen.num_steps, generator, kind)
+    samples = [
+        members.raw(statement, run_paths.num_steps, generator, kind)
         if 2 * kind < number
-        else members.unusual(statement, chosen.num_steps, generator, kind, decades=decades[kind])
+        else members.unusual(statement, run_paths.num_steps, generator, kind, decades=decades[kind])
         for kind in range(number)
     ]
-    variables: Variables = pytrees.stack_on_host(drawn)
+    variables: Variables = pytrees.stack_on_host(samples)
     is_rare = (generator.random(number) < 2 / 3) & (not evaluation.has_one_schedule(statement, method))
-    seeds = np.where(is_rare & (not chosen.has_own_schedules), paths.RARE + seed % 2**32, seed) + np.arange(number)
+    seeds = np.where(is_rare & (not run_paths.has_own_schedules), paths.RARE + seed % 2**32, seed) + np.arange(number)
+
     batch = constrained(statement, variables)
     try:
-        ratios = measure(statement, method, family, batch, chosen, seeds)
+        ratios = measure(statement, method, family, batch, run_paths, seeds)
     except claims.UnknownError as unknown:
         return f"{family.name} do not have run.{unknown}"
     counts = np.asarray((np.isfinite(ratios) & (abs(ratios - 1) > 1e-4)).any(axis=0))
@@ -102,12 +104,12 @@ def measure(
 
     It is -inf where a side is not finite, or both are rounding errors. See `reduced` for a second moment.
     """
-    found = evaluation.of_members(statement, method, family, batch, chosen, seeds=seeds)
-    errors = accuracy.errors(statement, method, family, batch, chosen, found, seeds=seeds, is_rough=True)
+    sides = evaluation.of_members(statement, method, family, batch, chosen, seeds=seeds)
+    errors = accuracy.errors(statement, method, family, batch, chosen, sides, seeds=seeds, is_rough=True)
     with claims.as_numpy(), np.errstate(all="ignore"):
-        left = found.left.mean(axis=1)
-        right = found.right.mean(axis=1)
-        ratios = np.asarray(_ratios(statement, left - errors, right + errors, found.second_moment))
+        left = sides.left.mean(axis=1)
+        right = sides.right.mean(axis=1)
+        ratios = np.asarray(_ratios(statement, left - errors, right + errors, sides.second_moment))
         return np.where((np.maximum(abs(left), abs(right)) > 100 * errors) | (ratios > 1), ratios, -np.inf)
 
 
@@ -126,15 +128,13 @@ def reduced(statement: Statement, ratios: Array, second_moment: Array) -> Array:
 
 def preferring_near(heights: np.ndarray, decades: np.ndarray) -> np.ndarray:
     """Return heights float[m, ...] that are slightly lower for problems that are far from the usual scale, float[m]."""
-    lowered: np.ndarray = (heights.T * (1 - NEARER * np.sign(heights.T) * abs(decades))).T
-    return lowered
+    return (heights.T * (1 - NEARER * np.sign(heights.T) * abs(decades))).T
 
 
 def constrained(statement: Statement, variables: Variables) -> Member:
     """Return `members.constrained` for a batch, in NumPy arrays."""
     with claims.as_numpy():
-        made: Member = jax.device_get(_constrained(statement, variables))
-    return made
+        return jax.device_get(_constrained(statement, variables))
 
 
 @partial(jit_fast_compile, static_argnums=0)
@@ -149,10 +149,10 @@ def rows(tree: Any, chosen: Any) -> Any:
 
 def measured(statement: Statement, method: Method, family: Family, member: Member, seed: int, way: str) -> Found:
     """Run one problem, and return it with its largest ratio among the places that count."""
-    chosen = evaluation.paths_of(statement, method)._replace(batch=1)
-    found = evaluation.of_members(statement, method, family, rows(member, None), chosen, seed=seed)
+    run_paths = evaluation.paths_of(statement, method)._replace(batch=1)
+    sides = evaluation.of_members(statement, method, family, rows(member, None), run_paths, seed=seed)
     with claims.as_numpy():
-        ratio = evaluation.closeness(rows(found, 0), facts.counting(statement, method))
+        ratio = evaluation.closeness(rows(sides, 0), facts.counting(statement, method))
     return Found(float(ratio), family, rows(member, ...), seed, way)
 
 
@@ -162,12 +162,14 @@ def rescaled(statement: Statement, method: Method, found: Found) -> Found | None
     limits = constants.grad_variance, constants.heterogeneity, constants.heterogeneity_at_optimum
     if any(limits) or constants.grad_second_moment is not None or found.delays is not None:
         return None
+
     decades = np.linspace(-members.FARTHEST, members.FARTHEST, 8 * members.FARTHEST + 1)
     batch = pytrees.stack_on_host(functions.scaled(found.member, 10**e) for e in decades)
     seeds = np.full(len(decades), found.seed)
     ratios = measure(statement, method, found.family, batch, evaluation.paths_of(statement, method), seeds)
     ratios = np.where(facts.counting(statement, method), ratios, -np.inf).reshape(len(decades), -1).max(axis=1)
-    if not decades[worst := int(preferring_near(ratios, decades).argmax())]:
+    worst = int(preferring_near(ratios, decades).argmax())
+    if not decades[worst]:
         return None
     way = f"{found.way}, at another scale"
     return found._replace(ratio=float(ratios[worst]), member=rows(batch, worst), way=way)

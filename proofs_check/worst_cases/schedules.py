@@ -20,7 +20,6 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import descriptions, pytrees
-from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from elastic_jax.delays import DelayModel
@@ -80,41 +79,47 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
     allowed = _allowed(statement, method)
     if isinstance(allowed, str):
         return allowed
+
     generator = np.random.default_rng(seed)
     shape = (paths.num_steps, statement.num_workers)
-    runs = min(paths.num_runs, ascent.BATCH)
-    is_complete = len(allowed) ** (shape[0] * shape[1]) * runs <= MAX_RUNS
-    tables = _every(allowed, shape) if is_complete else _first(allowed, shape, generator, max(16, 128 // runs))
+    num_runs = min(paths.num_runs, ascent.BATCH)
+    is_complete = len(allowed) ** (shape[0] * shape[1]) * num_runs <= MAX_RUNS
+    tables = _every(allowed, shape) if is_complete else _first(allowed, shape, generator, max(16, 128 // num_runs))
     try:
         counts = facts.counting(statement, method)
     except claims.UnknownError as unknown:
         return f"{family.name} do not have run.{unknown}"
-    with float64_on_cpu(), claims.as_numpy():
+
+    with claims.as_numpy():
         problem = _Problem(statement, method, family, method.given["delays"], (counts.shape, tuple(counts.ravel())))
         keys, signs = ascent.batches(paths, np.array([seed]))
-        drawn = [members.raw(statement, shape[0], generator, kind) for kind in range(NUM_MEMBERS)]
-        starts: Variables = pytrees.stack_on_host(drawn)
+        samples = [members.raw(statement, shape[0], generator, kind) for kind in range(NUM_MEMBERS)]
+        starts: Variables = pytrees.stack_on_host(samples)
         heights = np.nan_to_num(_screen(tables, starts, keys[0, 0], signs[0], problem=problem), nan=-np.inf)
         if is_complete:  # tables with the same heights differ only in delays without an effect
-            different = np.unique(heights.round(12), axis=0, return_index=True)[1]
-            tables = tables[different]
-            heights = heights[different]
+            distinct = np.unique(heights.round(12), axis=0, return_index=True)[1]
+            tables = tables[distinct]
+            heights = heights[distinct]
+
         variables = scans.rows(starts, heights.argmax(axis=1))
         climb = partial(_climb, keys=keys[:, 0], signs=signs, problem=problem, num_ascents=sizes.num_ascents)
         best = _Best(tables, *jax.device_get(climb(variables, tables)))
         for _ in range(0 if is_complete else sizes.num_rounds):
+            # each table of the best quarter gets four mutations
             parents = np.argsort(-best.heights, kind="stable")[: len(tables) // 4].repeat(4)[: len(tables)]
-            changed = _changed(best.tables[parents], allowed, generator)
+            mutations = _changed(best.tables[parents], allowed, generator)
             variables = scans.rows(best.variables, parents)
-            best = best.joined(_Best(changed, *jax.device_get(climb(variables, changed))), len(tables))
-        place = int(best.heights.argmax())
-        member = jax.tree.map(np.asarray, members.constrained(statement, scans.rows(best.variables, place)))
-    chosen = saved.with_delays(method, best.tables[place])
-    found = ascent.measured(statement, chosen, family, member, seed)
-    if isinstance(found, str):
-        return found
-    found = found._replace(way=f"{found.way} and delays", delays=best.tables[place])
-    return Scheduled(best.tables[place], chosen, found, is_complete)
+            best = best.merge(_Best(mutations, *jax.device_get(climb(variables, mutations))), len(tables))
+        index = int(best.heights.argmax())
+        member = jax.tree.map(np.asarray, members.constrained(statement, scans.rows(best.variables, index)))
+
+    table = best.tables[index]
+    delayed_method = saved.with_delays(method, table)
+    result = ascent.measured(statement, delayed_method, family, member, seed)
+    if isinstance(result, str):
+        return result
+    result = result._replace(way=f"{result.way} and delays", delays=table)
+    return Scheduled(table, delayed_method, result, is_complete)
 
 
 class _Best(NamedTuple):
@@ -124,7 +129,7 @@ class _Best(NamedTuple):
     variables: Variables
     heights: np.ndarray
 
-    def joined(self, other: _Best, number: int) -> _Best:
+    def merge(self, other: _Best, number: int) -> _Best:
         """Return the `number` highest of both, the highest first."""
         both = jax.tree.map(lambda *leaves: np.concatenate(leaves), self, other)
         highest = np.argsort(-np.nan_to_num(both.heights, nan=-np.inf), kind="stable")[:number]
@@ -143,11 +148,13 @@ class _Problem(NamedTuple):
 
     def height(self, variables: Variables, table: Array, keys: Array, signs: Array) -> Array:
         """Return the height of a problem with a table of delays, int32[T, n]."""
-        statement, method, family, _, places = self
-        counts = np.array(places[1]).reshape(places[0])
+        statement, method, family, _, (shape, entries) = self
+        counts = np.array(entries).reshape(shape)
         member = members.constrained(statement, variables)
-        built = self.build(table)
-        return ascent.height(statement, evaluation.sides(statement, method, family, member, keys, signs, built), counts)
+        algorithm = self.build(table)
+        return ascent.height(
+            statement, evaluation.sides(statement, method, family, member, keys, signs, algorithm), counts
+        )
 
     def build(self, table: Array) -> Algorithm:
         """Build the algorithm with a table that may be traced, which `delays.trace` does not take."""
@@ -161,19 +168,18 @@ class _Problem(NamedTuple):
             return jnp.where(jnp.eye(len(sizes), dtype=bool), 0, table[step])
 
         model = self.delays._replace(draw=draw, draw_pairs=draw_pairs)
-        chosen = replace(self.method, given={**self.method.given, "delays": model})
-        return chosen.build(functions.oracle(self.family), self.statement.num_workers)
+        method = replace(self.method, given={**self.method.given, "delays": model})
+        return method.build(functions.oracle(self.family), self.statement.num_workers)
 
 
 @partial(jit_fast_compile, static_argnames="problem")
 def _screen(tables: Array, starts: Variables, keys: Array, signs: Array, *, problem: _Problem) -> Array:
     """Return the height of each start with each table: [m, number]."""
 
-    def with_table(table: Array) -> Array:
+    def screen_table(table: Array) -> Array:
         return jax.vmap(lambda variables: problem.height(variables, table, keys, signs))(starts)
 
-    heights: Array = lax.map(with_table, tables)
-    return heights
+    return lax.map(screen_table, tables)
 
 
 @partial(jit_fast_compile, options=FAST, static_argnames=("problem", "num_ascents"))
@@ -185,10 +191,10 @@ def _climb(
     def height_of(variables: Variables, inputs: tuple[Array, Array, Array]) -> Array:
         return problem.height(variables, *inputs)
 
-    def of_each(leaf: Array) -> Array:
+    def repeat_per_table(leaf: Array) -> Array:
         return jnp.broadcast_to(leaf[:, None], (len(leaf), len(tables), *leaf.shape[1:]))
 
-    inputs = jnp.broadcast_to(tables, (len(keys), *tables.shape)), of_each(keys), of_each(signs)
+    inputs = jnp.broadcast_to(tables, (len(keys), *tables.shape)), repeat_per_table(keys), repeat_per_table(signs)
     return climbing.climb(height_of, starts, inputs, num_ascents=num_ascents)
 
 
@@ -202,10 +208,10 @@ def _allowed(statement: Statement, method: Method) -> np.ndarray | str:
     if evaluation.has_one_schedule(statement, method):
         return "the delays are not random"
     # of other models it is not known that they can draw every table
-    made = descriptions.as_record(model)
-    if made.get("part") not in ("delays.uniform", "delays.geometric", "delays.heavy_tailed"):
+    record = descriptions.as_record(model)
+    if record.get("part") not in ("delays.uniform", "delays.geometric", "delays.heavy_tailed"):
         return "the delays are not drawn independently from a range"
-    allowed = np.arange(made.get("min_delay", 0), model.max_delay + 1)
+    allowed = np.arange(record.get("min_delay", 0), model.max_delay + 1)
     return allowed if len(allowed) > 1 and model.mean > 0 else "the delays are not random"
 
 
@@ -228,5 +234,6 @@ def _changed(tables: np.ndarray, allowed: np.ndarray, generator: np.random.Gener
     """Return the tables with two random entries changed."""
     flat = tables.reshape(len(tables), -1).copy()
     for row in flat:
-        row[generator.choice(len(row), min(2, len(row)), replace=False)] = generator.choice(allowed, min(2, len(row)))
+        delays = generator.choice(allowed, min(2, len(row)))
+        row[generator.choice(len(row), len(delays), replace=False)] = delays
     return flat.reshape(tables.shape)

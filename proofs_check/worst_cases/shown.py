@@ -79,8 +79,8 @@ class Case(NamedTuple):
     @property
     def place(self) -> tuple[int, ...]:
         """The index of the entry of both sides that the record is about; 0 on axes that it does not name."""
-        named = [int(index) for index in re.findall(r"\b[tij] = (\d+)", self.check.where)]
-        return (*named, *[0] * self.left.ndim)[: self.left.ndim]
+        indices = [int(index) for index in re.findall(r"\b[tij] = (\d+)", self.check.where)]
+        return (*indices, *[0] * self.left.ndim)[: self.left.ndim]
 
     @property
     def axis(self) -> str:
@@ -120,24 +120,30 @@ class Case(NamedTuple):
         slots = np.arange(min(num_active, MOST_WORKERS))
         if place[1] is not None and len(slots) <= place[1] < num_active:
             slots[-1] = place[1]
-        number = min(num_steps, max(most_rows // len(slots), 2))
-        end = max(num_steps if place[0] is None else min(place[0] + 1, num_steps), number)
-        steps = np.concatenate([np.arange(number // 3), np.arange(end - number + number // 3, end)])
-        t, slot = (each.ravel() for each in np.meshgrid(steps, slots, indexing="ij"))
-        t, slot = (each[self.workers[t, slot] >= 0] for each in (t, slot))
+        num_shown = min(num_steps, max(most_rows // len(slots), 2))
+        end = max(num_steps if place[0] is None else min(place[0] + 1, num_steps), num_shown)
+        steps = np.concatenate([np.arange(num_shown // 3), np.arange(end - num_shown + num_shown // 3, end)])
+
+        t, slot = (grid.ravel() for grid in np.meshgrid(steps, slots, indexing="ij"))
+        t, slot = (indices[self.workers[t, slot] >= 0] for indices in (t, slot))
         rows = self.grads[t, slot]
         coordinates = np.sort(np.argsort(-np.abs(rows).max(axis=0, initial=0.0), kind="stable")[:most_columns])
+
         parts = {
             f"{len(steps)} of {num_steps} steps": len(steps) < num_steps,
             f"{len(slots)} of {num_active} workers": len(slots) < num_active,
             f"the {len(coordinates)} largest of {dim} coordinates": len(coordinates) < dim,
         }
-        cut = ", ".join(text for text, is_cut in parts.items() if is_cut)
-        notes = [f"These are the gradients of one run; both sides are means over {self.check.seeds:,}."]
-        note = " ".join(notes * (self.check.seeds > 1) + [f"Shown: {cut}."] * bool(cut))
+        selection = ", ".join(text for text, is_cut in parts.items() if is_cut)
+        notes = []
+        if self.check.seeds > 1:
+            notes.append(f"These are the gradients of one run; both sides are means over {self.check.seeds:,}.")
+        if selection:
+            notes.append(f"Shown: {selection}.")
+
         ages = self.staleness[t, slot]
         norms = np.linalg.norm(rows, axis=1)
-        return Gradients(t, self.workers[t, slot], ages, coordinates, rows[:, coordinates], norms, note)
+        return Gradients(t, self.workers[t, slot], ages, coordinates, rows[:, coordinates], norms, " ".join(notes))
 
 
 def case(statement: Statement, instance: Instance, check: Check, sides: tuple[Any, Any] | None = None) -> Case:
@@ -149,9 +155,9 @@ def case(statement: Statement, instance: Instance, check: Check, sides: tuple[An
         check: its record.
         sides: the left and the right side in the runs of the record, [S, ...]; None if these are those of `saved.run`.
     """
-    again = partial(saved.run, statement, instance, num_seeds=max(check.seeds, saved.NUM_SEEDS))
+    rerun = partial(saved.run, statement, instance, num_seeds=max(check.seeds, saved.NUM_SEEDS))
     with np.errstate(invalid="ignore", over="ignore"):  # places that are left out
-        left, right = (np.asarray(np.mean(side, axis=0)) for side in sides or again()[:2])
+        left, right = (np.asarray(np.mean(side, axis=0)) for side in sides or rerun()[:2])
     params, grads, workers, staleness = saved.first_steps(statement, instance)
     return Case(statement, instance, check, left, right, params, grads, workers, staleness)
 
@@ -177,7 +183,8 @@ def code(side: Callable[[Any], Any], name: str) -> str:
     except (OSError, TypeError, SyntaxError, ValueError):
         return f"{name}(run)"
     if isinstance(node, ast.FunctionDef) and not node.decorator_list:
-        first = node.body[ast.get_docstring(node) is not None and len(node.body) > 1]
+        skips_docstring = ast.get_docstring(node) is not None and len(node.body) > 1
+        first = node.body[1 if skips_docstring else 0]
         if isinstance(first, ast.Return) and first.lineno > node.lineno:
             return textwrap.dedent("\n".join(source.splitlines()[first.lineno - 1 :])).removeprefix("return ")
     return source

@@ -51,8 +51,8 @@ def _evaluate(function: Similar, worker: Array, x: Array) -> tuple[Any, Any]:
     difference = Interpolant(*function[4:8])
     sign = jnp.where(worker >= 0, function.signs[worker], 0.0)
     value, slope = interpolation.value_and_slope(mean, x)
-    more, steeper = interpolation.value_and_slope(difference, x)
-    return value + sign * more - function.lowest, slope + sign * steeper
+    difference_value, difference_slope = interpolation.value_and_slope(difference, x)
+    return value + sign * difference_value - function.lowest, slope + sign * difference_slope
 
 
 SIMILAR = Family("functions of similar workers", _evaluate)

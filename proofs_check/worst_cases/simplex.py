@@ -51,7 +51,7 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
     """
     rays = centres - point[None]
     offsets = offsets - jnp.min(offsets)
-    places = jnp.arange(len(offsets))
+    indices = jnp.arange(len(offsets))
     epsilon = jnp.finfo(offsets.dtype).eps
     squares = curvature * jnp.sum(rays**2, axis=1)
     tolerance = 4 * epsilon * (jnp.max(squares) + jnp.max(offsets))
@@ -62,33 +62,37 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
         top = jnp.mean(heights, where=is_active)
         return jnp.where(is_active, 0, heights - top)
 
-    def change(state: _Active) -> _Active:
+    def update_active_set(state: _Active) -> _Active:
         is_active = state.is_active
         entering = state.entering
         # ρ: the affine combination of active centres that is closest to c_p
-        equal = jnp.where(is_active, 1 / jnp.sum(is_active, dtype=offsets.dtype), 0)
-        middle = equal @ rays
-        spread = jnp.where(is_active[:, None], rays - middle[None], 0)
-        towards = rays[entering] - middle
-        mixture = jnp.where(is_active, equal + towards @ jnp.linalg.pinv(spread, rtol=1e3 * epsilon), 0)
+        uniform = jnp.where(is_active, 1 / jnp.sum(is_active, dtype=offsets.dtype), 0)
+        centroid = uniform @ rays
+        spread = jnp.where(is_active[:, None], rays - centroid[None], 0)
+        towards = rays[entering] - centroid
+        mixture = jnp.where(is_active, uniform + towards @ jnp.linalg.pinv(spread, rtol=1e3 * epsilon), 0)
         distance_sq = jnp.sum((rays[entering] - mixture @ rays) ** 2)
 
         # w_p grows until its constraint holds, or until an active weight is 0
         is_dependent = distance_sq <= DEPENDENT**2 * jnp.sum(towards**2)
         needed = jnp.where(is_dependent, jnp.inf, jnp.maximum(state.violation, 0) / (curvature * distance_sq))
         available = jnp.where(mixture > 0, state.weights / mixture, jnp.inf)
-        first = jnp.argmin(available)
-        amount = jnp.minimum(needed, available[first])
-        moved = jnp.maximum(state.weights - amount * mixture, 0).at[entering].add(amount)
-        is_full = needed <= available[first]
-        is_active = is_active & (is_full | (places != first))
+        leaving = jnp.argmin(available)
+        amount = jnp.minimum(needed, available[leaving])
+        new_weights = jnp.maximum(state.weights - amount * mixture, 0).at[entering].add(amount)
+        is_full = needed <= available[leaving]
+        is_active = is_active & (is_full | (indices != leaving))
         is_added = is_full | ~jnp.any(is_active)
         is_active = is_active.at[entering].set(is_added)
 
-        moved = jnp.where(is_active | (places == entering), moved, 0)
-        return select(moved / jnp.sum(moved), is_active, entering, is_added, state.num_changes + 1)
+        new_weights = jnp.where(is_active | (indices == entering), new_weights, 0)
+        return select_constraint(
+            new_weights / jnp.sum(new_weights), is_active, entering, is_added, state.num_changes + 1
+        )
 
-    def select(weights: Array, is_active: Array, entering: Array, is_added: Array, num_changes: Array) -> _Active:
+    def select_constraint(
+        weights: Array, is_active: Array, entering: Array, is_added: Array, num_changes: Array
+    ) -> _Active:
         """Continue with the same constraint until it has been added, then with the most violated one."""
         violated = violations(weights, is_active)
         entering = jnp.where(is_added, jnp.argmax(violated), entering)
@@ -97,9 +101,11 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
     def is_unsolved(state: _Active) -> Array:
         return ~state.is_added | (state.violation > tolerance)
 
-    best = places == jnp.argmin(squares / 2 + offsets)
-    start = select(best.astype(offsets.dtype), best, jnp.argmax(best), jnp.array(True), jnp.array(0))
+    best = indices == jnp.argmin(squares / 2 + offsets)
+    start = select_constraint(best.astype(offsets.dtype), best, jnp.argmax(best), jnp.array(True), jnp.array(0))
     last = lax.while_loop(
-        lambda state: is_unsolved(state) & (state.num_changes < CHANGES_PER_CENTRE * len(places)), change, start
+        lambda state: is_unsolved(state) & (state.num_changes < CHANGES_PER_CENTRE * len(indices)),
+        update_active_set,
+        start,
     )
     return jnp.where(is_unsolved(last), jnp.nan, last.weights)

@@ -98,9 +98,9 @@ class NoStall(str):
 
     def __new__(cls, reason: str, verdict: str = "not found") -> NoStall:
         """Return `reason` with a verdict."""
-        made = super().__new__(cls, reason)
-        made.verdict = verdict
-        return made
+        instance = super().__new__(cls, reason)
+        instance.verdict = verdict
+        return instance
 
 
 class Stall(NamedTuple):
@@ -166,6 +166,7 @@ def search(
     arguments.positive_integer("num_steps", num_steps)
     arguments.positive_integer("longest_cycle", longest_cycle)
     generator = arguments.seeded_generator(seed)
+
     with float64_on_cpu():
         lowest, highest, unravel = _corners(low, high)
         starts = generator.uniform(lowest, highest, (num_starts, len(lowest)))
@@ -181,6 +182,7 @@ def search(
             smallest=smallest,
         )
         diagonal = float(np.linalg.norm(highest - lowest))
+
         pairs = None
         num_runs = 0
         num_unsettled = 0
@@ -188,46 +190,56 @@ def search(
         doubts: list[NoStall] = []
         while len(doubts) < MOST_DOUBTS and (pairs is None or pairs.are_apart(SAME_PLACE * diagonal)):
             starts = starts if pairs is None else pairs.starts.mean(axis=0)
-            reached = run(starts)
-            num_runs = num_runs + num_starts
-            num_unsettled = num_unsettled + int(np.sum(~reached.has_settled))
-            num_diverged += int(np.sum(~np.isfinite(reached.places).all(axis=1)))
-            if pairs is None and not reached.has_settled.any():
+            outcome = run(starts)
+            num_runs += num_starts
+            num_unsettled += int(np.sum(~outcome.has_settled))
+            num_diverged += int(np.sum(~np.isfinite(outcome.places).all(axis=1)))
+            if pairs is None and not outcome.has_settled.any():
                 return NoStall(
                     f"{UNSETTLED} after {num_steps} steps: x_t still moves, and repeats no cycle of at most "
                     f"{longest_cycle} steps"
                 )
-            for start, proposed in zip(starts, reached.cycles, strict=True):
-                cycle = None if proposed is None or len(doubts) >= MOST_DOUBTS else _confirmed(run, start, proposed)
+
+            for start, proposed in zip(starts, outcome.cycles, strict=True):
+                if proposed is None or len(doubts) >= MOST_DOUBTS:
+                    continue
+                cycle = _confirmed(run, start, proposed)
                 if isinstance(cycle, Cycle):
                     radius = _radius(run, start, diagonal * np.geomspace(1e-12, 0.1, num_starts), generator)
                     return _stall(start, cycle, unravel, radius=radius, num_runs=num_runs + num_starts)
-                doubts += [] if cycle is None else [cycle]
+                if cycle is not None:
+                    doubts.append(cycle)
+
             far = FAR * diagonal
-            places = np.clip(np.nan_to_num(reached.places, nan=far), lowest - far, highest + far)
-            pairs = _pair(starts, places, generator) if pairs is None else _halve(pairs, starts, places)
+            end_points = np.clip(np.nan_to_num(outcome.places, nan=far), lowest - far, highest + far)
+            pairs = _pair(starts, end_points, generator) if pairs is None else _halve(pairs, starts, end_points)
+
     reason = f"none of {num_runs} runs stalls"
-    reason += f"; {num_diverged} of them diverge" * bool(num_diverged)
-    reason += f"; {num_unsettled} of them had not settled after {num_steps} steps" * bool(num_unsettled)
+    if num_diverged:
+        reason += f"; {num_diverged} of them diverge"
+    if num_unsettled:
+        reason += f"; {num_unsettled} of them had not settled after {num_steps} steps"
     return doubts[0] if doubts else NoStall(f"{reason}; ‖∇f‖² <= {smallest:.2g} counts as 0")
 
 
 def _confirmed(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> Cycle | NoStall | None:
     """Return the cycle that a run from `start` keeps, or the reason to doubt it; None if it ends without one."""
     algorithm, data = run.args
-    given = run.keywords
-    if lasting.is_random(algorithm, given["unravel"](jnp.asarray(start)), data):
+    options = run.keywords
+    if lasting.is_random(algorithm, options["unravel"](jnp.asarray(start)), data):
         return undecided(proposed.grad_norm_sq, _DRAWS)
-    reached = run(start[None], num_steps=LONGER * given["num_steps"], is_strict=True)
-    (cycle,) = reached.cycles
-    if not reached.has_settled[0]:
-        slow = f"it does not close up to rounding in {reached.num_steps:,} steps, and may be slow convergence"
-        return undecided(proposed.grad_norm_sq, slow)
+
+    outcome = run(start[None], num_steps=LONGER * options["num_steps"], is_strict=True)
+    (cycle,) = outcome.cycles
+    if not outcome.has_settled[0]:
+        reason = f"it does not close up to rounding in {outcome.num_steps:,} steps, and may be slow convergence"
+        return undecided(proposed.grad_norm_sq, reason)
     if cycle is None:
         return None
-    state = pytrees.take(reached.states, 0)
-    window = 2 * given["longest_cycle"]
-    doubt = lasting.doubt(algorithm, data, state, step=reached.num_steps, length=len(cycle.points), window=window)
+
+    state = pytrees.take(outcome.states, 0)
+    window = 2 * options["longest_cycle"]
+    doubt = lasting.doubt(algorithm, data, state, step=outcome.num_steps, length=len(cycle.points), window=window)
     return undecided(cycle.grad_norm_sq, doubt) if doubt else cycle
 
 
@@ -239,8 +251,8 @@ def undecided(grad_norm_sq: float, doubt: str) -> NoStall:
 def _radius(run: partial[ends.Ends], start: np.ndarray, distances: np.ndarray, generator: np.random.Generator) -> float:
     """Return the largest of K distances up to which a start in a random direction runs into a cycle, or 0."""
     directions = generator.standard_normal((len(distances), len(start)))
-    around = run(start + distances[:, None] * directions / np.linalg.norm(directions, axis=1, keepdims=True))
-    is_stalled = np.array([each is not None for each in around.cycles])
+    perturbed = run(start + distances[:, None] * directions / np.linalg.norm(directions, axis=1, keepdims=True))
+    is_stalled = np.array([cycle is not None for cycle in perturbed.cycles])
     return float(max(distances[np.logical_and.accumulate(is_stalled)], default=0.0))
 
 
@@ -253,7 +265,9 @@ def covers(statement: Statement) -> str:
 
 def as_text(point: Any) -> str:
     """Return the entries of a point, with dots for those after the eighth."""
-    entries = [f"{entry:.6g}" for entry in np.ravel(point)[:8]] + ["..."] * (np.size(point) > 8)
+    entries = [f"{entry:.6g}" for entry in np.ravel(point)[:8]]
+    if np.size(point) > 8:
+        entries.append("...")
     return f"[{', '.join(entries)}]"
 
 
@@ -302,19 +316,19 @@ class Pairs(NamedTuple):
         return bool(np.any(~is_resolved & (np.linalg.norm(self.places[0] - self.places[1], axis=-1) > smallest)))
 
 
-def _pair(starts: np.ndarray, places: np.ndarray, generator: np.random.Generator) -> Pairs:
+def _pair(starts: np.ndarray, end_points: np.ndarray, generator: np.random.Generator) -> Pairs:
     """Give each start float64[K, d] the one among eight others whose end is farthest away."""
     others = generator.integers(len(starts), size=(8, len(starts)))
-    farthest = np.argmax(np.linalg.norm(places[others] - places, axis=2), axis=0)
+    farthest = np.argmax(np.linalg.norm(end_points[others] - end_points, axis=2), axis=0)
     partners = others[farthest, np.arange(len(starts))]
-    return Pairs(np.stack([starts, starts[partners]]), np.stack([places, places[partners]]))
+    return Pairs(np.stack([starts, starts[partners]]), np.stack([end_points, end_points[partners]]))
 
 
-def _halve(pairs: Pairs, middles: np.ndarray, places: np.ndarray) -> Pairs:
+def _halve(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> Pairs:
     """Replace the start of each pair whose end is closer to that of the middle."""
-    distances = np.linalg.norm(pairs.places - places, axis=2)
+    distances = np.linalg.norm(pairs.places - end_points, axis=2)
     is_closer = np.stack([distances[0] <= distances[1], distances[0] > distances[1]])[..., None]
-    return Pairs(np.where(is_closer, middles, pairs.starts), np.where(is_closer, places, pairs.places))
+    return Pairs(np.where(is_closer, middles, pairs.starts), np.where(is_closer, end_points, pairs.places))
 
 
 def _stall(

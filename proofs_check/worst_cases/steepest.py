@@ -98,21 +98,22 @@ def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: 
 
     layout = _layout(cycle, has_difference=chosen.dissimilarity > 0)._replace(dim=dim)
     margins = partial(_margins, layout=layout, chosen=chosen)
-    slope = _numpy(jax.value_and_grad(lambda variables: -layout.data(variables).slope_sq))
-    allowed = _numpy(margins)
+    objective = _numpy(jax.value_and_grad(lambda variables: -layout.data(variables).slope_sq))
+    constraints = _numpy(margins)
     jacobian = _numpy(jax.jacfwd(margins))
+
     best = None
     smallest = SMALLEST * chosen.smoothness
     for _ in range(NUM_STARTS):
         result = minimize(
-            slope,
+            objective,
             generator.standard_normal(layout.num_variables) * chosen.smoothness**0.5 / 2,
             jac=True,
             method="SLSQP",
-            constraints={"type": "ineq", "fun": allowed, "jac": jacobian},
+            constraints={"type": "ineq", "fun": constraints, "jac": jacobian},
             options={"maxiter": 200, "ftol": 1e-10},
         )
-        if not (np.min(allowed(result.x)) >= -1e-8 and -result.fun > smallest):
+        if not (np.min(constraints(result.x)) >= -1e-8 and -result.fun > smallest):
             continue
         data = layout.data(jnp.asarray(result.x))
         if best is not None and abs(data.slope_sq - best.slope_sq) <= SAME * best.slope_sq:
@@ -128,12 +129,12 @@ def _layout(cycle: Cycle, *, has_difference: bool) -> Layout:
     num_points = len(cycle.weights)
     parts = np.stack([np.ones_like(signs), signs * has_difference])
     weights, closing = (
-        np.einsum("pjq,kj->pkq", each, parts).reshape(-1, 2 * num_points) for each in (cycle.weights, cycle.closing)
+        np.einsum("pjq,kj->pkq", array, parts).reshape(-1, 2 * num_points) for array in (cycle.weights, cycle.closing)
     )
     if not has_difference:
         closing = np.concatenate([closing, np.eye(2 * num_points)[num_points:]])
-    _, sizes, rows = np.linalg.svd(closing)
-    return Layout(weights, rows[int(np.sum(sizes > 1e-9 * sizes.max())) :].T, cycle.first)
+    _, singular_values, rows = np.linalg.svd(closing)
+    return Layout(weights, rows[int(np.sum(singular_values > 1e-9 * singular_values.max())) :].T, cycle.first)
 
 
 def _margins(variables: Array, *, layout: Layout, chosen: Class) -> Array:

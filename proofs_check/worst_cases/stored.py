@@ -53,22 +53,27 @@ def closest(rate: Rate) -> Closest | None:
 
 def search(rate: Rate, *, seed: int = 0) -> str:
     """Search for the worst case of a rate, store it if it is closer than the stored one, and return a line on it."""
-    known = closest(rate)
+    stored = closest(rate)
     statement = rates.statement(rate)
     [method] = statement.methods.values()
-    found = attack.worst(statement, method, seed=seed)
-    if found.instance is None or found.check is None or found.check.ratio is None:
-        return f"{statement.name}: {found.verdict}: {found.reason}"
-    before = 0.0
-    instance = found.instance
-    if known is not None and known.check.verdict != "skipped":
-        before = known.check.ratio or 0.0
-        instance = saved.load(known.path) if found.check.ratio <= before else instance
-    path = saved.save(instance._replace(notes={"limit": found.limit}), FOUND)
+    worst = attack.worst(statement, method, seed=seed)
+    if worst.instance is None or worst.check is None or worst.check.ratio is None:
+        return f"{statement.name}: {worst.verdict}: {worst.reason}"
+
+    stored_ratio = 0.0
+    instance = worst.instance
+    if stored is not None and stored.check.verdict != "skipped":
+        stored_ratio = stored.check.ratio or 0.0
+        if worst.check.ratio <= stored_ratio:
+            instance = saved.load(stored.path)
+    path = saved.save(instance._replace(notes={"limit": worst.limit}), FOUND)
     path.replace(_in_ascii(path))
-    way = "" if found.found is None else found.found.way
-    told = f"{found.verdict}, {found.check.ratio:.4f}{', exact' * found.is_exact} (stored: {before:.4f})"
-    return f"{statement.name}: {told} by {way}, {found.seconds:.0f} s"
+
+    way = "" if worst.found is None else worst.found.way
+    summary = (
+        f"{worst.verdict}, {worst.check.ratio:.4f}{', exact' if worst.is_exact else ''} (stored: {stored_ratio:.4f})"
+    )
+    return f"{statement.name}: {summary} by {way}, {worst.seconds:.0f} s"
 
 
 def _in_ascii(path: Path) -> Path:

@@ -46,8 +46,8 @@ class Layout(NamedTuple):
 
     def form(self, form: Form) -> Form:
         """Return a form of V and F as one of the free variables."""
-        of_values = np.einsum("e,eij->ij", form.linear, self.products)
-        quadratic = self.vectors.T @ form.quadratic @ self.vectors + of_values
+        value_terms = np.einsum("e,eij->ij", form.linear, self.products)
+        quadratic = self.vectors.T @ form.quadratic @ self.vectors + value_terms
         return Form(quadratic, form.linear @ self.values, form.constant)
 
 
@@ -56,64 +56,66 @@ def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_wo
     needed = np.flatnonzero(_needed(found, of_forms))
     is_tilted = num_workers > 1 and bool(constants.heterogeneity)
     num_functions = 1 if num_workers == 1 or constants.heterogeneity is not None else num_workers
-    most = 1 + num_workers + num_functions * (len(needed) + 1)
-    free = np.eye(most)
+    max_free = 1 + num_workers + num_functions * (len(needed) + 1)
+    basis = np.eye(max_free)
     num_free = 1
     num_values = 0
 
-    tilts = np.zeros((num_workers, most))
+    tilts = np.zeros((num_workers, max_free))
     if is_tilted:  # Σ b_i = 0
-        tilts[:-1] = free[1:num_workers]
+        tilts[:-1] = basis[1:num_workers]
         tilts[-1] = -tilts.sum(axis=0)
         num_free = num_workers
     functions: list[list[Evaluation]] = [[] for _ in range(num_functions)]
     if constants.strong_convexity is not None:  # Σ ∇f_i(x*) = 0
-        at_optimum = np.zeros((num_functions, most))
-        at_optimum[:-1] = free[num_free : num_free + num_functions - 1]
-        at_optimum[-1] = -at_optimum.sum(axis=0)
-        num_free = num_free + num_functions - 1
-        for function, slope in zip(functions, at_optimum, strict=True):
-            function.append(Evaluation(np.zeros(most), slope, None))
+        slopes_at_optimum = np.zeros((num_functions, max_free))
+        slopes_at_optimum[:-1] = basis[num_free : num_free + num_functions - 1]
+        slopes_at_optimum[-1] = -slopes_at_optimum.sum(axis=0)
+        num_free += num_functions - 1
+        for function, slope in zip(functions, slopes_at_optimum, strict=True):
+            function.append(Evaluation(np.zeros(max_free), slope, None))
 
-    vectors = np.zeros((len(found.points) + 1, most))
-    products = np.zeros((len(found.points), most, most))
-    values = np.zeros((len(found.points), most))
+    vectors = np.zeros((len(found.points) + 1, max_free))
+    products = np.zeros((len(found.points), max_free, max_free))
+    values = np.zeros((len(found.points), max_free))
     vectors[0, 0] = 1.0
-    for place in needed:
-        point = found.points[place] @ vectors
-        worker = found.workers[place]
-        asked = functions if worker < 0 or num_functions == 1 else [functions[worker]]
-        for function in asked:
-            evaluation = next((each for each in function if _are_equal(each.point, point)), None)
+    for index in needed:
+        point = found.points[index] @ vectors
+        worker = found.workers[index]
+        queried = functions if worker < 0 or num_functions == 1 else [functions[worker]]
+        for function in queried:
+            evaluation = next((earlier for earlier in function if _are_equal(earlier.point, point)), None)
             if evaluation is None:
-                function.append(evaluation := Evaluation(point, free[num_free], num_values))
-                num_free = num_free + 1
-                num_values = num_values + 1
-            vectors[place + 1] += evaluation.slope / len(asked)
+                evaluation = Evaluation(point, basis[num_free], num_values)
+                function.append(evaluation)
+                num_free += 1
+                num_values += 1
+            vectors[index + 1] += evaluation.slope / len(queried)
             if evaluation.value is not None:
-                values[place, evaluation.value] += 1 / len(asked)
+                values[index, evaluation.value] += 1 / len(queried)
         if worker >= 0:
-            vectors[place + 1] += tilts[worker]
-            products[place] = (np.outer(tilts[worker], point) + np.outer(point, tilts[worker])) / 2
-    cut = [
-        [Evaluation(each.point[:num_free], each.slope[:num_free], each.value) for each in function]
+            vectors[index + 1] += tilts[worker]
+            products[index] = (np.outer(tilts[worker], point) + np.outer(point, tilts[worker])) / 2
+
+    trimmed = [
+        [Evaluation(point[:num_free], slope[:num_free], value) for point, slope, value in function]
         for function in functions
     ]
     return Layout(
-        cut, tilts[:, :num_free], vectors[:, :num_free], products[:, :num_free, :num_free], values[:, :num_values]
+        trimmed, tilts[:, :num_free], vectors[:, :num_free], products[:, :num_free, :num_free], values[:, :num_values]
     )
 
 
-def _needed(found: Forms, of_forms: Sequence[Form]) -> np.ndarray:
+def _needed(sides: Forms, forms: Sequence[Form]) -> np.ndarray:
     """Return which evaluations the forms read, and those that their points depend on: bool[p]."""
-    used = np.zeros(len(found.points) + 1, bool)
-    for form in of_forms:
+    used = np.zeros(len(sides.points) + 1, bool)
+    for form in forms:
         used |= form.quadratic.any(axis=0)
         used[1:] |= form.linear != 0
-    for place in reversed(range(len(found.points))):  # a point depends only on earlier gradients
-        if used[place + 1]:
-            used |= found.points[place] != 0
-    return used[1:] & (found.workers != -2)
+    for index in reversed(range(len(sides.points))):  # a point depends only on earlier gradients
+        if used[index + 1]:
+            used |= sides.points[index] != 0
+    return used[1:] & (sides.workers != -2)
 
 
 def _are_equal(point: np.ndarray, other: np.ndarray) -> bool:

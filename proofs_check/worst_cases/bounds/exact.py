@@ -39,13 +39,13 @@ def worst(algorithm: Algorithm, seeds: Sequence[int]) -> Worst | str:
     """Return the worst schedule, or why an algorithm, built with `ledger.oracle`, is not linear."""
     ledgers: list[Ledger] = []
     for seed in seeds:
-        found = _record(algorithm, seed, is_tested=not ledgers)
-        if isinstance(found, str):
-            return found
-        ledgers.append(found)
-    distances = np.array([each.largest_distances.max() for each in ledgers])
-    place = _first_largest(distances)
-    return Worst(seeds[place], ledgers[place], max(int(each.staleness.max()) for each in ledgers))
+        weights = _record(algorithm, seed, is_tested=not ledgers)
+        if isinstance(weights, str):
+            return weights
+        ledgers.append(weights)
+    distances = np.array([weights.largest_distances.max() for weights in ledgers])
+    index = _first_largest(distances)
+    return Worst(seeds[index], ledgers[index], max(int(weights.staleness.max()) for weights in ledgers))
 
 
 def instance(setting: str, step_size: float, found: Worst) -> Instance | None:
@@ -59,6 +59,7 @@ def instance(setting: str, step_size: float, found: Worst) -> Instance | None:
     signs = found.ledger.worst_signs(step, slot, kinds.NUM_WORKERS)
     if signs is None:
         return None
+
     direction = np.full(kinds.NUM_COORDINATES, kinds.NUM_COORDINATES**-0.5)  # the same norm in each layer
     variables = {"gradients": signs[..., None] * direction}
     untested = Instance(KIND, setting, step_size, found.seed, np.nan, step, slot, variables)
@@ -72,43 +73,50 @@ def limit(instance: Instance) -> float | tuple[str, ...]:
     """Return the largest ratio of any gradients in the setting of an instance, or all reasons why it is unknown."""
     if instance.kind != KIND:
         return ("only given gradients have an exact search",)
+
     statement = instances.statement(KIND, instance.setting, instance.step_size)
     method = statement.methods[instance.setting]
     algorithm = instances.build(KIND, instance.setting, instance.step_size)
-    found = _record(build(instance.setting, instance.step_size), instance.seed)
-    reasons = {
-        "its program reads the key of the schedule": not evaluation.has_one_schedule(statement, method),
-        "its program reads the key of the samples": evaluation.paths_of(statement, method).num_runs > 1,
-        found if isinstance(found, str) else "": isinstance(found, str),
-    }
-    if isinstance(found, str) or any(reasons.values()):
-        return tuple(reason for reason, applies in reasons.items() if applies)
-    if np.abs(found.params[:-1, None, 0] - found.views[..., 0]).max() > ledger.ROUNDING:
+    weights = _record(build(instance.setting, instance.step_size), instance.seed)
+
+    reasons = []
+    if not evaluation.has_one_schedule(statement, method):
+        reasons.append("its program reads the key of the schedule")
+    if evaluation.paths_of(statement, method).num_runs > 1:
+        reasons.append("its program reads the key of the samples")
+    if isinstance(weights, str):
+        return (*reasons, weights)
+    if reasons:
+        return tuple(reasons)
+
+    if np.abs(weights.params[:-1, None, 0] - weights.views[..., 0]).max() > ledger.ROUNDING:
         return ("the distances of its views depend on x_0",)
-    if not _has_weights(algorithm, found):
+    if not _has_weights(algorithm, weights):
         return (f"it has other weights for d = {kinds.NUM_COORDINATES} than for many parameters",)
-    return float(found.largest_distances.max()) ** 2 / instances.bound(kinds.KINDS[KIND], algorithm)
+    return float(weights.largest_distances.max()) ** 2 / instances.bound(kinds.KINDS[KIND], algorithm)
 
 
-def _has_weights(algorithm: Algorithm, found: Ledger) -> bool:
-    """Return whether a ledger, which is recorded with d = 1 + T k, holds for the d of instances; tested as there."""
+def _has_weights(algorithm: Algorithm, weights: Ledger) -> bool:
+    """Return whether a ledger, which is recorded with d = 1 + T k, predicts a random run in the d of instances."""
     kind = kinds.KINDS[KIND]
     shape = (kinds.NUM_STEPS, kinds.NUM_WORKERS, kinds.NUM_COORDINATES)
     gradients = np.random.default_rng(0).uniform(-1, 1, shape) / kinds.NUM_COORDINATES
     with float64_on_cpu():
-        seen = traced.degrees(lambda given: kind.roll(algorithm, given, jnp.asarray(0)), [{KIND: gradients}], [1])
+        degrees = traced.degrees(
+            lambda variables: kind.roll(algorithm, variables, jnp.asarray(0)), [{KIND: gradients}], [1]
+        )
     run = kinds.lay_out(kind, algorithm, {KIND: gradients}, 0)
-    predicted = np.tensordot(found.differences, gradients[np.arange(kinds.NUM_STEPS)[:, None], found.workers], 2)
+    predicted = np.tensordot(weights.differences, gradients[np.arange(kinds.NUM_STEPS)[:, None], weights.workers], 2)
     is_same = np.allclose(run.params[0, :-1, None] - run.views[0], predicted, rtol=0, atol=ledger.ROUNDING * run.scale)
-    return is_same and max(jax.tree.leaves((seen.params, seen.info.views))) <= 1
+    return is_same and max(jax.tree.leaves((degrees.params, degrees.info.views))) <= 1
 
 
 def with_tree_distances(instance: Instance) -> Instance:
     """Return an instance with the largest and the mean tree distance of its schedule; None where it is not defined."""
     if instance.kind != KIND:
         return instance
-    found = _record(build(instance.setting, instance.step_size), instance.seed)
-    distances = None if isinstance(found, str) else found.tree_distances
+    weights = _record(build(instance.setting, instance.step_size), instance.seed)
+    distances = None if isinstance(weights, str) else weights.tree_distances
     if distances is None or not len(distances):
         return instance._replace(largest_tree_distance=None, mean_tree_distance=None)
     return instance._replace(largest_tree_distance=int(distances.max()), mean_tree_distance=float(distances.mean()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -72,11 +72,11 @@ class Instance(NamedTuple):
 
 def load(path: Path) -> Instance:
     """Load an instance that was saved by `Instance.save`. Raises `ValueError` for any other file."""
-    found = saved.load(path, without_format=lambda fields, arrays: Instance(**fields, variables=arrays).as_saved())
-    if not found.notes:
-        raise ValueError(f"{path} is a counterexample to the statement {found.statement!r}, not to a declared bound")
-    variables = KINDS[found.statement].variables(found.member)
-    return Instance(found.statement, found.method, seed=found.seed, variables=variables, **found.notes)
+    instance = saved.load(path, without_format=lambda fields, arrays: Instance(**fields, variables=arrays).as_saved())
+    if not instance.notes:
+        raise ValueError(f"{path} is a counterexample to the statement {instance.statement!r}, not to a declared bound")
+    variables = KINDS[instance.statement].variables(instance.member)
+    return Instance(instance.statement, instance.method, seed=instance.seed, variables=variables, **instance.notes)
 
 
 def statement(kind: str, setting: str, step_size: float) -> Statement:
@@ -87,13 +87,14 @@ def statement(kind: str, setting: str, step_size: float) -> Statement:
 @functools.cache  # the same object, so that it is compiled once
 def _statement(kind: str, setting: Setting, step_size: float) -> Statement:
     spec = KINDS[kind]
-    declared = bound(KINDS[kind], build(kind, setting.name, step_size))
-    module = next(each for each in settings.variants().values() if each.build is setting.build)
+    declared_bound = bound(spec, build(kind, setting.name, step_size))
+    module = next(variant for variant in settings.variants().values() if variant.build is setting.build)
     methods = {setting.name: Method(setting.name, module, {**setting.arguments, "step_size": step_size})}
     claim = f"{setting.name} keeps the bound that it declares"
-    sides = lambda run: run.distances_sq, lambda _: declared
-    sizes: dict[str, Any] = {"num_steps": spec.num_steps, "num_workers": spec.num_workers}
-    return Statement(kind, claim, claim, "", spec.constants, methods, *sides, **sizes)
+    sides = lambda run: run.distances_sq, lambda _: declared_bound
+    return Statement(
+        kind, claim, claim, "", spec.constants, methods, *sides, num_steps=spec.num_steps, num_workers=spec.num_workers
+    )
 
 
 def problem(instance: Instance) -> tuple[Statement, saved.Instance]:
@@ -112,10 +113,11 @@ def replay(instance: Instance) -> float:
 def measured(instance: Instance) -> Instance:
     """Run an instance again, and return it with its largest ratio; with another place only if that is worse."""
     ratios = _ratios(instance)
-    place = (instance.step, instance.worker)
-    if place[1] >= ratios.shape[1] or not ratios[place] >= ratios.max() * (1 - ledger.ROUNDING):
-        place = divmod(int(np.argmax(ratios)), ratios.shape[1])
-    return instance._replace(ratio=float(ratios[place]), step=place[0], worker=place[1])
+    step = instance.step
+    worker = instance.worker
+    if worker >= ratios.shape[1] or not ratios[step, worker] >= ratios.max() * (1 - ledger.ROUNDING):
+        step, worker = divmod(int(np.argmax(ratios)), ratios.shape[1])
+    return instance._replace(ratio=float(ratios[step, worker]), step=step, worker=worker)
 
 
 def _ratios(instance: Instance) -> np.ndarray:

@@ -57,10 +57,10 @@ def settings(kind: str) -> Iterator[str]:
     """Return the settings whose variant declares a positive bound for the constants of this kind."""
     spec = KINDS[arguments.one_of("kind", kind, KINDS)]
     with float64_on_cpu():
-        for each in instances.tried():
-            declared = instances.bound(spec, made(each, spec.oracle, spec.num_workers, instances.STEP_SIZE / 4))
-            if 0 < declared < float("inf"):
-                yield each.name
+        for setting in instances.tried():
+            bound = instances.bound(spec, made(setting, spec.oracle, spec.num_workers, instances.STEP_SIZE / 4))
+            if 0 < bound < float("inf"):
+                yield setting.name
 
 
 def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Instance | str:
@@ -82,25 +82,26 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
         arguments.positive_integer(name, value)
     arguments.integer("num_climbed", sizes.num_climbed, low=1, high=sizes.num_screened)
     arguments.integer("seed", seed, low=0, high=LARGEST_SEED)
-    found = _search(kind, setting, sizes, seed)
+
+    instance = _search(kind, setting, sizes, seed)
     if kind != exact.KIND:
-        return found
-    if isinstance(found, str):  # views may differ from x_t only if gradients are uneven
+        return instance
+    if isinstance(instance, str):  # views may differ from x_t only if gradients are uneven
         uneven = _worst_uneven(setting, seed)
-        return uneven if uneven.ratio > 1 and verdicts.judged(uneven).verdict == "exceeded" else found
-    uneven = _worst_uneven(setting, found.seed)
-    return uneven if uneven.ratio > found.ratio * (1 + ROUNDING) else found
+        return uneven if uneven.ratio > 1 and verdicts.judged(uneven).verdict == "exceeded" else instance
+    uneven = _worst_uneven(setting, instance.seed)
+    return uneven if uneven.ratio > instance.ratio * (1 + ROUNDING) else instance
 
 
 def _worst_uneven(setting: str, seed: int) -> Instance:
     """Return the worst of `kinds.uneven_sequences` for one schedule; the steps of an ascent are too coarse for them."""
     with float64_on_cpu():
         step_size = _largest_step_size(exact.KIND, setting)
-    tried = [
+    candidates = [
         instances.measured(Instance(exact.KIND, setting, step_size, seed, np.nan, 0, 0, {"gradients": gradients}))
         for gradients in kinds.uneven_sequences()
     ]
-    return max(tried, key=lambda instance: np.nan_to_num(instance.ratio))
+    return max(candidates, key=lambda instance: np.nan_to_num(instance.ratio))
 
 
 def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
@@ -119,19 +120,22 @@ def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
                     return reason
                 if instance := exact.instance(setting, step_size, worst):
                     return instance
+
         starts = spec.starts(sizes.num_screened, np.random.default_rng(seed))
         starts = jax.vmap(spec.allowed)(jax.tree.map(jnp.asarray, starts))
         seeds = seed + jnp.arange(sizes.num_screened)
         heights, staleness = jax.jit(partial(_screen, kind=spec, algorithm=algorithm))(starts, seeds)
         if reason := _left_out(algorithm, heights, int(staleness.max())):
             return reason
+
         # evaluating many starts is cheap, ascent is expensive
         highest = np.argsort(-np.asarray(heights), kind="stable")[: sizes.num_climbed]
-        chosen, seeds = pytrees.take((starts, seeds), highest)
-        climbed, reached = jax.device_get(_climb(chosen, seeds, spec, algorithm, sizes.num_ascents))
-    place = int(np.argmax(reached))
-    variables = {name: value[place] for name, value in climbed.items()}
-    return instances.measured(Instance(kind, setting, step_size, int(seeds[place]), np.nan, 0, 0, variables))
+        best_starts, seeds = pytrees.take((starts, seeds), highest)
+        climbed, final_heights = jax.device_get(_climb(best_starts, seeds, spec, algorithm, sizes.num_ascents))
+
+    index = int(np.argmax(final_heights))
+    variables = {name: value[index] for name, value in climbed.items()}
+    return instances.measured(Instance(kind, setting, step_size, int(seeds[index]), np.nan, 0, 0, variables))
 
 
 def _left_out(algorithm: Algorithm, distances: Any, staleness: int) -> str | None:
@@ -146,29 +150,31 @@ def _largest_step_size(kind: str, setting: str) -> float:
     spec = KINDS[kind]
     chosen = instances.setting_of(setting)
 
-    def is_declared(step_size: float) -> bool:
+    def has_bound(step_size: float) -> bool:
         return instances.bound(spec, made(chosen, spec.oracle, spec.num_workers, step_size)) < float("inf")
 
-    if is_declared(LARGEST_STEP_SIZE):
+    if has_bound(LARGEST_STEP_SIZE):
         return instances.STEP_SIZE
     low = instances.STEP_SIZE / 4
     high = LARGEST_STEP_SIZE
     while high - low > 1e-9 * low:
         middle = (low + high) / 2
-        low, high = (middle, high) if is_declared(middle) else (low, middle)
+        if has_bound(middle):
+            low = middle
+        else:
+            high = middle
     return low
 
 
 def _screen(starts: Variables, seeds: Array, *, kind: Kind, algorithm: Algorithm) -> tuple[Array, Array]:
     """Return the objective at each start, and the largest staleness in its schedule."""
 
-    def one(inputs: tuple[Variables, Array]) -> tuple[Array, Array]:
+    def evaluate_start(inputs: tuple[Variables, Array]) -> tuple[Array, Array]:
         variables, seed = inputs
-        seen = kind.roll(algorithm, variables, seed)
-        return jnp.max(kinds.mean_distances_sq(seen)), jnp.max(seen.info.staleness)
+        rollout = kind.roll(algorithm, variables, seed)
+        return jnp.max(kinds.mean_distances_sq(rollout)), jnp.max(rollout.info.staleness)
 
-    heights_and_staleness: tuple[Array, Array] = lax.map(one, (starts, seeds), batch_size=16)
-    return heights_and_staleness
+    return lax.map(evaluate_start, (starts, seeds), batch_size=16)
 
 
 @partial(jit_fast_compile, options=FAST, static_argnums=(2, 3, 4))

@@ -40,17 +40,20 @@ def judged(instance: Instance) -> Judged:
     statement, problem = instances.problem(instance)
     case = instances.rerun(instance)
     averages = cases.averages_over(case.algorithm, int(case.trajectory.staleness.max()))
-    tests = [Hypothesis("a bound for each schedule", False, f"it is an average over `{name}`") for name in averages]
-    check = judging.judged(statement, problem, problem.method, tests)
-    chosen = saved.paths_of(statement, problem)
-    has_one = evaluation.has_one_schedule(statement, saved.method_of(statement, problem))
-    found = exact.limit(instance)
-    limit, not_exact = (None, found) if isinstance(found, tuple) else (found, ())
+    hypotheses = [
+        Hypothesis("a bound for each schedule", False, f"it is an average over `{name}`") for name in averages
+    ]
+    check = judging.judged(statement, problem, problem.method, hypotheses)
+
+    paths = saved.paths_of(statement, problem)
+    has_one_schedule = evaluation.has_one_schedule(statement, saved.method_of(statement, problem))
+    limit_or_reasons = exact.limit(instance)
+    limit, not_exact = (None, limit_or_reasons) if isinstance(limit_or_reasons, tuple) else (limit_or_reasons, ())
     covers = {
-        "num_steps": chosen.num_steps,
+        "num_steps": paths.num_steps,
         "num_workers": statement.num_workers,
         "dimensions": (kinds.NUM_COORDINATES,),
         "scales": (1.0, 1.0),
-        "schedules": "the only schedule" if has_one else "some schedules",
+        "schedules": "the only schedule" if has_one_schedule else "some schedules",
     }
     return Judged(instance, evidence.verdict(check, limit), check.reason, limit, not_exact, covers)
