@@ -94,7 +94,7 @@ def tried() -> Iterator[Recording]:
 
 def _case(setting: Setting, *, plant: Plant | None = None, factor: float = 1.0, num_jobs: int = NUM_JOBS) -> Recording:
     """Run a setting with α at `factor` times its limit; statements read C as `most` and D as `longest`."""
-    given = partial(
+    run_setting = partial(
         runs.case,
         setting.label,
         clock=setting.clock,
@@ -108,24 +108,24 @@ def _case(setting: Setting, *, plant: Plant | None = None, factor: float = 1.0, 
         is_in_turn=setting.is_in_turn,
     )
     # the schedule depends neither on samples nor on α, so one run determines C and D
-    most, longest = concurrency(given(num_seeds=1).runs)
-    case = given(
+    most, longest = concurrency(run_setting(num_seeds=1).runs)
+    case = run_setting(
         num_seeds=NUM_SEEDS if setting.noise else 1,
         step_size=factor * largest_step_size(most, longest),
         most=most,
         longest=longest,
     )
-    text = f"{case.setting}, σ = {setting.noise}, C = {most}, D = {longest}"
-    return case._replace(setting=text, is_exact=not setting.noise)
+    label = f"{case.setting}, σ = {setting.noise}, C = {most}, D = {longest}"
+    return case._replace(setting=label, is_exact=not setting.noise)
 
 
 def concurrency(run: Runs) -> tuple[int, int]:
     """Return C and D of the first T jobs. With b = 1, the first a_m arrivals have entered when m is assigned."""
-    number = run.first.stop
-    numbers = np.arange(number)
-    most = numbers - run.read_steps[:, run.first]
-    given_after = np.minimum(number, run.num_jobs + run.entered[:, run.first]) - (numbers + 1)
-    return int(most.max()), int(given_after.max())
+    num_measured = run.first.stop
+    jobs = np.arange(num_measured)
+    num_in_flight = jobs - run.read_steps[:, run.first]
+    num_assigned_meanwhile = np.minimum(num_measured, run.num_jobs + run.entered[:, run.first]) - (jobs + 1)
+    return int(num_in_flight.max()), int(num_assigned_meanwhile.max())
 
 
 def largest_step_size(most: int, longest: int) -> float:
@@ -145,8 +145,8 @@ def biases(run: Runs, points: np.ndarray) -> np.ndarray:
 
 def biases_in_blocks(run: Runs) -> np.ndarray:
     """Return the biases of each block at its z_b, [S, B, τ, d]."""
-    of_jobs = biases(run, np.repeat(starts(run), NUM_WORKERS, axis=1))
-    return of_jobs.reshape(len(of_jobs), -1, NUM_WORKERS, of_jobs.shape[2])
+    job_biases = biases(run, np.repeat(starts(run), NUM_WORKERS, axis=1))
+    return job_biases.reshape(len(job_biases), -1, NUM_WORKERS, job_biases.shape[2])
 
 
 def mean_slope_sq(run: Runs) -> np.ndarray:
@@ -163,10 +163,10 @@ def measured(run: Runs) -> np.ndarray:
 
 def theorem(run: Runs) -> np.ndarray:
     """Return the bound with the measured Φ, s and ν."""
-    in_blocks = biases_in_blocks(run)
-    prefixes_sq = norms_sq(np.cumsum(in_blocks, axis=2) - in_blocks).mean(axis=(1, 2))
-    out_sq = norms_sq(run.in_flight(biases(run, run.read))).mean(axis=1)
-    return _closed(run, norms_sq(in_blocks.mean(axis=2)).mean(axis=1), prefixes_sq + out_sq)
+    block_biases = biases_in_blocks(run)
+    prefixes_sq = norms_sq(np.cumsum(block_biases, axis=2) - block_biases).mean(axis=(1, 2))
+    in_flight_sq = norms_sq(run.in_flight(biases(run, run.read))).mean(axis=1)
+    return _closed(run, norms_sq(block_biases.mean(axis=2)).mean(axis=1), prefixes_sq + in_flight_sq)
 
 
 def in_turn(run: Runs) -> np.ndarray:
@@ -191,8 +191,8 @@ def _gain_and_noise(run: Runs) -> float:
 
 def largest_biases(targets: np.ndarray) -> np.ndarray:
     """Return Z_i with ‖∇f_i - ∇f‖ <= Z_i everywhere, float64[n]: the mean of the largest differences to the others."""
-    apart = np.abs(targets[:, None] - targets[None])
-    return np.linalg.norm(2 * np.tanh(apart / 2).mean(axis=1) / np.sqrt(targets.shape[1]), axis=1)
+    distances = np.abs(targets[:, None] - targets[None])
+    return np.linalg.norm(2 * np.tanh(distances / 2).mean(axis=1) / np.sqrt(targets.shape[1]), axis=1)
 
 
 def is_slow(run: Runs) -> Hypothesis:

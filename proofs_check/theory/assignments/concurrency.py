@@ -46,8 +46,10 @@ NUM_NUMBERS = 400
 
 def times() -> np.ndarray:
     """Draw the times of each worker's gradients, float64[n, m], seconds, in whole ticks."""
-    drawn = np.random.default_rng(0).exponential(size=(runs.NUM_WORKERS, NUM_NUMBERS)) / np.array(runs.SPEEDS)[:, None]
-    return np.ceil(40 * TICKS * drawn) / TICKS
+    durations = (
+        np.random.default_rng(0).exponential(size=(runs.NUM_WORKERS, NUM_NUMBERS)) / np.array(runs.SPEEDS)[:, None]
+    )
+    return np.ceil(40 * TICKS * durations) / TICKS
 
 
 def tried() -> Iterator[Recording]:
@@ -93,15 +95,14 @@ def moments(run: Runs) -> np.ndarray:
 
 def finished(run: Runs) -> np.ndarray:
     """Return C_m."""
-    table = times()
-    done = np.zeros(run.job_workers.shape)
-    begun = np.take_along_axis(moments(run), run.read_steps, axis=1)
-    for worker, seconds in enumerate(table):
-        for s, own in enumerate(run.job_workers == worker):
-            free = 0.0
-            for number, m in enumerate(np.flatnonzero(own)):
-                free = done[s, m] = max(free, begun[s, m]) + seconds[number % len(seconds)]
-    return done
+    finish_times = np.zeros(run.job_workers.shape)
+    assignment_times = np.take_along_axis(moments(run), run.read_steps, axis=1)
+    for worker, seconds in enumerate(times()):
+        for s, is_assigned in enumerate(run.job_workers == worker):
+            free_at = 0.0
+            for number, m in enumerate(np.flatnonzero(is_assigned)):
+                free_at = finish_times[s, m] = max(free_at, assignment_times[s, m]) + seconds[number % len(seconds)]
+    return finish_times
 
 
 def last_finished(run: Runs) -> np.ndarray:

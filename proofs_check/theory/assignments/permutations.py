@@ -70,8 +70,8 @@ def _drawn(plant: Plant | None = None) -> Recording:
 
 def blocks(workers: np.ndarray) -> np.ndarray:
     """Split jobs into blocks: [S, M] -> [S, B, n]."""
-    number = workers.shape[1] // NUM_WORKERS
-    return workers[:, : number * NUM_WORKERS].reshape(len(workers), number, NUM_WORKERS)
+    num_blocks = workers.shape[1] // NUM_WORKERS
+    return workers[:, : num_blocks * NUM_WORKERS].reshape(len(workers), num_blocks, NUM_WORKERS)
 
 
 def counts(workers: np.ndarray) -> np.ndarray:
@@ -89,8 +89,8 @@ def law(_: object) -> np.ndarray:
     return STEPS * (NUM_WORKERS - STEPS) / (NUM_WORKERS - 1) * SPREAD_SQ
 
 
-def _each_has_one(of_runs: Callable[[Runs], np.ndarray]) -> Claim:
-    return Claim("each has one", "equality", lambda run: counts(of_runs(run)), lambda _: 1, axes=("block", "worker"))
+def _each_has_one(job_order: Callable[[Runs], np.ndarray]) -> Claim:
+    return Claim("each has one", "equality", lambda run: counts(job_order(run)), lambda _: 1, axes=("block", "worker"))
 
 
 OF_ALL = ("prefix", "average", "any order")
@@ -112,15 +112,15 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant workers drawn independently for each job, blocks in order of arrival, and draws with replacement."""
     random = partial(planted.as_rule, rule="random")
-    right = runs.case("shuffled")
+    correct = runs.case("shuffled")
     by_arrival = _each_has_one(
         lambda run: np.take_along_axis(run.job_workers, np.argsort(run.places, kind="stable"), 1)
     )
-    later = _each_has_one(lambda run: run.job_workers[:, NUM_WORKERS - 2 :])
+    shifted = _each_has_one(lambda run: run.job_workers[:, NUM_WORKERS - 2 :])
     yield Bug("each job is for a worker drawn uniformly", runs.case("shuffled", plant=random), CLAIMS[:1])
-    yield Bug("blocks are counted in the order of arrival", right, [by_arrival])
-    yield Bug("blocks begin with the first update", right, [later])
+    yield Bug("blocks are counted in the order of arrival", correct, [by_arrival])
+    yield Bug("blocks begin with the first update", correct, [shifted])
     drawn = _drawn(random)
     yield Bug(f"workers are drawn with replacement, {drawn.setting}", drawn)
-    again = _all(itertools.product(range(NUM_WORKERS), repeat=NUM_WORKERS), "all sequences")
-    yield Bug(f"workers are drawn with replacement, {again.setting}", again)
+    with_replacement = _all(itertools.product(range(NUM_WORKERS), repeat=NUM_WORKERS), "all sequences")
+    yield Bug(f"workers are drawn with replacement, {with_replacement.setting}", with_replacement)

@@ -34,8 +34,8 @@ def not_divided(step: Taken) -> Any:
 @bug
 def newer_views(step: Taken) -> Any:
     """Compute gradients at x_t instead of the views that were read."""
-    held = stacked.broadcast(step.state.params, step.state.snapshots.shape[0])
-    return step.again(step.state._replace(snapshots=held))
+    snapshots = stacked.broadcast(step.state.params, step.state.snapshots.shape[0])
+    return step.again(step.state._replace(snapshots=snapshots))
 
 
 def one_job_more(algorithm: Algorithm) -> Algorithm:
@@ -46,9 +46,11 @@ def one_job_more(algorithm: Algorithm) -> Algorithm:
 def as_rule(algorithm: Algorithm, *, rule: str, **given: int) -> Algorithm:
     """Assign jobs by another rule than the declared one, or with other arguments."""
     schedule = cases.declared(algorithm)["schedule"]
-    bound = {name: schedule.init.keywords[name] for name in ("num_jobs", "clock")}
-    make = getattr(schedules, rule)
-    return _with(algorithm, make(algorithm.num_workers, num_awaited=schedule.num_awaited, **{**bound, **given}))
+    arguments = {name: schedule.init.keywords[name] for name in ("num_jobs", "clock")}
+    make_schedule = getattr(schedules, rule)
+    return _with(
+        algorithm, make_schedule(algorithm.num_workers, num_awaited=schedule.num_awaited, **{**arguments, **given})
+    )
 
 
 def wrong_data(algorithm: Algorithm) -> Algorithm:
@@ -76,8 +78,8 @@ def not_restarted(algorithm: Algorithm) -> Algorithm:
         is_new = jnp.zeros(state.workers.shape, bool).at[this_round.slots].set(True)
         is_idle = jnp.zeros(state.numbers.shape, bool).at[this_round.workers].set(True)
         is_idle = is_idle.at[jnp.where(is_new, new_state.workers, state.numbers.shape[0])].set(False, mode="drop")
-        later = jnp.where(~is_new & is_idle[new_state.workers], PAUSE, 0.0).astype(jnp.float32)
-        return new_state._replace(remaining_times=new_state.remaining_times + later), this_round
+        pauses = jnp.where(~is_new & is_idle[new_state.workers], PAUSE, 0.0).astype(jnp.float32)
+        return new_state._replace(remaining_times=new_state.remaining_times + pauses), this_round
 
     return _with(algorithm, schedule._replace(next_round=next_round))
 

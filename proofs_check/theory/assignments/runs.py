@@ -101,23 +101,23 @@ class Runs(Watched):
     @cached_property
     def job_workers(self) -> np.ndarray:
         """int64[S, M]. k_m: the worker of each job."""
-        return self._in_order(self.schedule_state.workers)
+        return self._order_by_job(self.schedule_state.workers)
 
     @cached_property
     def read_steps(self) -> np.ndarray:
         """int64[S, M]. a_m: the number of the x that the job reads."""
-        return self._in_order(self.schedule_state.read_steps)
+        return self._order_by_job(self.schedule_state.read_steps)
 
-    def _in_order(self, of_slots: np.ndarray) -> np.ndarray:
+    def _order_by_job(self, slot_values: np.ndarray) -> np.ndarray:
         """Return values of jobs, [S, M], from those of the job in each slot, [S, T + 1, c]."""
-        assigned = np.take_along_axis(of_slots[:, 1:], self.arrived, axis=2)
-        return np.concatenate([of_slots[:, 0], assigned.reshape(len(assigned), -1)], axis=1)
+        assigned = np.take_along_axis(slot_values[:, 1:], self.arrived, axis=2)
+        return np.concatenate([slot_values[:, 0], assigned.reshape(len(assigned), -1)], axis=1)
 
     @cached_property
     def places(self) -> np.ndarray:
         """int64[S, M]. Place of the job's gradient in the order of arrival; T b if it is out after the last update."""
         num_slots = self.schedule_state.workers.shape[2]
-        slots = self._in_order(np.broadcast_to(np.arange(num_slots), self.schedule_state.workers.shape))
+        slots = self._order_by_job(np.broadcast_to(np.arange(num_slots), self.schedule_state.workers.shape))
         # a job has arrived when the next one is assigned to its slot
         order = np.argsort(slots, axis=1, kind="stable")
         is_last = np.diff(np.take_along_axis(slots, order, axis=1), axis=1, append=-1) != 0
@@ -165,8 +165,8 @@ class Runs(Watched):
         # these are all jobs before m, except those whose gradients entered the first a_m updates
         order = np.argsort(self.places[:, self.first], axis=1)
         assigned, arrived = (
-            np.pad(np.cumsum(each, axis=1), [(0, 0), (1, 0), (0, 0)])
-            for each in (values, np.take_along_axis(values, order[..., None], axis=1))
+            np.pad(np.cumsum(ordered_values, axis=1), [(0, 0), (1, 0), (0, 0)])
+            for ordered_values in (values, np.take_along_axis(values, order[..., None], axis=1))
         )
         num_arrived = self.num_awaited * self.read_steps[:, self.first, None]
         return assigned[:, :-1] - np.take_along_axis(arrived, num_arrived, axis=1)
@@ -217,6 +217,7 @@ def case(
             trajectory.split_key(key_samples, number=num_seeds),
             num_steps=num_steps or NUM_GRADS // setting.num_awaited,
         )
+
     recorded = watched.record(
         f"scheduled_sgd ({label}), {num_seeds} seeds",
         algorithm if plant is None else plant(algorithm),
@@ -234,8 +235,8 @@ def case(
 @functools.cache
 def _built(setting: Setting, clock: Clock, oracle: Any, num_workers: int, step_size: float) -> base.Algorithm:
     """Build an algorithm; cases that differ only in seeds, data or starting point share its program."""
-    make = getattr(schedules, setting.rule)
-    schedule = make(num_workers, num_awaited=setting.num_awaited, num_jobs=setting.num_jobs, clock=clock)
+    make_schedule = getattr(schedules, setting.rule)
+    schedule = make_schedule(num_workers, num_awaited=setting.num_awaited, num_jobs=setting.num_jobs, clock=clock)
     build = algorithms.variants()["scheduled_sgd"].build
     return build(oracle, num_workers=num_workers, step_size=step_size, schedule=schedule)
 
@@ -266,19 +267,21 @@ def heterogeneity(targets: np.ndarray) -> float:
 
     |tanh(x - a) - tanh(x - b)| is largest half way between a and b, where it is 2 tanh(|a - b|/2).
     """
-    apart = np.abs(targets[:, None] - targets[None])
-    return float((4 * np.tanh(apart / 2) ** 2).sum(axis=2).mean() / 2 / targets.shape[1])
+    distances = np.abs(targets[:, None] - targets[None])
+    return float((4 * np.tanh(distances / 2) ** 2).sum(axis=2).mean() / 2 / targets.shape[1])
 
 
 def fallen(run: Runs) -> float:
     """Return Δ = F(x_0) - F*, rounded up by 1e-9."""
 
-    def value(point: np.ndarray) -> float:
-        away = point - run.targets
-        log_cosh = np.logaddexp(away, -away) - np.log(2)
+    def objective(point: np.ndarray) -> float:
+        offsets = point - run.targets
+        log_cosh = np.logaddexp(offsets, -offsets) - np.log(2)
         return float(log_cosh.sum(axis=1).mean() / np.sqrt(len(point)))
 
-    return value(run.params[0, 0]) - scipy.optimize.minimize(value, run.targets.mean(axis=0), tol=1e-12).fun + 1e-9
+    return (
+        objective(run.params[0, 0]) - scipy.optimize.minimize(objective, run.targets.mean(axis=0), tol=1e-12).fun + 1e-9
+    )
 
 
 def is_complete(run: Runs) -> Hypothesis:
@@ -286,12 +289,11 @@ def is_complete(run: Runs) -> Hypothesis:
     return Hypothesis("the jobs have entered", run.num_complete >= run.first.stop, f"{run.num_complete} have")
 
 
-def bounded_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+def bounded_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
     """Return tanh(v - target)/√d + σ z/‖z‖, with noise of mean zero and a norm of at most 1 + σ."""
-    given: Data = data
     z = jax.vmap(partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype))(keys)
-    noise = given.noise * z / jnp.linalg.norm(z, axis=1, keepdims=True)
-    slopes = jnp.tanh(views - given.targets[workers]) / np.sqrt(views.shape[1])
+    noise = data.noise * z / jnp.linalg.norm(z, axis=1, keepdims=True)
+    slopes = jnp.tanh(views - data.targets[workers]) / np.sqrt(views.shape[1])
     return jnp.zeros(workers.shape[0], views.dtype), slopes + noise
 
 
@@ -301,8 +303,7 @@ def equal_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tup
     return jnp.zeros(workers.shape[0], views.dtype), jnp.full_like(views, 1 / np.sqrt(views.shape[1]))
 
 
-def linear_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+def linear_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
     """Return v - target, the gradient of ½ ‖x - target‖²."""
     del keys
-    given: Data = data
-    return jnp.zeros(workers.shape[0], views.dtype), views - given.targets[workers]
+    return jnp.zeros(workers.shape[0], views.dtype), views - data.targets[workers]

@@ -43,8 +43,9 @@ NAME = "floor from unequal speeds"
 SPEEDS = np.array((1.0, 2.0, 3.0, 4.0, 6.0))
 SHARES = SPEEDS / SPEEDS.sum()
 """v_i/V."""
-FIRST, LAST = 1000, 2000
-"""The W measured jobs are those from the first to before the last."""
+FIRST = 1000
+LAST = 2000
+"""The W measured jobs are those in `range(FIRST, LAST)`."""
 WIDTHS = (1 + len(SPEEDS) * SHARES) / (LAST - FIRST)
 """(1 + n v_i/V)/W."""
 
