@@ -84,10 +84,12 @@ def always(name: str, left: Side, right: Side) -> Claim:
 def on_average(name: str, left: Side, right: Side) -> Claim:
     """Return an equality of expectations over draws."""
 
-    def of_mild(side: Side) -> claims.Side:
+    def restrict_to_mild(side: Side) -> claims.Side:
         return lambda runs: side(runs[0][:NUM_MILD], runs[1][:, :NUM_MILD])
 
-    return Claim(name, "equality", of_mild(left), of_mild(right), of_means=True, axes=("message", "entry"))
+    return Claim(
+        name, "equality", restrict_to_mild(left), restrict_to_mild(right), of_means=True, axes=("message", "entry")
+    )
 
 
 def lost(w: np.ndarray, c: np.ndarray) -> np.ndarray:
@@ -197,16 +199,16 @@ MISTAKEN = {
 
 def check() -> list[Check]:
     """Test every identity of every compressor."""
-    return [one for label, compressor in COMPRESSORS.items() for one in judged(label, compressor)]
+    return [result for label, compressor in COMPRESSORS.items() for result in judged(label, compressor)]
 
 
 def control() -> list[Check]:
     """Plant another compressor for each one, sign(0) = 0, and levels rounded to the nearest instead of at random."""
-    found = {f"{other} taken for {label}": (label, COMPRESSORS[other]) for label, other in MISTAKEN.items()}
+    bugs = {f"{other} taken for {label}": (label, COMPRESSORS[other]) for label, other in MISTAKEN.items()}
     for label in ("scaled_sign", "sign_l2"):
-        found[f"sign(0) = 0 in {label}"] = (label, COMPRESSORS[label]._replace(decode=_without_zeros))
-    found["levels rounded to the nearest"] = ("qsgd", COMPRESSORS["qsgd"]._replace(encode=_to_nearest))
-    return [record.planted(worst(judged(*given)), bug) for bug, given in found.items()]
+        bugs[f"sign(0) = 0 in {label}"] = (label, COMPRESSORS[label]._replace(decode=_without_zeros))
+    bugs["levels rounded to the nearest"] = ("qsgd", COMPRESSORS["qsgd"]._replace(encode=_to_nearest))
+    return [record.planted(worst(judged(*arguments)), bug) for bug, arguments in bugs.items()]
 
 
 def judged(label: str, compressor: Compressor) -> list[Check]:
@@ -215,7 +217,7 @@ def judged(label: str, compressor: Compressor) -> list[Check]:
     setting = f"{label}, " + (f"{num_draws} draws" if num_draws > 1 else "for every draw")
     runs = stacked_messages(), sent(compressor, num_draws=num_draws)
     case = Recording(setting, runs, num_draws, num_steps=1, is_exact=compressor.is_pathwise)
-    return [one._replace(name=f"{label}: {one.name}") for one in claims.judged(ID, IDENTITIES[label], case)]
+    return [result._replace(name=f"{label}: {result.name}") for result in claims.judged(ID, IDENTITIES[label], case)]
 
 
 def worst(checks: list[Check]) -> Check:

@@ -35,6 +35,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from elastic_jax._core import pytrees
 from elastic_jax.base import StepSize
 from proofs_check import cases, hypotheses, two_samples
 from proofs_check.claims import Bug, Bugs, Claim, Recording, at_once
@@ -56,8 +57,8 @@ def shrinking(count: jax.Array) -> jax.Array:
 
 def top_k(w: np.ndarray) -> np.ndarray:
     """Keep the quarter of the entries with the largest magnitude; ties go to the lowest index."""
-    kept = w.shape[-1] // 4
-    order = np.argsort(-np.abs(w), axis=-1, kind="stable")[..., :kept]
+    num_kept = w.shape[-1] // 4
+    order = np.argsort(-np.abs(w), axis=-1, kind="stable")[..., :num_kept]
     sent = np.zeros_like(w)
     np.put_along_axis(sent, order, np.take_along_axis(w, order, axis=-1), axis=-1)
     return sent
@@ -113,26 +114,26 @@ def unfold(run: Trajectory, step_sizes: np.ndarray, compressor: str, objective: 
     view = param = run.params[:, 0]
     memories = np.zeros_like(run.grads[:, 0])
     changes = np.zeros_like(view)
-    last_size = step_sizes[0]
-    seen = []
+    previous_step_size = step_sizes[0]
+    history = []
     for t, step_size in enumerate(step_sizes):
-        changes = changes + (step_size - last_size) * memories.mean(axis=1)
-        seen.append((view, param, memories.mean(axis=1), changes))
+        changes = changes + (step_size - previous_step_size) * memories.mean(axis=1)
+        history.append((view, param, memories.mean(axis=1), changes))
         grads = run.grads[:, t] if objective is None else slope(view, objective)[:, None] + run.noises[:, t]
         unsent = memories + grads
         sent = JUDGES[compressor](unsent)
         memories = unsent - sent
-        last_size = step_size
+        previous_step_size = step_size
         view = view - step_size * sent.mean(axis=1)
         param = param - step_size * grads.mean(axis=1)
-    return Unfolded(*(np.stack(each, axis=1) for each in zip(*seen, strict=True)))
+    return Unfolded(*pytrees.stack_on_host(history, axis=1))
 
 
 def slope(x: np.ndarray, objective: str) -> np.ndarray:
     """Return ∇f(x), written out by hand."""
-    of = two_samples.objectives()[objective].coefficients
-    rational = of.rational * 2 * x / (1 + x * x) ** 2
-    return of.curvature * x + of.log_cosh * np.tanh(x) + rational + of.slope
+    coefficients = two_samples.objectives()[objective].coefficients
+    rational = coefficients.rational * 2 * x / (1 + x * x) ** 2
+    return coefficients.curvature * x + coefficients.log_cosh * np.tanh(x) + rational + coefficients.slope
 
 
 def views(runs: Runs) -> np.ndarray:
@@ -188,14 +189,14 @@ CLAIMS = tuple(
 
 def cases_with(step_size: StepSize, *labels: str) -> Iterator[Recording]:
     """Yield every synchronous setting with error feedback and these compressors."""
-    chosen = CLAIMS[1:] if callable(step_size) else CLAIMS[:1]
+    claims = CLAIMS[1:] if callable(step_size) else CLAIMS[:1]
     for label, objective in itertools.product(labels, CURVED):
         for case in specimens.with_memory({label: specimens.PATHWISE[label]}, (objective,), step_size=step_size):
             run = case.trajectory
-            steps = np.arange(case.trajectory.num_steps)[:, None]
+            steps = np.arange(run.num_steps)[:, None]
             step_sizes = step_size(steps) if callable(step_size) else np.full(steps.shape, step_size)
-            both = unfold(run, step_sizes, label, objective), unfold(run, step_sizes, label)
-            yield at_once(case)._replace(runs=Runs(run, step_sizes, *both, label), claims=chosen)
+            unfolded_runs = unfold(run, step_sizes, label, objective), unfold(run, step_sizes, label)
+            yield at_once(case)._replace(runs=Runs(run, step_sizes, *unfolded_runs, label), claims=claims)
 
 
 def tried() -> Iterator[Recording]:

@@ -99,8 +99,8 @@ def constants(paper: Callable[[float], float]) -> Recording:
 def tried() -> Iterator[Recording]:
     """Yield every synchronous setting with error feedback, over all paths and over seeds, and the constants."""
     exact = specimens.with_memory(PATHWISE, ("linear", "rational", "quadratic"), step_size=cases.STEP_SIZE)
-    seeds = {"num_seeds": cases.NUM_SEEDS, "num_steps": cases.NUM_STEPS}
-    for case in (*exact, *specimens.sampled(IN_THE_MEAN, error_feedback=True, **seeds)):
+    sampled = specimens.sampled(IN_THE_MEAN, error_feedback=True, num_seeds=cases.NUM_SEEDS, num_steps=cases.NUM_STEPS)
+    for case in (*exact, *sampled):
         yield at_once(case)._replace(claims=["Young", "Minkowski"])
     yield constants(paper_constant)
 

@@ -66,10 +66,10 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Yield runs with each of `PARTS`, for every variant with an outer optimiser and error feedback."""
     keys = watched.keys(num_runs=NUM_RUNS, num_steps=NUM_ROUNDS * PERIOD)
     noisy = np.random.default_rng(0).standard_normal((NUM_RUNS, NUM_ROUNDS * PERIOD, NUM_WORKERS, DIM))
-    given = {"step_size": cases.STEP_SIZE, "period": PERIOD, "outer_optimizer": optax.sgd(OUTER_STEP_SIZE)}
+    arguments = {"step_size": cases.STEP_SIZE, "period": PERIOD, "outer_optimizer": optax.sgd(OUTER_STEP_SIZE)}
     for name, build in settings.builds("outer_optimizer", "error_feedback"):
         for label, (parts, claims) in PARTS.items():
-            algorithm = plant(build(oracles.from_loss(jnp.vdot), num_workers=NUM_WORKERS, **given, **parts))
+            algorithm = plant(build(oracles.from_loss(jnp.vdot), num_workers=NUM_WORKERS, **arguments, **parts))
             grads = np.ones_like(noisy) if label == "steady" else noisy
             case = watched.record(f"{name} ({label})", algorithm, np.zeros((NUM_RUNS, DIM)), keys, grads)
             yield case._replace(claims=claims)
@@ -148,8 +148,8 @@ def added_over_workers(step: Taken) -> Any:
 
 def bugs() -> Bugs:
     """Plant memories that decay in every step, and a sum over workers in place of the mean."""
-    in_decaying = {"{setting}: memories decay in every step": decaying_in_every_step}
-    for found in watched.in_all(tried, in_decaying):
-        if "(top-k)" not in found.name:  # without decay this is no bug
-            yield found
+    plants = {"{setting}: memories decay in every step": decaying_in_every_step}
+    for planted_bug in watched.in_all(tried, plants):
+        if "(top-k)" not in planted_bug.name:  # without decay this is not a bug
+            yield planted_bug
     yield from watched.in_all(tried, {"{setting}: messages are added up": added_over_workers})

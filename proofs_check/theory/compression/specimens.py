@@ -34,17 +34,17 @@ LEAVES = (2, 3, 3)
 def messages() -> Mapping[str, np.ndarray]:
     """Return {name: float64[8]}: worst cases of some compressor, messages with ties, zeros or entries of all sizes."""
     generator = np.random.default_rng(0)
-    one = np.eye(NUM_ENTRIES)
+    unit_vectors = np.eye(NUM_ENTRIES)
     return {
         "flat": np.ones(NUM_ENTRIES),
         "alternating": np.resize([1.0, -1.0], NUM_ENTRIES),
         "mixed": np.array([3.0, -1.0, 0.5, 2.0, 0.0, -1.5, 1.0, -2.0]),
         "ties and zeros": np.array([2.0, -2.0, 0.0, 0.0, 1.0, -1.0, 2.0, 0.0]),
-        "one positive entry": one[0],
-        "one negative entry": -3 * one[3],
-        "all but one at three quarters": np.where(one[0] > 0, 1.0, 0.75),
+        "one positive entry": unit_vectors[0],
+        "one negative entry": -3 * unit_vectors[3],
+        "all but one at three quarters": np.where(unit_vectors[0] > 0, 1.0, 0.75),
         "one leaf of three": np.repeat([0.0, 1.0, 0.0], LEAVES),
-        "one entry of a leaf": one[LEAVES[0]],
+        "one entry of a leaf": unit_vectors[LEAVES[0]],
         "gaussian": generator.standard_normal(NUM_ENTRIES),
         "heavy-tailed": generator.standard_cauchy(NUM_ENTRIES) ** 3,
         "tiny": 1e-100 * generator.standard_normal(NUM_ENTRIES),
@@ -85,13 +85,13 @@ def sent(compressor: Compressor, *, num_draws: int = 1, is_tree: bool = False) -
     """
     with float64_on_cpu():
         rows = jnp.asarray(np.stack(list(messages().values())))
-        places = np.cumsum(LEAVES)[:-1]
-        tree = tuple(jnp.split(rows, places, axis=1)) if is_tree else (rows,)
+        leaf_boundaries = np.cumsum(LEAVES)[:-1]
+        tree = tuple(jnp.split(rows, leaf_boundaries, axis=1)) if is_tree else (rows,)
         over_messages = jax.vmap(partial(compressors.compress, compressor), (None, 0))
         keys = jax.random.split(quick_key(0), num_draws)
         over_keys = jit_fast_compile(jax.vmap(over_messages, (0, None)))
-        drawn = jax.device_get(over_keys(keys, tree))
-    return np.concatenate(drawn, axis=-1) / np.abs(np.asarray(rows)).max(axis=1, keepdims=True)
+        compressed = jax.device_get(over_keys(keys, tree))
+    return np.concatenate(compressed, axis=-1) / np.abs(np.asarray(rows)).max(axis=1, keepdims=True)
 
 
 def example(*, is_tree: bool) -> PyTree:

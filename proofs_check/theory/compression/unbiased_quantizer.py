@@ -41,8 +41,7 @@ UNBIASED: Mapping[str, Compressor] = {"random_k(0.5), scaled": TIGHT, "qsgd(1)":
 
 def _omega(case: Case) -> float | None:
     compressor = cases.declared(case.algorithm)["compressor"]
-    omega: float | None = compressor.variance_factor(case.trajectory.params[0, 0])
-    return omega
+    return compressor.variance_factor(case.trajectory.params[0, 0])
 
 
 claims.NAMES["omega"] = _omega
