@@ -52,20 +52,20 @@ CLAIMS = (Claim("at every step", "upper", left, right, ("plain", "oblivious", "i
 
 def check() -> list[Check]:
     """Test every setting over all paths and the defaults over seeds; on fixed gradients, every other argument too."""
-    checks = [one for case in tried() for one in claims.judged(ID, CLAIMS, case)]
+    checks = [result for case in tried() for result in claims.judged(ID, CLAIMS, case)]
     for setting in cases.subset(settings.every(), number=2):
-        found = _judge_given(setting)
-        if found.verdict == "violated" and _other_arguments.is_random(_other_arguments.build(setting)):
+        result = _judge_given(setting)
+        if result.verdict == "violated" and _other_arguments.is_random(_other_arguments.build(setting)):
             reason = "one random run exceeds the bound, which is on their mean; `elastic-jax check` tests that"
-            found = record.skip(ID, GIVEN, "upper", setting.name, reason)._replace(is_exact=True)
-        checks.append(found)
+            result = record.skip(ID, GIVEN, "upper", setting.name, reason)._replace(is_exact=True)
+        checks.append(result)
     return checks + [_judge_given(setting) for setting in cases.subset(_other_arguments.tried(), number=4)]
 
 
 def control() -> list[Check]:
     """Plant a bound that is too small by a tenth where it is nearly attained, and one without messages in flight."""
     tightest = claims.closest(CLAIMS[0], cases.exact(("linear",)))
-    late = next(each for each in _other_arguments.tried() if "overlap" in each.arguments)
+    late = next(setting for setting in _other_arguments.tried() if "overlap" in setting.arguments)
     understated = claims.judged(ID, [CLAIMS[0].times(0.9)], tightest)[0]
     return [
         record.planted(understated, "bound understated by a tenth"),

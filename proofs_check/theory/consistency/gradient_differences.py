@@ -101,13 +101,13 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant L or σ² that are too small where the bound is attained, opposite noises, and different workers."""
     isotropic = list(cases.exact(("isotropic",), applies_to=cases.takes_all))
-    alike = next(case for case in isotropic if not case.trajectory.distances_sq.any())
-    apart = next(case for case in isotropic if np.ptp(case.trajectory.views, axis=2).any())
-    run = alike.trajectory
-    grads = alike.trajectory.grads.copy()
+    equal_views = next(case for case in isotropic if not case.trajectory.distances_sq.any())
+    different_views = next(case for case in isotropic if np.ptp(case.trajectory.views, axis=2).any())
+    run = equal_views.trajectory
+    grads = run.grads.copy()
     grads[:, :, 1] = run.view_slopes[:, :, 1] - run.noises[:, :, 0]
-    opposite = alike._replace(trajectory=run._replace(grads=grads))
-    yield Bug("L understated by 2", apart, CLAIMS[:1], misread={"L": 0.5})
-    yield Bug("σ² understated by a tenth", alike, CLAIMS[1:], misread={"variance": 0.9})
+    opposite = equal_views._replace(trajectory=run._replace(grads=grads))
+    yield Bug("L understated by 2", different_views, CLAIMS[:1], misread={"L": 0.5})
+    yield Bug("σ² understated by a tenth", equal_views, CLAIMS[1:], misread={"variance": 0.9})
     yield Bug("noises that are opposite", opposite, expected="skipped")
-    yield Bug("workers that differ", alike.believing(heterogeneity=1.0), expected="skipped")
+    yield Bug("workers that differ", equal_views.believing(heterogeneity=1.0), expected="skipped")

@@ -43,15 +43,14 @@ CLAIMS = lost_messages.forms("oblivious")
 def tried() -> Iterator[Case]:
     """Yield the cases without substitution, and those with it."""
     names = ("linear", "quadratic")
-    sizes = {"max_tosses": MAX_TOSSES}
-    yield from within.tried(has_delays_and_drops, *names, is_default=False, **sizes)()
+    yield from within.tried(has_delays_and_drops, *names, is_default=False, max_tosses=MAX_TOSSES)()
     among = settings.every(STAND_INS)
-    yield from cases.exact(names, step_size=SMALL, applies_to=has_delays_and_drops, among=among, **sizes)
+    yield from cases.exact(names, step_size=SMALL, applies_to=has_delays_and_drops, among=among, max_tosses=MAX_TOSSES)
 
 
 def bugs() -> Bugs:
     """Plant a bound that does not count permanently lost messages, where it is attained."""
     case = next(tried())
-    lost = cases.declared(case.algorithm)["max_lost"]
-    most = missing_messages.most(case.algorithm) or 0
-    yield Bug("lost messages not counted", case, misread={"most_missing": 1 - lost / most})
+    max_lost = cases.declared(case.algorithm)["max_lost"]
+    max_missing = missing_messages.most(case.algorithm) or 0
+    yield Bug("lost messages not counted", case, misread={"most_missing": 1 - max_lost / max_missing})

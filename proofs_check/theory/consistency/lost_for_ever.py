@@ -104,8 +104,8 @@ def largest_floor(run: Run) -> Array:
 
 def distances_from_all(run: Run) -> Array:
     """Return ‖y_t - v_t‖²."""
-    everything = run.params[0] - run.step_size * (jnp.cumsum(run.grads, axis=0) - run.grads)
-    return norms_sq(everything - run.views)
+    uncompressed_params = run.params[0] - run.step_size * (jnp.cumsum(run.grads, axis=0) - run.grads)
+    return norms_sq(uncompressed_params - run.views)
 
 
 def growth(run: Run) -> Array:

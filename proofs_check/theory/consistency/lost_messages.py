@@ -44,14 +44,14 @@ def share(run: Run) -> float:
 def forms(*assumes: Assumption) -> tuple[Claim, ...]:
     """Return the bounds for views from which at most K messages are missing, including those in σ for substitution."""
     small = below("n / (6 L K)", lambda run: 1 / max(6 * run.L * share(run), 1e-300))
-    plain = (within.moment("K M/n", "tight", share, *assumes, "limited"),)
+    plain = within.moment("K M/n", "tight", share, *assumes, "limited")
     substituted = (
         within.moment("2 K M/n", "upper", lambda run: 2 * share(run), *assumes, "limited"),
         within.variance("1.5 σ K/n", "upper", lambda run: 1.5 * share(run), *assumes, "limited", small),
         within.variance("3 σ K/n (paper)", "upper", lambda run: 3 * share(run), *assumes, "limited", small),
     )
     return (
-        *(replace(claim, applies_to=has_none_instead) for claim in plain),
+        replace(plain, applies_to=has_none_instead),
         *(replace(claim, applies_to=missing_messages.is_substituted) for claim in substituted),
     )
 
@@ -69,9 +69,9 @@ def bugs() -> Bugs:
     """Plant a K that is too small by a tenth, and permanent losses with the K of retransmitted messages."""
     linear = cases.exact(("linear",), applies_to=missing_messages.can_drop)
     plain = [case for case in linear if has_none_instead(case.algorithm)]
-    known = next(case for case in plain if missing_messages.most(case.algorithm) is not None)
+    bounded = next(case for case in plain if missing_messages.most(case.algorithm) is not None)
     lost = next(case for case in plain if loses_for_ever(case.algorithm))
-    most = missing_messages.most(known.algorithm)
-    believed = within.moment("K M/n", "tight", lambda run: most / run.num_workers, "oblivious")
-    yield Bug("K understated by a tenth", known, misread={"most_missing": 0.9})
+    max_missing = missing_messages.most(bounded.algorithm)
+    believed = within.moment("K M/n", "tight", lambda run: max_missing / run.num_workers, "oblivious")
+    yield Bug("K understated by a tenth", bounded, misread={"most_missing": 0.9})
     yield Bug("messages lost for ever, without a budget", lost, [believed])

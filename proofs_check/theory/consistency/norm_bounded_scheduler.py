@@ -37,8 +37,8 @@ NAME = "norm-bounded scheduler"
 
 def goes_on_without(algorithm: Algorithm) -> bool:
     """Return whether workers continue at a barrier without substitutes for what is late."""
-    bound = cases.declared(algorithm)
-    return "barrier" in bound and not bound["substitute"]
+    arguments = cases.declared(algorithm)
+    return "barrier" in arguments and not arguments["substitute"]
 
 
 def of_others(run: Run) -> Array:

@@ -48,20 +48,22 @@ FINITE_SUM = "nonconvex_logistic"
 """The problem in `cases.SAMPLED_PROBLEMS` that draws one example for each gradient."""
 
 NUM_RUNS_ENUMERATED = 4
+_AXES = ("run", "t", "i", "coordinate")
 
 
 def check() -> list[Check]:
     """Test every setting for every past, and the defaults on a finite sum with all its examples."""
     sampled = cases.sampled((FINITE_SUM,), **cases.MANY_SHORT_RUNS)
-    found = (cases.exact(("rational",)), cases.dropping(("rational",)), sampled)
-    return [one for runs in found for case in runs for one in _judge(case)]
+    case_groups = (cases.exact(("rational",)), cases.dropping(("rational",)), sampled)
+    return [result for runs in case_groups for case in runs for result in _judge(case)]
 
 
 def control() -> list[Check]:
     """Plant schedules and views that depend on the sample, an example left out, and gradients at other points."""
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
     run = adaptive.trajectory
-    seeing = adaptive._replace(trajectory=run._replace(views=run.views + 1e-6 * run.noises))
+    peeking = adaptive._replace(trajectory=run._replace(views=run.views + 1e-6 * run.noises))
+
     stale = next(cases.sampled((FINITE_SUM,), applies_to=reads_are_stale))
     run = stale.trajectory
     current = np.broadcast_to(run.params[:, :-1, None], run.views.shape)
@@ -69,9 +71,9 @@ def control() -> list[Check]:
     larger = stale._replace(trajectory=run._replace(grads=1.5 * run.grads))
     return [
         record.planted(_judge(adaptive)[1], "a schedule that looks at the sample"),
-        record.planted(_judge(seeing)[2], "views that look at the sample"),
+        record.planted(_judge(peeking)[2], "views that look at the sample"),
         record.planted(_judge(stale, num_hidden=1)[0], "an example that is never counted"),
-        *(record.planted(one, "gradients that were taken elsewhere") for one in _judge(elsewhere)[:2]),
+        *(record.planted(result, "gradients that were taken elsewhere") for result in _judge(elsewhere)[:2]),
         record.planted(_judge(larger)[2], "gradients larger by a half"),
     ]
 
@@ -95,19 +97,19 @@ def _given_past(case: Case, is_weighted: bool) -> Comparison:
     factors = hypotheses.is_used(run) * (run.weights[..., None] if is_weighted else 1.0)
     left, right = (hypotheses.given_past(factors * vectors) for vectors in (run.grads, run.view_slopes))
     scale = float(np.abs(run.grads).max())
-    return statistics.equal(left, right, scale=scale, axes=("run", "t", "i", "coordinate"))
+    return statistics.equal(left, right, scale=scale, axes=_AXES)
 
 
 def _views(case: Case) -> Comparison:
     run = case.trajectory
-    known = hypotheses.given_past(run.views)
-    return statistics.equal(run.views, known, scale=run.scale, axes=("run", "t", "i", "coordinate"))
+    expected_views = hypotheses.given_past(run.views)
+    return statistics.equal(run.views, expected_views, scale=run.scale, axes=_AXES)
 
 
 def _over_seeds(case: Case) -> Comparison:
     """Average over the steps of a run first. Their noises are uncorrelated, so this gives few but sensitive tests."""
     run = case.trajectory
-    is_used = hypotheses.is_used(case.trajectory)
+    is_used = hypotheses.is_used(run)
     left, right = ((vectors * is_used).mean(axis=1) for vectors in (run.grads, run.view_slopes))
     return statistics.same_mean(left, right, axes=("i", "coordinate"))
 
@@ -117,7 +119,7 @@ def _enumerated(case: Case, num_hidden: int) -> Comparison:
     grads = _of_every_example(case)
     means = grads[..., : grads.shape[-2] - num_hidden, :].mean(axis=-2)
     slopes = case.trajectory.view_slopes[:NUM_RUNS_ENUMERATED]
-    return statistics.equal(means, slopes, axes=("run", "t", "i", "coordinate"))
+    return statistics.equal(means, slopes, axes=_AXES)
 
 
 def _nearest(case: Case) -> Comparison:
@@ -125,9 +127,9 @@ def _nearest(case: Case) -> Comparison:
     is_used = hypotheses.is_used(case.trajectory)[:NUM_RUNS_ENUMERATED]
     recorded = case.trajectory.grads[:NUM_RUNS_ENUMERATED]
     grads = _of_every_example(case)
-    chosen = np.abs(grads - recorded[..., None, :]).max(axis=-1).argmin(axis=-1)
-    nearest = np.take_along_axis(grads, chosen[..., None, None], axis=-2)[..., 0, :]
-    return statistics.equal(nearest * is_used, recorded * is_used, axes=("run", "t", "i", "coordinate"))
+    nearest_indices = np.abs(grads - recorded[..., None, :]).max(axis=-1).argmin(axis=-1)
+    nearest = np.take_along_axis(grads, nearest_indices[..., None, None], axis=-2)[..., 0, :]
+    return statistics.equal(nearest * is_used, recorded * is_used, axes=_AXES)
 
 
 def _of_every_example(case: Case) -> np.ndarray:

@@ -37,8 +37,8 @@ NAME = "variance-bounded scheduler"
 
 def goes_on_with_stand_ins(algorithm: Algorithm) -> bool:
     """Return whether workers continue at a barrier with their own gradients instead of late ones."""
-    bound = cases.declared(algorithm)
-    return "barrier" in bound and bool(bound["substitute"])
+    arguments = cases.declared(algorithm)
+    return "barrier" in arguments and bool(arguments["substitute"])
 
 
 _SMALL = below("1/(6L)", lambda run: 1 / (6 * run.L))
