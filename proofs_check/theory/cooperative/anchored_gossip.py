@@ -87,9 +87,15 @@ def ties(name: str, gossip: np.ndarray, elasticities: np.ndarray | None = None, 
     """Return the case of a W with its best a and further ones; by default a grid, and a finer one around the best."""
     best = best_elasticity(gossip)
     others = np.append(np.linspace(0, 1, 21), best * np.linspace(0.9, 1.1, 8)) if elasticities is None else elasticities
-    every = np.append(best, others)
-    found = Ties(gossip, every, np.stack([tie(gossip, a) for a in every]))
-    return Recording(f"{name}, {len(every)} elasticities", found, len(every), is_exact=True, claims=_OF_MATRICES)
+    all_elasticities = np.append(best, others)
+    sweep = Ties(gossip, all_elasticities, np.stack([tie(gossip, a) for a in all_elasticities]))
+    return Recording(
+        f"{name}, {len(all_elasticities)} elasticities",
+        sweep,
+        len(all_elasticities),
+        is_exact=True,
+        claims=_OF_MATRICES,
+    )
 
 
 def tried() -> Iterator[Recording]:
@@ -108,12 +114,13 @@ def tried() -> Iterator[Recording]:
 
 def _of_runs(plant: Plant = planted.nothing) -> Iterator[Recording]:
     parts = {"a ring and an anchor": {"mixing": with_anchor, "num_auxiliary": 1, "period": PERIOD}}
-    for setting, algorithm in cases.subset((each for each in runs.every(parts=parts) if each[0].arguments), number=1):
+    anchored = [(setting, algorithm) for setting, algorithm in runs.every(parts=parts) if setting.arguments]
+    for setting, algorithm in cases.subset(anchored, number=1):
         n = algorithm.num_workers
         W = np.asarray(mixings.around_ring(n).constant_matrix)
         products = mixed.without_grads(plant(algorithm), np.eye(n + 1), rows.keys(num_runs=1, num_steps=NUM_STEPS))
-        found = Ties(W, np.array([best_elasticity(W)]), products)
-        yield Recording(f"{setting.name} without gradients, n = {n}", found, 1, NUM_STEPS, True, ("of a run",))
+        sweep = Ties(W, np.array([best_elasticity(W)]), products)
+        yield Recording(f"{setting.name} without gradients, n = {n}", sweep, 1, NUM_STEPS, True, ("of a run",))
 
 
 def spectrum(each: Ties) -> np.ndarray:
@@ -139,21 +146,23 @@ def zeta(each: Ties, more: int = 1) -> np.ndarray:
 def least(each: Ties) -> np.ndarray:
     """Return n ζ/(n + 1 + ζ), [1]."""
     n = len(each.gossip)
-    before = zeta_of(each.gossip[None])
-    return n * before / (n + 1 + before)
+    gossip_zeta = zeta_of(each.gossip[None])
+    return n * gossip_zeta / (n + 1 + gossip_zeta)
 
 
 _claim = partial(Claim, scale=lambda _: 1.0, axes=())
 CLAIMS = (
-    _claim("spectrum", "equality", lambda each: np.sort(np.linalg.eigvals(each.matrices).real), spectrum, axes=("k",)),
-    _claim("any a", "equality", declared_sq, lambda each: zeta(each) ** 2),
-    _claim("best a", "equality", lambda each: zeta_of(each.matrices[:1]), least),
-    _claim("no better a", "lower", lambda each: zeta_of(each.matrices), least, in_every_run=True),
+    _claim(
+        "spectrum", "equality", lambda sweep: np.sort(np.linalg.eigvals(sweep.matrices).real), spectrum, axes=("k",)
+    ),
+    _claim("any a", "equality", declared_sq, lambda sweep: zeta(sweep) ** 2),
+    _claim("best a", "equality", lambda sweep: zeta_of(sweep.matrices[:1]), least),
+    _claim("no better a", "lower", lambda sweep: zeta_of(sweep.matrices), least, in_every_run=True),
     _claim(
         "of a run",
         "equality",
-        lambda each: zeta_of(each.matrices),
-        lambda each: least(each)[:, None] ** (np.arange(NUM_STEPS + 1) // PERIOD),
+        lambda sweep: zeta_of(sweep.matrices),
+        lambda sweep: least(sweep)[:, None] ** (np.arange(NUM_STEPS + 1) // PERIOD),
         axes=("t",),
     ),
 )
@@ -174,7 +183,7 @@ def bugs() -> Bugs:
     ring = partial(ties, "a ring of 8", W)
     yield Bug("W - a I for (1 - a) W", ring(tie=_pulled_from_before), [eigenvalues, any_a])
     yield Bug("no gossip", ring(tie=lambda gossip, a: tied(np.eye(len(gossip)), a)), [eigenvalues, any_a, best_a])
-    yield Bug("n for n + 1", ring(), [replace(any_a, right=lambda each: zeta(each, more=0) ** 2)])
+    yield Bug("n for n + 1", ring(), [replace(any_a, right=lambda sweep: zeta(sweep, more=0) ** 2)])
     yield Bug("a = 2/(n + 2), the best without gossip", ring(tie=lambda gossip, _: tied(gossip, 0.2)), [best_a])
     yield Bug("the minimum overstated by a thousandth", ring(), [best_a.times(1.001), no_better.times(1.001)])
     yield Bug("mixing one step late", next(_of_runs(planted.late_mixing)))

@@ -64,15 +64,15 @@ def certified(run: Run) -> Array:
 def _claim(name: str, *, is_mixed: bool, applies_to: runs.AppliesTo) -> Claim:
     """Return the claim about the steps with mixing, or about the others."""
 
-    def chosen(run: Run, values: Array) -> Array:
+    def mask_other_steps(run: Run, values: Array) -> Array:
         is_due = (run.t[:-1] + 1) % run.period == 0
         return jnp.where(is_due == is_mixed, values, 0.0)
 
     return Claim(
         name,
         "tight",
-        lambda run: chosen(run, norm(run.rows)[1:]),
-        lambda run: chosen(run, certified(run)),
+        lambda run: mask_other_steps(run, norm(run.rows)[1:]),
+        lambda run: mask_other_steps(run, certified(run)),
         ("plain", mixed.is_doubly_stochastic),
         in_every_run=True,
         scale=lambda run: run.scale,

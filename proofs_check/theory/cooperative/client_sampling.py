@@ -89,9 +89,9 @@ def _from_the_first(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
     return matrix
 
 
-def _all(num_rows: int, size: int, of: Draw = _averaging) -> np.ndarray:
+def _all(num_rows: int, size: int, make_matrix: Draw = _averaging) -> np.ndarray:
     """Return the matrices of all subsets: float64[C(n, c), n, n]."""
-    return np.array([of(num_rows, sample) for sample in combinations(range(num_rows), size)])
+    return np.array([make_matrix(num_rows, sample) for sample in combinations(range(num_rows), size)])
 
 
 def _of_subsets(form: str, measured: list[float], claimed: list[float]) -> Check:
@@ -99,14 +99,14 @@ def _of_subsets(form: str, measured: list[float], claimed: list[float]) -> Check
     return record.judge(ID, form, "equality", f"all subsets, n in {NUMBERS}", [], compare)
 
 
-def _factor(of: Draw = _averaging, *, num_others: int = 1) -> Check:
+def _factor(make_matrix: Draw = _averaging, *, num_others: int = 1) -> Check:
     """Compare the mean factor over all subsets, and the p of the library, with (n - c)/(n - `num_others`)."""
     measured = []
     claimed = []
     for n, c in SIZES:
-        apart = mixed.apart(rows.far_apart(n))
-        left = mixed.apart(_all(n, c, of) @ apart)
-        measured.append(np.square(left).sum(axis=(1, 2)).mean() / np.square(apart).sum())
+        deviations = mixed.apart(rows.far_apart(n))
+        remaining = mixed.apart(_all(n, c, make_matrix) @ deviations)
+        measured.append(np.square(remaining).sum(axis=(1, 2)).mean() / np.square(deviations).sum())
         measured.append(1 - mixings.sampled(n, c).contraction)
         claimed += [(n - c) / (n - num_others)] * 2
     for n in NUMBERS:
@@ -116,11 +116,11 @@ def _factor(of: Draw = _averaging, *, num_others: int = 1) -> Check:
     return _of_subsets("factor", measured, claimed)
 
 
-def _projection(of: Draw = _averaging) -> Check:
+def _projection(make_matrix: Draw = _averaging) -> Check:
     """Compare W_S with its transpose and its square, and the sums of its rows and columns with 1."""
     measured = []
     claimed = []
-    for matrix in (matrix for n, c in SIZES for matrix in _all(n, c, of)):
+    for matrix in (matrix for n, c in SIZES for matrix in _all(n, c, make_matrix)):
         measured += [*matrix.T.ravel(), *(matrix @ matrix).ravel(), *matrix.sum(axis=0), *matrix.sum(axis=1)]
         claimed += [*matrix.ravel(), *matrix.ravel(), *np.ones(2 * len(matrix))]
     return _of_subsets("projection", measured, claimed)
@@ -135,19 +135,21 @@ def _of_run(name: str, algorithm: Algorithm) -> Check:
 
 def _drawn(algorithm: Algorithm, num_steps: int) -> Comparison:
     """Compare the matrix that each step applies with the nearest possible one and with the declared one."""
-    mixing = mixed.known(algorithm).mixing
+    mixing, period, *_ = mixed.known(algorithm)
     n = algorithm.num_workers
     size = mixed.sample_size(algorithm)
     assert size is not None
     keys = rows.keys(num_runs=NUM_RUNS, num_steps=num_steps)
+
     # each step turns unit vectors into its matrix
-    each = [mixed.without_grads(algorithm, np.eye(n), keys[:, [t]], first=t)[:, 1] for t in range(num_steps)]
-    applied = np.stack(each, axis=1)
+    step_matrices = [mixed.without_grads(algorithm, np.eye(n), keys[:, [t]], first=t)[:, 1] for t in range(num_steps)]
+    applied = np.stack(step_matrices, axis=1)
+
     choices = _all(n, size)
     nearest = choices[np.abs(applied[:, :, None] - choices).max(axis=(3, 4)).argmin(axis=2)]
     with float64_on_cpu():
         draw = jax.vmap(jax.vmap(lambda key: mixing.matrix(base.split_key(key).schedule, jnp.zeros((), jnp.int32))))
         declared = np.asarray(jit_fast_compile(draw)(keys), np.float64)
-    is_due = (np.arange(num_steps) + 1) % mixed.known(algorithm).period == 0
+    is_due = (np.arange(num_steps) + 1) % period == 0
     claimed = np.where(is_due[:, None, None], np.stack([nearest, declared]), np.eye(n))
     return statistics.equal(np.stack([applied, applied]), claimed, axes=("of", "run", "t", "i"))

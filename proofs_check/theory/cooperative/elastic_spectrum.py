@@ -34,6 +34,7 @@ from elastic_jax.base import Algorithm
 from proofs_check import cases, mixed, record, statistics
 from proofs_check.record import Check, Comparison
 from proofs_check.theory.cooperative import planted, rows, runs
+from proofs_check.theory.cooperative.anchored_gossip import zeta_of
 
 ID = "CO:S1"
 NAME = "best elasticity"
@@ -79,9 +80,8 @@ def _elasticity(algorithm: Algorithm) -> float | None:
     return a if np.allclose(W, _matrix(n, a), atol=1e-12) else None
 
 
-def _matrix(num_workers: int, a: float, *, is_moved: bool = False) -> np.ndarray:
+def _matrix(n: int, a: float, *, is_moved: bool = False) -> np.ndarray:
     """Return W_a as defined in the setting, written out row by row."""
-    n = num_workers
     matrix = np.diag([1.0 - a] * n + [1.0 - n * a])
     matrix[:n, n] = matrix[n, :n] = a
     if is_moved:
@@ -112,7 +112,7 @@ def _stable(*, widened: float = 0.0) -> Comparison:
     for n in NUMBERS:
         for end, side in ((0.0, -1), (0.0, 1), (2.0, -1), (2.0, 1)):
             a = (end + side * MARGIN) / (n + 1)
-            measured.append([_zeta(_matrix(n, a)) < 1, _takes(n, a)])
+            measured.append([zeta_of(_matrix(n, a)) < 1, _takes(n, a)])
             claimed.append([0 < a < (2 + widened) / (n + 1)] * 2)
     return statistics.equal(np.array(measured, float), np.array(claimed, float), axes=("place", "of"))
 
@@ -124,8 +124,8 @@ def _best(*, strength: float | None = None) -> Comparison:
     for n in NUMBERS:
         default = _declared(n, None if strength is None else strength / (n + 2))
         # the grid contains a*
-        least = min(_zeta(_matrix(n, share * 2 / (n + 2))) for share in np.linspace(0.01, 1.1, 110))
-        measured += [default[0, n], _zeta(default), least]
+        least = min(float(zeta_of(_matrix(n, share * 2 / (n + 2)))) for share in np.linspace(0.01, 1.1, 110))
+        measured += [default[0, n], zeta_of(default), least]
         claimed += [2 / (n + 2), n / (n + 2), n / (n + 2)]
     return statistics.equal(np.array(measured), np.array(claimed))
 
@@ -146,10 +146,6 @@ def _takes(num_workers: int, a: float) -> bool:
     return True
 
 
-def _zeta(matrix: np.ndarray) -> float:
-    return float(np.linalg.norm(matrix - 1.0 / len(matrix), ord=2))
-
-
 def _of_run(name: str, algorithm: Algorithm) -> Check:
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
     steps = 2 * mixed.known(algorithm).period
@@ -162,16 +158,20 @@ def _contracts(algorithm: Algorithm, num_steps: int) -> Comparison:
     a = _elasticity(algorithm)
     period = mixed.known(algorithm).period
     assert a is not None
+
     # unit vectors become the products of the matrices so far
     products = mixed.without_grads(algorithm, np.eye(n + 1), rows.keys(num_runs=1, num_steps=num_steps))[0]
     num_mixings = np.arange(num_steps + 1) // period
     powers = [np.linalg.matrix_power(_matrix(n, a), number) for number in num_mixings]
+
     # rows that are far apart show differences between workers, and the anchor against their mean, separately
-    seen = products @ rows.far_apart(n + 1)
-    differences = seen[:, 1:n] - seen[:, :1]
-    gaps = seen[:, n:] - seen[:, :n].mean(axis=1, keepdims=True)
+    mixed_rows = products @ rows.far_apart(n + 1)
+    differences = mixed_rows[:, 1:n] - mixed_rows[:, :1]
+    gaps = mixed_rows[:, n:] - mixed_rows[:, :n].mean(axis=1, keepdims=True)
     num_mixings = num_mixings[:, None, None]
     measured = [products, differences, gaps]
     claimed = [np.array(powers), (1 - a) ** num_mixings * differences[0], (1 - (n + 1) * a) ** num_mixings * gaps[0]]
-    flat = (np.concatenate([each.reshape(num_steps + 1, -1) for each in side], axis=1) for side in (measured, claimed))
+    flat = (
+        np.concatenate([array.reshape(num_steps + 1, -1) for array in side], axis=1) for side in (measured, claimed)
+    )
     return statistics.equal(*flat, axes=("t",))

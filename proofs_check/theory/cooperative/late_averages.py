@@ -84,10 +84,10 @@ def tried() -> Iterator[Case]:
 
 def starts_of_rounds(case: Case) -> np.ndarray:
     """Return the workers' parameters at the start of each round, float64[S, R + 1, n, d]."""
-    own = case.trajectory.local_params
+    local_params = case.trajectory.local_params
     period = cases.declared(case.algorithm)["period"]
-    assert own is not None
-    return own[:, : (own.shape[1] - 1) // period * period + 1 : period]
+    assert local_params is not None
+    return local_params[:, ::period]
 
 
 def sums_of_rounds(case: Case) -> np.ndarray:
@@ -112,7 +112,8 @@ claims.NAMES["starts_without_grads"] = starts_without_grads
 def plain(case: Case) -> Hypothesis:
     """Check that gradients become -α G, and that nothing else moves x, except the momentum that the claim covers."""
     run = case.trajectory
-    run = run._replace(shifts=np.zeros_like(run.shifts)) if has_momentum(case.algorithm) else run
+    if has_momentum(case.algorithm):
+        run = run._replace(shifts=np.zeros_like(run.shifts))
     return hypotheses.is_plain(run, case.step_size)
 
 

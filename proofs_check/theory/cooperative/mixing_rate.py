@@ -61,10 +61,10 @@ def _two_squares() -> topologies.Topology:
 
 def _lazy_ring(weight: float) -> np.ndarray:
     """Return an asymmetric matrix on the ring: one neighbour has this weight and the other half of it."""
-    one = np.eye(NUM_ROWS)
-    after = np.roll(one, 1, axis=1)
-    before = np.roll(one, -1, axis=1)
-    return (1 - 1.5 * weight) * one + weight * after + 0.5 * weight * before
+    identity = np.eye(NUM_ROWS)
+    after = np.roll(identity, 1, axis=1)
+    before = np.roll(identity, -1, axis=1)
+    return (1 - 1.5 * weight) * identity + weight * after + 0.5 * weight * before
 
 
 MIXINGS: Mapping[str, Callable[[], Mixing]] = {
@@ -93,8 +93,8 @@ NEED_CVXPY = ("matcha, optimal",)
 
 def check() -> list[Check]:
     """Test every mixing, and every variant with mixed rows."""
-    made = [one for name in cases.subset(MIXINGS, number=2) for one in _of_mixing(name)]
-    return [*made, *(_of_run(setting.name, algorithm) for setting, algorithm in cases.subset(runs.every(), number=1))]
+    checks = [result for name in cases.subset(MIXINGS, number=2) for result in _of_mixing(name)]
+    return [*checks, *(_of_run(setting.name, algorithm) for setting, algorithm in cases.subset(runs.every(), number=1))]
 
 
 def control() -> list[Check]:
@@ -102,8 +102,9 @@ def control() -> list[Check]:
     checks = []
     for name in ("around_ring", "hierarchical", "sampled"):
         p = MIXINGS[name]().contraction
-        overstated = _of_mixing(name, contraction=p + 0.1 * (1 - p)) if p < 1 - statistics.ROUNDING else []
-        checks += [record.planted(one, "1 - p understated by a tenth") for one in overstated]
+        if p < 1 - statistics.ROUNDING:
+            overstated = _of_mixing(name, contraction=p + 0.1 * (1 - p))
+            checks += [record.planted(result, "1 - p understated by a tenth") for result in overstated]
         checks.append(record.planted(_of_mixing(name, contraction=0.9 * p)[1], "p understated by a tenth"))
     for bug, plant, applies_to in (
         ("what is due is left out", planted.never_mixing, runs.is_gossip),
@@ -121,15 +122,16 @@ def _of_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
         forms = {"any rows": "upper", "the worst rows": "equality"}
         reason = "cvxpy of the extra `fastest` is missing"
         return [record.skip(ID, form, kind, name, reason)._replace(is_exact=True) for form, kind in forms.items()]
+
     p = MIXINGS[name]().contraction if contraction is None else contraction
-    drawn, others = np.split(_blocks(name), 2)
-    if np.all(drawn == drawn[:1]):
+    products, held_out = np.split(_blocks(name), 2)
+    if np.all(products == products[:1]):
         # a deterministic mixing: every key gives the same matrices
-        drawn, others = drawn[:1], drawn[:1]
-    judged = partial(record.judge, ID, setting=name, hypotheses=[], seeds=len(drawn), is_exact=len(drawn) == 1)
+        products = held_out = products[:1]
+    judge = partial(record.judge, ID, setting=name, hypotheses=[], seeds=len(products), is_exact=len(products) == 1)
     return [
-        judged("any rows", "upper", compare=partial(_any_rows, p, drawn, others)),
-        judged("the worst rows", "equality", compare=partial(_worst_rows, p, drawn, others)),
+        judge("any rows", "upper", compare=partial(_any_rows, p, products, held_out)),
+        judge("the worst rows", "equality", compare=partial(_worst_rows, p, products, held_out)),
     ]
 
 
@@ -141,39 +143,39 @@ def _blocks(name: str) -> np.ndarray:
         keys = jax.random.split(quick_key(2), (2 * NUM_DRAWS, 2 * mixing.block))
         numbers = jnp.arange(2 * mixing.block, dtype=jnp.int32)
         draw = jit_fast_compile(jax.vmap(jax.vmap(mixing.matrix, (0, 0)), (0, None)))
-        drawn = np.asarray(draw(keys, numbers), np.float64)
-    products = [drawn[:, first] for first in range(mixing.block)]
-    for later in range(1, mixing.block):
-        products = [drawn[:, first + later] @ done for first, done in enumerate(products)]
+        matrices = np.asarray(draw(keys, numbers), np.float64)
+    products = [matrices[:, first] for first in range(mixing.block)]
+    for offset in range(1, mixing.block):
+        products = [matrices[:, first + offset] @ product for first, product in enumerate(products)]
     return np.stack(products, axis=1)
 
 
-def _worst(others: np.ndarray) -> np.ndarray:
+def _worst(held_out: np.ndarray) -> np.ndarray:
     """Return the unit vector that shrinks least on average for each k, float64[b, r], from separate draws."""
-    away = others - 1.0 / others.shape[-1]
-    squares = np.einsum("skji,skjl->kil", away, away) / len(others)
+    centered = held_out - 1.0 / held_out.shape[-1]
+    squares = np.einsum("skji,skjl->kil", centered, centered) / len(held_out)
     return np.linalg.eigh(squares)[1][..., -1]
 
 
-def _left(drawn: np.ndarray, vectors: np.ndarray) -> np.ndarray:
+def _left(products: np.ndarray, vectors: np.ndarray) -> np.ndarray:
     """Return ‖(I - J) Π x‖²/‖(I - J) x‖², float64[S, b], with a separate vector for each k."""
-    away = drawn - 1.0 / drawn.shape[-1]
-    apart = vectors - vectors.mean(axis=1, keepdims=True)
-    return np.square(np.einsum("skij,kj->ski", away, apart)).sum(axis=2) / np.square(apart).sum(axis=1)
+    centered = products - 1.0 / products.shape[-1]
+    deviations = vectors - vectors.mean(axis=1, keepdims=True)
+    return np.square(np.einsum("skij,kj->ski", centered, deviations)).sum(axis=2) / np.square(deviations).sum(axis=1)
 
 
-def _any_rows(p: float, drawn: np.ndarray, others: np.ndarray) -> Comparison:
+def _any_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
     """Test unit vectors, the worst rows, and rows that are far apart."""
     vectors = [*np.eye(NUM_ROWS), *rows.far_apart(NUM_ROWS).T]
-    each = [_worst(others), *(np.tile(vector, (drawn.shape[1], 1)) for vector in vectors)]
-    measured = np.stack([_left(drawn, one) for one in each], axis=2)
-    return statistics.at_most(measured, 1 - p, is_exact=len(drawn) == 1, scale=1.0, axes=("k", "vector"))
+    candidates = [_worst(held_out), *(np.tile(vector, (products.shape[1], 1)) for vector in vectors)]
+    measured = np.stack([_left(products, candidate) for candidate in candidates], axis=2)
+    return statistics.at_most(measured, 1 - p, is_exact=len(products) == 1, scale=1.0, axes=("k", "vector"))
 
 
-def _worst_rows(p: float, drawn: np.ndarray, others: np.ndarray) -> Comparison:
-    left = _left(drawn, _worst(others))
-    worst = left[:, [int(left.mean(axis=0).argmax())]]
-    if len(drawn) == 1:
+def _worst_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
+    remaining = _left(products, _worst(held_out))
+    worst = remaining[:, [int(remaining.mean(axis=0).argmax())]]
+    if len(products) == 1:
         # add 1 to both sides: for p = 1 nothing is left, so rounding must be relative to the rows' size of 1
         return statistics.equal(worst + 1, np.full_like(worst, 2 - p), axes=("s", "k"))
     return statistics.same_mean(worst, 1 - p, scale=1.0, axes=("k",))
@@ -187,13 +189,13 @@ def _of_run(name: str, algorithm: Algorithm) -> Check:
 
 def _decay(algorithm: Algorithm) -> Comparison:
     """Compare the differences between rows after each step with those at the start."""
-    mixing = mixed.known(algorithm).mixing
-    period = mixed.known(algorithm).period
+    mixing, period, *_ = mixed.known(algorithm)
     keys = rows.keys(num_runs=NUM_RUNS, num_steps=NUM_STEPS)
-    seen = mixed.without_grads(algorithm, rows.far_apart(mixing.num_rows), keys)
-    squares = np.square(mixed.apart(seen)).sum(axis=(2, 3))
+    mixed_rows = mixed.without_grads(algorithm, rows.far_apart(mixing.num_rows), keys)
+    squares = np.square(mixed.apart(mixed_rows)).sum(axis=(2, 3))
     num_blocks = np.arange(NUM_STEPS + 1) // period // mixing.block
     claimed = (1 - mixing.contraction) ** num_blocks * squares[:, :1]
+
     is_tested = num_blocks > 0
     if not np.allclose(squares, squares[:1]):
         is_tested &= (num_blocks == 1) | (claimed[0] >= SAMPLED_DECAY * squares[0, 0])

@@ -97,11 +97,11 @@ def _run(
     with float64_on_cpu():
         keys = trajectory.step_keys(key[0], key[1:], num_steps=num_steps)[0]
         noisy = algorithm._replace(step=partial(algorithm.step, oracle=oracle))
-        seen = jax.device_get(_roll(keys, jnp.zeros(dim), (), numbers, algorithm=noisy))
+        rollout = jax.device_get(_roll(keys, jnp.zeros(dim), (), numbers, algorithm=noisy))
     # f = 0 at all x_t and all views
     num_points = num_steps + 1 + numbers.size
     run = trajectory.laid_out(
-        pytrees.batch_of_one(seen),
+        pytrees.batch_of_one(rollout),
         np.zeros(num_points),
         np.zeros((num_points, dim)),
         is_exact=is_exact,

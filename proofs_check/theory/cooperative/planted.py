@@ -62,17 +62,18 @@ def moved_anchor(step: Taken) -> Any:
     """Pull the anchor to the workers after they have been pulled to the anchor."""
     anchor = step.state.anchor_params
     a = step.bound["elasticity"]
-    gaps = jax.tree.map(lambda rows, one: a * (rows - one[None]), step.new_state.local_params, anchor)
-    drawn = stacked.add(anchor, stacked.weighted_sum(jnp.ones(step.bound["num_workers"]), gaps))
-    return step.new_state._replace(anchor_params=lax.cond(_is_due(step), lambda: drawn, lambda: anchor))
+    gaps = jax.tree.map(lambda rows, anchor_leaf: a * (rows - anchor_leaf[None]), step.new_state.local_params, anchor)
+    new_anchor = stacked.add(anchor, stacked.weighted_sum(jnp.ones(step.bound["num_workers"]), gaps))
+    return step.new_state._replace(anchor_params=lax.cond(_is_due(step), lambda: new_anchor, lambda: anchor))
 
 
 @bug
 def prompt_average(step: Taken) -> Any:
     """At the end of a round, average the workers' latest parameters instead of those at the start of the round."""
-    field = "round_params" if hasattr(step.state, "round_params") else "anchor_params"
-    now = step.state.local_params if field == "round_params" else stacked.worker_mean(step.state.local_params)
-    return step.again(step.state._replace(**{field: now}))
+    state = step.state
+    if hasattr(state, "round_params"):
+        return step.again(state._replace(round_params=state.local_params))
+    return step.again(state._replace(anchor_params=stacked.worker_mean(state.local_params)))
 
 
 @bug

@@ -53,7 +53,9 @@ EXACT = ("covariance", "since the average", "mean over a period")
 def check() -> list[Check]:
     """Test every variant with mixed rows and four workers."""
     return [
-        one for setting, algorithm in cases.subset(runs.every(), number=2) for one in _judge(setting.name, algorithm)
+        result
+        for setting, algorithm in cases.subset(runs.every(), number=2)
+        for result in _judge(setting.name, algorithm)
     ]
 
 
@@ -70,8 +72,12 @@ def control() -> list[Check]:
         ("the anchor is drawn to workers that have moved already", planted.moved_anchor, runs.has_springs, EXACT),
     ):
         setting, algorithm = runs.every(applies_to)[0]
-        found = [one for one in _judge(setting.name, plant(algorithm)) if one.name in noticed_by]
-        checks += [record.planted(one, bug) for one in found if one.verdict != "skipped"]
+        checks += [
+            record.planted(result, bug)
+            for result in _judge(setting.name, plant(algorithm))
+            if result.name in noticed_by and result.verdict != "skipped"
+        ]
+
     setting, algorithm = runs.every(_has_modes)[0]
     understated = record.judge(ID, "modes", "equality", setting.name, [], partial(_modes, algorithm, power=1))
     return [*checks, record.planted(understated, "|λ| instead of λ²")]
@@ -95,8 +101,8 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     case = noise.alone(f"{name}, noise alone", algorithm, step_size=cases.STEP_SIZE, num_steps=NUM_STEPS)
     spread = noise.spread(case)
     covariances = noise.covariances(mixed.matrices(case), mixed.of_updates(case), num_workers=n)
-    of_periods = spread[: NUM_STEPS // H * H].reshape(-1, H).mean(axis=1)
-    all_meet = Hypothesis("W = J, v = 0", runs.is_average(algorithm), "matrices of the arguments")
+    period_means = spread[: NUM_STEPS // H * H].reshape(-1, H).mean(axis=1)
+    is_average = Hypothesis("W = J, v = 0", runs.is_average(algorithm), "matrices of the arguments")
     has_modes = Hypothesis("W symmetric, the same each time, updates mixed at once", _is_symmetric(algorithm))
 
     def judge(form: str, assumed: list[Hypothesis], compare: Callable[[], Comparison]) -> Check:
@@ -105,16 +111,17 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     equal = partial(statistics.equal, scale=1.0, axes=("t",))
     checks = [
         judge("covariance", [], partial(equal, spread, covariances)),
-        judge("since the average", [all_meet], partial(equal, spread, np.arange(NUM_STEPS) % H * (n - 1.0))),
+        judge("since the average", [is_average], partial(equal, spread, np.arange(NUM_STEPS) % H * (n - 1.0))),
         judge(
             "mean over a period",
-            [all_meet],
-            partial(equal, of_periods, np.full(len(of_periods), (H - 1) / 2 * (n - 1))),
+            [is_average],
+            partial(equal, period_means, np.full(len(period_means), (H - 1) / 2 * (n - 1))),
         ),
         judge("modes", [has_modes], partial(_modes, algorithm)),
     ]
     if not has_modes.holds:
         return checks
+
     setting = f"{name}, normal noise"
     steps = 2 * NUM_PERIODS * H
     compare = partial(_five_percent, algorithm, num_steps=steps)

@@ -85,16 +85,16 @@ def bugs() -> Bugs:
             runs.has_springs,
         ),
     ):
-        name, algorithm = next((name, each) for name, each in _algorithms(form) if applies_to(each))
+        name, algorithm = next((name, algorithm) for name, algorithm in _algorithms(form) if applies_to(algorithm))
         yield Bug(bug, _beside_sgd(form, name, plant(algorithm), OBJECTIVES[0]))
 
 
 def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
     """Return (name, algorithm) of each variant that a form applies to, in the first setting with such a mixing."""
-    found: dict[str, Algorithm] = {}
+    by_variant: dict[str, Algorithm] = {}
     for setting, algorithm in runs.every(mixed.where(FORMS[form]), parts=PARTS, num_workers=cases.NUM_WORKERS_EXACT):
-        found.setdefault(setting.name.partition(" ")[0], algorithm)
-    return list(found.items())
+        by_variant.setdefault(setting.name.partition(" ")[0], algorithm)
+    return list(by_variant.items())
 
 
 def _beside_sgd(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
@@ -104,15 +104,17 @@ def _beside_sgd(form: str, name: str, algorithm: Algorithm, objective: str) -> R
     n = algorithm.num_workers
     rows = mixed.rows(run)
     if form == "the anchor":
-        both = rows[:, 1:, -1], rows[:, 1:].mean(axis=2)
+        sides = rows[:, 1:, -1], rows[:, 1:].mean(axis=2)
     else:
-        chosen = runs.objectives()[objective]
+        problem = runs.objectives()[objective]
         coins = np.asarray(trajectory.all_coins(run.num_steps, n, n))
         # synchronous SGD on the coins of all workers, or on those of each worker alone
         groups = [coins] * n if form == "large batches" else np.split(coins, n, axis=2)
-        each = [synchronous(chosen.start, chosen.coefficients, group, case.step_size)[:, :-1] for group in groups]
-        both = rows[:, :, :n], np.stack(each, axis=2)
-    return Recording(case.setting, both, run.num_runs, run.num_steps, is_exact=True, claims=(form,))
+        references = [
+            synchronous(problem.start, problem.coefficients, group, case.step_size)[:, :-1] for group in groups
+        ]
+        sides = rows[:, :, :n], np.stack(references, axis=2)
+    return Recording(case.setting, sides, run.num_runs, run.num_steps, is_exact=True, claims=(form,))
 
 
 def _has_middle_anchor(declared: Mixed) -> bool:
@@ -128,4 +130,4 @@ FORMS: Mapping[str, Callable[[Mixed], bool]] = {
 }
 """{form: condition on the declared mixing}."""
 
-CLAIMS = tuple(Claim(form, "equality", lambda both: both[0], lambda both: both[1]) for form in FORMS)
+CLAIMS = tuple(Claim(form, "equality", lambda sides: sides[0], lambda sides: sides[1]) for form in FORMS)

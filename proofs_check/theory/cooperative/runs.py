@@ -130,9 +130,9 @@ def on_paths(
         step_size: α.
         max_tosses: coins of a run, see `trajectory.every_path`.
     """
-    chosen = objectives()[objective]
-    run = trajectory.every_path(algorithm, {objective: chosen}, max_tosses=max_tosses)[objective]
-    return Case(f"{name} on {objective}, all {run.num_runs} paths", algorithm, run, chosen.constants, step_size)
+    problem = objectives()[objective]
+    run = trajectory.every_path(algorithm, {objective: problem}, max_tosses=max_tosses)[objective]
+    return Case(f"{name} on {objective}, all {run.num_runs} paths", algorithm, run, problem.constants, step_size)
 
 
 def objectives() -> Mapping[str, Objective]:
