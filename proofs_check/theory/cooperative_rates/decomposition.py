@@ -51,9 +51,9 @@ def tried() -> Iterator[Case]:
 
 def descent(run: Run) -> Array:
     """Return the descent without its error terms."""
-    y = network.effective_step_size(run)
+    eta = network.effective_step_size(run)
     gains = norms_sq(run.slopes[:-1]) + norms_sq(run.view_slopes).mean(axis=1)
-    return change(run) + y / 2 * gains - y**2 * run.L / 2 * norms_sq(run.view_slopes.mean(axis=1))
+    return change(run) + eta / 2 * gains - eta**2 * run.L / 2 * norms_sq(run.view_slopes.mean(axis=1))
 
 
 def drift(run: Run) -> Array:

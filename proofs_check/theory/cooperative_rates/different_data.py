@@ -63,9 +63,9 @@ def tried() -> Iterator[Case]:
     yield from mixed_runs.exact(*names, applies_to=runs.is_average, is_tilted=True)
     problem = instances.problem(PROBLEM)
     optimum = np.asarray(problem.constants.optimum)
-    own = [mixed_runs.slopes(optimum, problem, worker) for worker in range(problem.num_workers)]
+    worker_slopes = [mixed_runs.slopes(optimum, problem, worker) for worker in range(problem.num_workers)]
     for case in mixed_runs.sampled(PROBLEM, instances.AVERAGING, step_size=SAMPLED_STEP_SIZE):
-        yield case.believing(heterogeneity=float(np.square(own).sum(axis=1).mean()))
+        yield case.believing(heterogeneity=float(np.square(worker_slopes).sum(axis=1).mean()))
 
 
 def proved(run: Run) -> Array:
@@ -79,9 +79,9 @@ def proved(run: Run) -> Array:
 def published(run: Run) -> Array:
     """Return 4 D_0/(α T) + 20 α (σ² + s²)/n + 16 α² L (H - 1)² (σ² + s²)."""
     a = run.step_size
-    both = run.variance + run.heterogeneity
-    drift = 16 * a**2 * run.L * (run.period - 1) ** 2 * both
-    return 4 * start_sq(run) / (a * run.num_steps) + 20 * a * both / run.num_workers + drift
+    dissimilarity = run.variance + run.heterogeneity
+    drift = 16 * a**2 * run.L * (run.period - 1) ** 2 * dissimilarity
+    return 4 * start_sq(run) / (a * run.num_steps) + 20 * a * dissimilarity / run.num_workers + drift
 
 
 _ASSUMED = (*network.MODEL, network.all_average, "convex")
@@ -103,12 +103,12 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant missing terms, too little noise or dissimilarity, and violated hypotheses."""
     one_step, *sums = CLAIMS
-    chosen = partial(mixed_runs.exact, applies_to=runs.is_late_average, is_tilted=True)
-    still, case, nonconvex = (next(chosen(name)) for name in ("at_optimum", "quadratic", "rational"))
-    yield Bug("noise understated by a tenth", still, [one_step.without(lambda run: 0.1 * noise(run))])
-    yield Bug("noise and dissimilarity left out", still.believing(grad_variance=0.0, heterogeneity=0.0), sums)
+    exact_cases = partial(mixed_runs.exact, applies_to=runs.is_late_average, is_tilted=True)
+    at_optimum, case, nonconvex = (next(exact_cases(name)) for name in ("at_optimum", "quadratic", "rational"))
+    yield Bug("noise understated by a tenth", at_optimum, [one_step.without(lambda run: 0.1 * noise(run))])
+    yield Bug("noise and dissimilarity left out", at_optimum.believing(grad_variance=0.0, heterogeneity=0.0), sums)
     yield Bug("the starting point left out", case, sums, misread={"params": 0.0, "optimum": 0.0})
     yield Bug("α above 1/(4L)", case.believing(smoothness=1.01 / (4 * case.step_size)), expected="skipped")
     yield Bug("α above 1/(8L (H - 1))", case.believing(smoothness=1.01 / (8 * case.step_size)), sums, "skipped")
-    yield Bug("sums in place of means", next(chosen("quadratic", plant=planted.summing)), expected="skipped")
+    yield Bug("sums in place of means", next(exact_cases("quadratic", plant=planted.summing)), expected="skipped")
     yield Bug("not convex", nonconvex, expected="skipped")

@@ -69,8 +69,8 @@ def is_best(case: Case) -> Hypothesis:
     best = np.asarray(mixings.elastic(n, 2 / (n + 2)).constant_matrix)
     if W is None or W.shape != best.shape:
         return Hypothesis("elastic, a = 2/(n + 2)", False, "not one W with one anchor")
-    off = float(np.abs(W - best).max())
-    return Hypothesis("elastic, a = 2/(n + 2)", off <= statistics.ROUNDING, f"W is off by {off:.1e}")
+    deviation = float(np.abs(W - best).max())
+    return Hypothesis("elastic, a = 2/(n + 2)", deviation <= statistics.ROUNDING, f"W is off by {deviation:.1e}")
 
 
 def elastic(run: Run, slope: Any) -> Array:
@@ -114,10 +114,10 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant α for η, another b, bounds without σ or the starting point, and violated hypotheses."""
     error, *theorems = CLAIMS
-    case, still = (next(_exact(name, applies_to=runs.waits)) for name in ("rational", "at_optimum"))
+    case, at_optimum = (next(_exact(name, applies_to=runs.waits)) for name in ("rational", "at_optimum"))
     yield Bug("α taken for η", case, [error], misread={"num_rows": 2 / 3})
     yield Bug("the published b taken for that of CO:T2", case, [replace(error, right=published)])
-    yield Bug("σ left out", still, theorems, misread={"variance": 0.0})
+    yield Bug("σ left out", at_optimum, theorems, misread={"variance": 0.0})
     yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
     yield Bug("α a hundredth above the cap", case.believing(smoothness=2.02), theorems, "skipped")
     weak = next(_exact("rational", parts={"a = 0.4": {"period": 2, "elasticity": 0.4}}))

@@ -89,18 +89,20 @@ class Iterates(NamedTuple):
 
 
 CLAIMS = (
-    Claim("stays", "equality", lambda found: found.from_rest, lambda found: found.rest, axes=("round", "d")),
-    Claim("reached", "equality", lambda found: found.last, lambda found: found.rest, axes=("d",)),
+    Claim(
+        "stays", "equality", lambda iterates: iterates.from_rest, lambda iterates: iterates.rest, axes=("round", "d")
+    ),
+    Claim("reached", "equality", lambda iterates: iterates.last, lambda iterates: iterates.rest, axes=("d",)),
     Claim(
         "bias",
         "equality",
-        lambda found: found.last - found.optimum,
-        lambda found: found.rest - found.optimum,
+        lambda iterates: iterates.last - iterates.optimum,
+        lambda iterates: iterates.rest - iterates.optimum,
         # a bias of zero is vacuous, so it must be distinguishable from rounding errors of the parameters
-        scale=lambda found: np.abs(found.last).max(),
+        scale=lambda iterates: np.abs(iterates.last).max(),
         axes=("d",),
     ),
-    Claim("optimum", "equality", lambda found: found.last, lambda found: found.optimum, axes=("d",)),
+    Claim("optimum", "equality", lambda iterates: iterates.last, lambda iterates: iterates.optimum, axes=("d",)),
 )
 
 
@@ -134,17 +136,17 @@ def _recorded(workers: str, period: int, *, believed: int | None = None, plant: 
         plant: plants a bug in the algorithm.
     """
     problem = _problem(workers)
-    given = {"period": period, **instances.LOCAL}
+    arguments = {"period": period, **instances.LOCAL}
     algorithm = plant(
-        mixed_runs.build(given, num_workers=problem.num_workers, oracle=problem.oracle, step_size=STEP_SIZE)
+        mixed_runs.build(arguments, num_workers=problem.num_workers, oracle=problem.oracle, step_size=STEP_SIZE)
     )
     rest = fixed_point(problem, believed or period)
     from_rest, from_random = (
-        trajectory.sampled(algorithm, each, num_steps=NUM_STEPS, num_seeds=1).params
-        for each in (problem._replace(init=partial(_start, at=rest)), problem)
+        trajectory.sampled(algorithm, instance, num_steps=NUM_STEPS, num_seeds=1).params
+        for instance in (problem._replace(init=partial(_start, at=rest)), problem)
     )
-    found = Iterates(from_rest[:, ::period], from_random[:, -1], rest, np.asarray(problem.constants.optimum))
-    return Recording(f"{workers}, H = {period}, no noise", found, num_steps=NUM_STEPS, is_exact=True)
+    iterates = Iterates(from_rest[:, ::period], from_random[:, -1], rest, np.asarray(problem.constants.optimum))
+    return Recording(f"{workers}, H = {period}, no noise", iterates, num_steps=NUM_STEPS, is_exact=True)
 
 
 def fixed_point(problem: Problem, period: int) -> np.ndarray:
@@ -158,11 +160,11 @@ def fixed_point(problem: Problem, period: int) -> np.ndarray:
 def _problem(workers: str) -> Problem:
     with float64_on_cpu():
         problem = problems.problem("quadratic").build(**WORKERS[workers])
-        given = {
+        overrides = {
             name: jnp.broadcast_to(jnp.asarray(values), problem.data[name].shape)
             for name, values in GIVEN.get(workers, {}).items()
         }
-        data = {**problem.data, **given}
+        data = {**problem.data, **overrides}
         optimum = (data["curvatures"] * data["centres"]).sum(axis=0) / data["curvatures"].sum(axis=0)
         return problem._replace(data=data, constants=problem.constants._replace(optimum=np.asarray(optimum)))
 

@@ -122,12 +122,9 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant bounds without κ, σ or the starting point, mixings that move the mean, and α above the caps."""
     measured, spread, *theorems = CLAIMS
-    still, case = (
-        next(mixed_runs.exact(name, applies_to=runs.is_late_average, is_tilted=True))
-        for name in ("noise_alone", "rational")
-    )
-    yield Bug("κ left out", still.believing(heterogeneity=0.0), [spread])
-    yield Bug("κ and σ left out", still.believing(heterogeneity=0.0, grad_variance=0.0), [spread])
+    pure_noise, case = (next(_exact(name, applies_to=runs.is_late_average)) for name in ("noise_alone", "rational"))
+    yield Bug("κ left out", pure_noise.believing(heterogeneity=0.0), [spread])
+    yield Bug("κ and σ left out", pure_noise.believing(heterogeneity=0.0, grad_variance=0.0), [spread])
     yield Bug("the starting point left out", case, [measured, *theorems], misread={"values": 0.0, "lowest": 0.0})
     yield Bug("α above every cap", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
     yield from mixed_runs.with_moved_mean("rational", is_tilted=True)

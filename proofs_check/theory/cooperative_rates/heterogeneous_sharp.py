@@ -142,12 +142,12 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant bounds without κ, σ, H or the starting point, a mean that moves, and violated hypotheses."""
     spread, *theorems = CLAIMS
-    case, still = (next(_exact(name, applies_to=runs.is_late_average)) for name in ("rational", "at_optimum"))
+    case, at_optimum = (next(_exact(name, applies_to=runs.is_late_average)) for name in ("rational", "at_optimum"))
     drifting = _drifting(case)
     yield Bug("κ left out", drifting, misread={"heterogeneity": 0.0, "slopes": 0.0})
     yield Bug("H = 1 for H = 3", drifting, misread={"period": 1 / 3})
     yield Bug("a twentieth of the bound on the spread", drifting, [spread.times(0.05)])
-    yield Bug("σ and κ left out", still, theorems, misread={"variance": 0.0, "heterogeneity": 0.0})
+    yield Bug("σ and κ left out", at_optimum, theorems, misread={"variance": 0.0, "heterogeneity": 0.0})
     yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
     gossip = next(_exact("at_optimum", applies_to=lambda algorithm: not runs.waits(algorithm)))
     yield Bug("ζ = 0 for ζ = 1/2", gossip, [spread], misread={"contraction": 1 / 0.75})

@@ -165,21 +165,21 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant late, missing or rare mixing, a wrong H or σ, missing terms, and violated hypotheses."""
     drifts, one_step, *sums = CLAIMS
-    chosen = partial(mixed_runs.exact, applies_to=runs.is_late_average, step_size=STEP_SIZE)
-    alone, still, case, nonconvex = (
-        next(chosen(name)) for name in ("noise_alone", "at_optimum", "isotropic", "rational")
+    periodic_cases = partial(_exact, applies_to=runs.is_late_average)
+    pure_noise, at_optimum, case, nonconvex = (
+        next(periodic_cases(name)) for name in ("noise_alone", "at_optimum", "isotropic", "rational")
     )
     for bug, plant in (
         ("no averaging", planted.never_mixing),
         ("averaging one step late", planted.starting_late),
         ("averaging after every third step", partial(planted.with_period, period=3)),
     ):
-        yield Bug(bug, next(chosen("noise_alone", plant=plant)), [drifts])
-    yield Bug("H - 1 for H", alone, [drifts], misread={"period": 1 / 2})
-    yield Bug("σ² understated", alone, [drifts], misread={"variance": 0.95})
-    yield Bug("noise understated by a tenth", still, [one_step.without(lambda run: 0.1 * noise(run))])
-    yield Bug("σ left out", still, sums, misread={"variance": 0.0})
+        yield Bug(bug, next(periodic_cases("noise_alone", plant=plant)), [drifts])
+    yield Bug("H - 1 for H", pure_noise, [drifts], misread={"period": 1 / 2})
+    yield Bug("σ² understated", pure_noise, [drifts], misread={"variance": 0.95})
+    yield Bug("noise understated by a tenth", at_optimum, [one_step.without(lambda run: 0.1 * noise(run))])
+    yield Bug("σ left out", at_optimum, sums, misread={"variance": 0.0})
     yield Bug("the starting point left out", case, sums, misread={"params": 0.0, "optimum": 0.0})
     yield Bug("α above every cap", case.believing(smoothness=2.01 / case.step_size), expected="skipped")
-    yield Bug("sums in place of means", next(chosen("isotropic", plant=planted.summing)), expected="skipped")
+    yield Bug("sums in place of means", next(periodic_cases("isotropic", plant=planted.summing)), expected="skipped")
     yield Bug("not convex", nonconvex, expected="skipped")

@@ -101,6 +101,7 @@ def tilted_oracle(keys: Any, views: Any, data: Any, workers: Any, /) -> tuple[An
 _quadratic = partial(problems.problem("quadratic").build, num_workers=NUM_WORKERS)
 _round = partial(_quadratic, dim=6, centre_spread=0.0, low_curvature=0.5)
 _nonconvex = problems.problem("nonconvex_logistic").build
+_identical_nonconvex = partial(cases.replicated, partial(_nonconvex, dim=4, num_examples=32))
 
 
 def _from_optimum(problem: Problem) -> Problem:
@@ -111,12 +112,10 @@ PROBLEMS: Mapping[str, Callable[[], Problem]] = {
     # eight curvatures from 0.1 to 1, and noise of variance 1
     "quadratic": partial(_quadratic, dim=8, centre_spread=0.0),
     "round quadratic": _round,
-    "nonconvex_logistic": partial(
-        cases.replicated, partial(_nonconvex, dim=4, num_examples=32), num_workers=NUM_WORKERS
-    ),
+    "nonconvex_logistic": partial(_identical_nonconvex, num_workers=NUM_WORKERS),
     "round quadratic of two": partial(_round, num_workers=2),
     "round quadratic of two, from x*": lambda: _from_optimum(_round(num_workers=2)),
-    "nonconvex_logistic of two": partial(cases.replicated, partial(_nonconvex, dim=4, num_examples=32), num_workers=2),
+    "nonconvex_logistic of two": partial(_identical_nonconvex, num_workers=2),
     "different quadratics": partial(_quadratic, dim=6, curvature_spread=0.5),
     "different nonconvex_logistic": partial(_nonconvex, num_workers=NUM_WORKERS, dim=4, num_examples=64),
 }

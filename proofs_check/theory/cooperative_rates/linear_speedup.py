@@ -101,7 +101,7 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant a bound that is too small, bounds without σ or the starting point, α for η, and too short a horizon."""
     [claim] = CLAIMS
-    averaging, _, anchored = (partial(_sampled, parts=dict([each])) for each in SETTINGS.items())
+    averaging, _, anchored = (partial(_sampled, parts=dict([setting])) for setting in SETTINGS.items())
     case, tied = (next(make(ROUND)) for make in (averaging, anchored))
     yield Bug("a third of the bound", case, [claim.times(1 / 3)])
     yield Bug("the starting point left out", case, misread={"values": 0.0, "lowest": 0.0})

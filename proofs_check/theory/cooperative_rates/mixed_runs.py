@@ -53,27 +53,27 @@ def exact(
     """
     oracle = instances.tilted_oracle if is_tilted else two_samples.oracle
     applicable = runs.every(applies_to, parts=parts, num_workers=2)
-    for setting, built in cases.subset((each for each in applicable if each[0].arguments), number=1):
-        size = _chosen(step_size, built, SMOOTHNESS)
-        algorithm = plant(settings.build(setting, oracle, 2, size))
+    for setting, built in cases.subset((pair for pair in applicable if pair[0].arguments), number=1):
+        alpha = _chosen(step_size, built, SMOOTHNESS)
+        algorithm = plant(settings.build(setting, oracle, 2, alpha))
         for name in names:
-            case = runs.on_paths(setting.name, algorithm, name, step_size=size, max_tosses=MAX_TOSSES)
+            case = runs.on_paths(setting.name, algorithm, name, step_size=alpha, max_tosses=MAX_TOSSES)
             yield tilted(case, f"{setting.name} on {name}") if is_tilted else case
 
 
 def _chosen(value: Any, algorithm: Algorithm, smoothness: float | None) -> Any:
-    """Return a number as it is, and the result of a function for what the algorithm declares."""
+    """Return `value`, or call it on the algorithm's declared constants if it is a function."""
     return value(network.declared(algorithm, smoothness)) if callable(value) else value
 
 
 def tilted(case: Case, name: str) -> Case:
     """Replace ∇f(x_t^i) by ∇f_i(x_t^i), and add the differences between the f_i to the constants."""
     run = case.trajectory
-    own = run.view_slopes + np.asarray(instances.tilts(run.workers))
+    worker_slopes = run.view_slopes + np.asarray(instances.tilts(run.workers))
     tilt_sq = float(np.dot(instances.TILT, instances.TILT))
     return case._replace(
         setting=f"{name}, different workers, all {run.num_runs} paths",
-        trajectory=run._replace(view_slopes=own),
+        trajectory=run._replace(view_slopes=worker_slopes),
         constants=case.constants._replace(heterogeneity=tilt_sq, grad_second_moment=None),
     )
 
@@ -107,9 +107,9 @@ def sampled(
     """
     problem = instances.problem(name)
     applicable = runs.every(parts=instances.sampled() if parts is None else parts, num_workers=problem.num_workers)
-    for setting, built in cases.subset([each for each in applicable if each[0].arguments], number=1):
-        size, steps = (_chosen(each, built, problem.constants.smoothness) for each in (step_size, num_steps))
-        yield _sample(setting, name, size, steps, has_own_schedules)
+    for setting, built in cases.subset([pair for pair in applicable if pair[0].arguments], number=1):
+        alpha, steps = (_chosen(value, built, problem.constants.smoothness) for value in (step_size, num_steps))
+        yield _sample(setting, name, alpha, steps, has_own_schedules)
 
 
 @_stash.cache
@@ -120,8 +120,8 @@ def _sample(setting: settings.Setting, name: str, step_size: float, num_steps: i
         algorithm, problem, num_steps=num_steps, num_seeds=NUM_SEEDS, has_own_schedules=has_own_schedules
     )
     if problem.constants.heterogeneity != 0:
-        own = [slopes(run.views[:, :, i], problem, i) for i in range(problem.num_workers)]
-        run = run._replace(view_slopes=np.stack(own, axis=2))
+        worker_slopes = [slopes(run.views[:, :, i], problem, i) for i in range(problem.num_workers)]
+        run = run._replace(view_slopes=np.stack(worker_slopes, axis=2))
     text = f"{setting.name} on {name}, {NUM_SEEDS} seeds{' and schedules' if has_own_schedules else ''}"
     return Case(text, algorithm, run, problem.constants, step_size)
 
@@ -130,8 +130,8 @@ def slopes(points: np.ndarray, problem: Problem, worker: int) -> np.ndarray:
     """Return ∇f_i at points [..., d], computed as ∇f on the data of worker i alone."""
     with float64_on_cpu():
         data = jax.tree.map(lambda leaf: leaf[worker : worker + 1], problem.data)
-        _, found = trajectory.evaluated(points.reshape(-1, points.shape[-1]), data, objective=problem.objective)
-        return found.reshape(points.shape)
+        _, grads = trajectory.evaluated(points.reshape(-1, points.shape[-1]), data, objective=problem.objective)
+        return grads.reshape(points.shape)
 
 
 def build(

@@ -58,8 +58,8 @@ def distances_sq(run: Run) -> Array:
 
 def synchronous(run: Run, last: Array) -> Array:
     """Return S = 2 (f(x_0) - f)/(η T) + η L σ²/n, the error of synchronous SGD, for f = `last`."""
-    y = effective_step_size(run)
-    return 2 * (run.values[0] - last) / (y * run.num_steps) + y * run.L * run.variance / run.num_workers
+    eta = effective_step_size(run)
+    return 2 * (run.values[0] - last) / (eta * run.num_steps) + eta * run.L * run.variance / run.num_workers
 
 
 def error(run: Run) -> Array:

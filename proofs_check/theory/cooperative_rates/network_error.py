@@ -100,8 +100,8 @@ def spread_bound(run: Run) -> Array:
     """Return α² σ² (1 - 1/r) N + 2 α² k² (1/T) Σ_t P_t."""
     sums = run.view_slopes.sum(axis=1)
     squares = norms_sq(run.view_slopes).sum(axis=1)
-    apart = (squares - norms_sq(sums) / run.num_rows) / run.num_workers
-    return noise_sharp(run) + 2 * run.step_size**2 * network.length(run) ** 2 * apart.mean()
+    slope_spread = (squares - norms_sq(sums) / run.num_rows) / run.num_workers
+    return noise_sharp(run) + 2 * run.step_size**2 * network.length(run) ** 2 * slope_spread.mean()
 
 
 def _root(run: Run, square: Any) -> Any:
@@ -168,6 +168,7 @@ def bugs() -> Bugs:
     # 1 - p = ζ² is 0.25, and 0.16 if ζ is a fifth smaller
     yield Bug("ζ understated by a fifth", lazy, misread={"contraction": 0.84 / 0.75})
     yield Bug("σ² understated by a twentieth", averaged, misread={"variance": 0.95})
+
     spread, *theorems = CLAIMS
     case = next(mixed_runs.exact("rational", applies_to=runs.is_late_average))
     steep = case.believing(smoothness=1.01 / case.step_size)

@@ -33,7 +33,7 @@ Source
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -43,7 +43,7 @@ from elastic_jax import mixings, topologies
 from proofs_check import cases, mixed, record, statistics
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
-from proofs_check.record import Check, Comparison, Hypothesis
+from proofs_check.record import Check, Hypothesis
 from proofs_check.theory.cooperative import noise, planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs
 from proofs_check.theory.cooperative_rates.network import noise_of
@@ -58,6 +58,8 @@ NUM_STEPS = 60
 PERIODS = (2, 3, 5)
 SHARES = (0.4, 0.6, 0.75)
 """ζ of lazy averages, on both sides of √((H - 1)/(H + 1)) = 0.58, 0.71, 0.82."""
+
+_record = partial(record.judge, ID, steps=NUM_STEPS)
 
 
 def check() -> list[Check]:
@@ -87,7 +89,7 @@ def control() -> list[Check]:
         "gossip in every second step, where every step is declared": _lazy(0.6, partial(planted.with_period, period=2)),
     }
     return [
-        *(record.planted(one, "H for H - 1") for one in _formulas(extra=1)),
+        *(record.planted(result, "H for H - 1") for result in _formulas(extra=1)),
         *(record.planted(_floor(case), bug) for bug, case in bugs.items()),
         record.planted(_floor(ring, is_slowest=True), "ζ for every mode of a ring"),
         record.planted(
@@ -96,18 +98,18 @@ def control() -> list[Check]:
         record.planted(_ordered("below", slow._replace(algorithm=quick.algorithm), _local(3)), "ζ understated"),
         record.planted(_ordered("above", slow, _local(2)), "modes that are all alike", expected="skipped"),
         record.planted(_ordered("below", ring, _local(3)), "a ring that mixes too slowly", expected="skipped"),
-        *(record.planted(one, "no quadratic") for one in _means("log_cosh")),
+        *(record.planted(result, "no quadratic") for result in _means("log_cosh")),
     ]
 
 
 def _local(period: int, plant: Plant = planted.nothing) -> Case:
-    given = {"period": period, **instances.LOCAL}
-    return mixed_runs.on_noise(f"averaging, H = {period}", given, NUM_WORKERS, NUM_STEPS, plant)
+    arguments = {"period": period, **instances.LOCAL}
+    return mixed_runs.on_noise(f"averaging, H = {period}", arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
 def _gossip(label: str, mixing: Any, plant: Plant = planted.nothing) -> Case:
-    given = {"period": 1, "mixing": mixing, **instances.GOSSIP}
-    return mixed_runs.on_noise(label, given, NUM_WORKERS, NUM_STEPS, plant)
+    arguments = {"period": 1, "mixing": mixing, **instances.GOSSIP}
+    return mixed_runs.on_noise(label, arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
 def _lazy(share: float, plant: Plant = planted.nothing) -> Case:
@@ -121,10 +123,10 @@ def _formulas(*, extra: int = 0) -> list[Check]:
     zeta_sq = np.linspace(0.0, 0.99, 100)[None]
     averaged, gossiped = np.broadcast_arrays(noise_of(H + extra, 1.0), noise_of(1, 1 - zeta_sq))
     is_above = zeta_sq > crossing
-    less = np.where(is_above, averaged, gossiped)
-    more = np.where(is_above, gossiped, averaged)
+    smaller = np.where(is_above, averaged, gossiped)
+    larger = np.where(is_above, gossiped, averaged)
     same = partial(statistics.equal, noise_of(H + extra, 1.0), noise_of(1, 1 - crossing), axes=("H - 2",))
-    ordered = partial(statistics.at_most, less[None], more[None], is_exact=True, axes=("H - 2", "100 ζ²"))
+    ordered = partial(statistics.at_most, smaller[None], larger[None], is_exact=True, axes=("H - 2", "100 ζ²"))
     return [
         _record("crossing", "equality", "the formulas, H = 2 to 50", [], same),
         _record("criterion", "upper", "the formulas, H = 2 to 50", [], ordered),
@@ -149,7 +151,8 @@ def _floor(case: Case, *, is_slowest: bool = False) -> Check:
         measured = noise.spread(case).mean() / NUM_WORKERS
         claimed = (1 - 1 / NUM_WORKERS) * (declared.period - 1) / 2
     else:
-        modes_sq = np.full(len(modes_sq), modes_sq.max()) if is_slowest else modes_sq
+        if is_slowest:
+            modes_sq = np.full(len(modes_sq), modes_sq.max())
         measured = _last(case)
         claimed = (modes_sq / (1 - modes_sq)).sum() / NUM_WORKERS
     return _record(
@@ -157,10 +160,10 @@ def _floor(case: Case, *, is_slowest: bool = False) -> Check:
     )
 
 
-def _ordered(form: str, case: Case, other: Case) -> Check:
-    """Compare the floor of gossip, `case`, with that of averaging, `other`, in the order that the form claims."""
-    modes_sq = _modes_sq(case)
-    period = mixed.known(other.algorithm).period
+def _ordered(form: str, gossip: Case, averaging: Case) -> Check:
+    """Compare the floor of gossip with that of averaging, in the order that the form claims."""
+    modes_sq = _modes_sq(gossip)
+    period = mixed.known(averaging.algorithm).period
     crossing = (period - 1) / (period + 1)
     mean = float((modes_sq / (1 - modes_sq)).mean())
     is_below = bool(modes_sq.max() <= crossing)
@@ -173,9 +176,9 @@ def _ordered(form: str, case: Case, other: Case) -> Check:
             Hypothesis("the mean of λ²/(1 - λ²) is below (H - 1)/2", mean < (period - 1) / 2, f"it is {mean:.3g}"),
         ],
     }[form]
-    less, more = (other, case) if form == "all modes alike" and not is_below else (case, other)
-    compare = partial(statistics.at_most, np.array([_last(less)]), _last(more), is_exact=True)
-    return _record(f"floors, {form}", "upper", f"{case.setting}, H = {period}, noise alone", assumed, compare)
+    smaller, larger = (averaging, gossip) if form == "all modes alike" and not is_below else (gossip, averaging)
+    compare = partial(statistics.at_most, np.array([_last(smaller)]), _last(larger), is_exact=True)
+    return _record(f"floors, {form}", "upper", f"{gossip.setting}, H = {period}, noise alone", assumed, compare)
 
 
 def _means(*names: str) -> Iterator[Check]:
@@ -187,7 +190,3 @@ def _means(*names: str) -> Iterator[Check]:
         )
         same = partial(statistics.equal, gossip, averaging, axes=("s", "t", "d"))
         yield _record("mean on quadratics", "equality", f"two workers on {name}, all paths", [], same)
-
-
-def _record(name: str, kind: str, setting: str, assumed: list[Hypothesis], compare: Callable[[], Comparison]) -> Check:
-    return record.judge(ID, name, kind, setting, assumed, compare, steps=NUM_STEPS)
