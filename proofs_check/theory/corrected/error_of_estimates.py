@@ -54,10 +54,10 @@ def errors(run: Watched) -> np.ndarray:
 
 def contracted(run: Watched) -> np.ndarray:
     """Return (1 - θ) ‖ĝ_{t+1}^i - g_t^i‖² + β ‖g_{t+1}^i - g_t^i‖²."""
-    left = lost(run) or 0.0
-    theta = 1 - left**0.5
-    changes = norms_sq(run.grads[:, 1:] - run.grads[:, :-1])
-    return (1 - theta) * errors(run)[:, :-1] + left / theta * changes
+    fraction_lost = lost(run) or 0.0
+    theta = 1 - fraction_lost**0.5
+    changes = norms_sq(np.diff(run.grads, axis=1))
+    return (1 - theta) * errors(run)[:, :-1] + fraction_lost / theta * changes
 
 
 CLAIMS = (

@@ -54,9 +54,9 @@ def differences_sq(run: Watched) -> np.ndarray:
 
 def decayed(run: Watched) -> np.ndarray:
     """Return (κ ρ^t)² (‖D_1‖² + ‖D_0‖²)."""
-    mixing, old, new = two_past_steps.powers(run)
-    pull = STEP_SIZE * new
-    matrix = np.block([[(2 * mixing - pull) @ APART, (pull - old) @ APART], [APART, np.zeros_like(APART)]])
+    mixing, S, A = two_past_steps.powers(run)
+    pull = STEP_SIZE * A
+    matrix = np.block([[(2 * mixing - pull) @ APART, (pull - S) @ APART], [APART, np.zeros_like(APART)]])
     values, vectors = np.linalg.eig(matrix)
     differences = differences_sq(run)
     rate = np.linalg.cond(vectors) * np.abs(values).max() ** np.arange(differences.shape[1])

@@ -48,29 +48,38 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     rows, duals = np.random.default_rng(1).standard_normal((2, NUM_POINTS, NUM_WORKERS, DIM))
     fields = {"local_params": rows, "duals": duals - duals.mean(axis=1, keepdims=True)}
     fields = {name: np.tile(field, (NUM_RUNS, 1, 1)) for name, field in fields.items()}
-    given: dict[str, Any] = {"mean_period": MEAN_PERIOD, "step_size": 1 / float(data.curvature.max())}
-    given |= {"num_runs": NUM_RUNS * NUM_POINTS, "num_steps": 1, "noise": 0.0, "bend": 0.0}
     for name, build in settings.builds("mean_period"):
-        case = runs.run(f"{name}, {NUM_POINTS} points", build, plant=plant, fields=fields, **given)
+        case = runs.run(
+            f"{name}, {NUM_POINTS} points",
+            build,
+            plant=plant,
+            fields=fields,
+            mean_period=MEAN_PERIOD,
+            step_size=1 / float(data.curvature.max()),
+            num_runs=NUM_RUNS * NUM_POINTS,
+            num_steps=1,
+            noise=0.0,
+            bend=0.0,
+        )
         yield case._replace(num_runs=NUM_POINTS)
 
 
 def terms(run: Watched, t: int) -> np.ndarray:
     """Return both terms of Ψ before the step (t = 0) or after it (t = 1), float64[2, runs, S]."""
-    best = optimum(run)
+    minimizer = optimum(run)
     alpha = 1 / run.curvature.max()
-    slopes = run.curvature * (best - run.centre)
-    away = run.local_params[:, t] - best
-    wrong = alpha * MEAN_PERIOD * (run.duals[:, t] + slopes)
-    return (np.stack([away, wrong]) ** 2).sum(axis=(2, 3)).reshape(2, NUM_RUNS, NUM_POINTS)
+    slopes = run.curvature * (minimizer - run.centre)
+    param_errors = run.local_params[:, t] - minimizer
+    dual_errors = alpha * MEAN_PERIOD * (run.duals[:, t] + slopes)
+    return (np.stack([param_errors, dual_errors]) ** 2).sum(axis=(2, 3)).reshape(2, NUM_RUNS, NUM_POINTS)
 
 
 def expected(run: Watched) -> np.ndarray:
     """Return E Ψ', float64[S]."""
     after = terms(run, 1).sum(axis=0)
     is_averaged = run.bits_sent[:, 0, 0].reshape(after.shape) > 0
-    alone, averaged = (after[each.argmax(axis=0), np.arange(NUM_POINTS)] for each in (~is_averaged, is_averaged))
-    return (1 - 1 / MEAN_PERIOD) * alone + averaged / MEAN_PERIOD
+    skipped, averaged = (after[mask.argmax(axis=0), np.arange(NUM_POINTS)] for mask in (~is_averaged, is_averaged))
+    return (1 - 1 / MEAN_PERIOD) * skipped + averaged / MEAN_PERIOD
 
 
 def one_step(run: Watched) -> np.ndarray:

@@ -72,13 +72,13 @@ def moves(run: Watched) -> np.ndarray:
     """Return the arrivals with which x moved, int64[S, R, n], for as many full rounds as all runs have."""
     all_moves = [np.flatnonzero(weights) for weights in run.weights[:, :, 0]]
     num_rounds = min(map(len, all_moves)) // NUM_WORKERS
-    return np.stack([own[: num_rounds * NUM_WORKERS].reshape(-1, NUM_WORKERS) for own in all_moves])
+    return np.stack([run_moves[: num_rounds * NUM_WORKERS].reshape(-1, NUM_WORKERS) for run_moves in all_moves])
 
 
 def at_moves(run: Watched, values: np.ndarray) -> np.ndarray:
     """Return the values [S, T] of those arrivals: [S, R, n]."""
-    places = moves(run)
-    return np.take_along_axis(values, places.reshape(len(places), -1), axis=1).reshape(places.shape)
+    arrivals = moves(run)
+    return np.take_along_axis(values, arrivals.reshape(len(arrivals), -1), axis=1).reshape(arrivals.shape)
 
 
 def readers(run: Watched) -> np.ndarray:
@@ -88,14 +88,14 @@ def readers(run: Watched) -> np.ndarray:
 
 def held(run: Watched) -> np.ndarray:
     """Return x after the last step of x by the same worker, for each arrival: [S, T]."""
-    found = np.zeros(run.elapsed.shape)
-    own = np.zeros((len(run.elapsed), NUM_WORKERS))
-    all_runs = np.arange(len(own))
-    for t in range(found.shape[1]):
+    views = np.zeros(run.elapsed.shape)
+    snapshots = np.zeros((len(run.elapsed), NUM_WORKERS))
+    all_runs = np.arange(len(snapshots))
+    for t in range(views.shape[1]):
         worker = run.workers[:, t, 0]
-        found[:, t] = own[all_runs, worker]
-        own[all_runs, worker] = np.where(run.weights[:, t, 0] > 0, run.params[:, t + 1, 0], found[:, t])
-    return found
+        views[:, t] = snapshots[all_runs, worker]
+        snapshots[all_runs, worker] = np.where(run.weights[:, t, 0] > 0, run.params[:, t + 1, 0], views[:, t])
+    return views
 
 
 def seconds(run: Watched) -> np.ndarray:

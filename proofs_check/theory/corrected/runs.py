@@ -37,16 +37,16 @@ def correcting(*, plant: Plant = watched.unchanged, **sizes: Any) -> Iterator[Re
         **sizes: arguments of `run`.
     """
     candidates = (
-        (f"{name} ({_label(given)})", module, given)
+        (f"{name} ({_label(arguments)})", module, arguments)
         for name, module in settings.variants().items()
-        for given in getattr(module, "EXACT", ())
+        for arguments in getattr(module, "EXACT", ())
     )
-    for setting, module, given in cases.subset(candidates, number=3):
-        yield run(setting, module.build, plant=plant, **sizes, **given)
+    for setting, module, arguments in cases.subset(candidates, number=3):
+        yield run(setting, module.build, plant=plant, **sizes, **arguments)
 
 
-def _label(given: Mapping[str, Any]) -> str:
-    return ", ".join(f"{name}={descriptions.as_text(value)}" for name, value in given.items()) or "defaults"
+def _label(arguments: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name}={descriptions.as_text(value)}" for name, value in arguments.items()) or "defaults"
 
 
 @bug

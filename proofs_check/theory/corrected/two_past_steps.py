@@ -55,18 +55,19 @@ def tried(*, plant: Plant = watched.unchanged, **sizes: Any) -> Iterator[Recordi
 
 def powers(run: Watched) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return W, S and A, float64[n, n] each."""
-    matrix = run.topology.mixing_matrix
-    (both,) = [both for (argument, value), both in POWERS.items() if getattr(run, argument, None) == value]
-    old, new = (np.linalg.matrix_power(matrix, power) for power in both)
-    return matrix, old, new
+    W = run.topology.mixing_matrix
+    (exponents,) = [
+        exponents for (argument, value), exponents in POWERS.items() if getattr(run, argument, None) == value
+    ]
+    S, A = (np.linalg.matrix_power(W, power) for power in exponents)
+    return W, S, A
 
 
 def recursion(run: Watched) -> np.ndarray:
     """Return 2 W x_{t+1} - S x_t + A (u_{t+1} - u_t)."""
-    mixing, old, new = powers(run)
+    W, S, A = powers(run)
     rows = run.views
-    updates = run.updates
-    return 2 * mixing @ rows[:, 1:-1] - old @ rows[:, :-2] + new @ (updates[:, 1:-1] - updates[:, :-2])
+    return 2 * W @ rows[:, 1:-1] - S @ rows[:, :-2] + A @ np.diff(run.updates[:, :-1], axis=1)
 
 
 CLAIMS = (Claim("recursion", "equality", lambda run: run.views[:, 2:], recursion),)
