@@ -42,15 +42,15 @@ def averages(run: Watched) -> np.ndarray:
     sigma = 1 / runs.STEP_SIZE
     dual = run.duals[:, 0]
     moment = 0.0
-    after = []
+    history = []
     for t in range(run.grads.shape[1]):
         grads = run.grads[:, t]
         moment = run.decay * moment + (1 - run.decay) * (grads + dual) ** 2
         unbiased = moment / (1 - run.decay ** (t + 1))
         share = sigma / (sigma + run.rho * (np.sqrt(unbiased) + run.epsilon))
         dual = (1 - share) * dual - share * grads
-        after.append(dual)
-    return np.stack(after, axis=1)
+        history.append(dual)
+    return np.stack(history, axis=1)
 
 
 def largest_gradients(run: Watched) -> np.ndarray:
@@ -66,10 +66,10 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant duals multiplied by a_i, duals with the wrong sign, and biased second moments."""
-    cut = partial(runs.every, {label: PARTS[label] for label in ("second moments", "all")})
-    yield from watched.in_all(cut, {"the dual goes the other way": planted.reversed_duals})
+    cases_with_moments = partial(runs.every, {label: PARTS[label] for label in ("second moments", "all")})
+    yield from watched.in_all(cases_with_moments, {"the dual goes the other way": planted.reversed_duals})
     plants = {
         "the dual is multiplied by a_i": planted.rescaled_duals,
         "second moments are biased to 0": planted.biased_moments,
     }
-    yield from watched.in_all(cut, plants, CLAIMS[:1])
+    yield from watched.in_all(cases_with_moments, plants, CLAIMS[:1])

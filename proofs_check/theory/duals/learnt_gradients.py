@@ -46,13 +46,13 @@ def moved(run: Watched) -> np.ndarray:
     """Return π_t^i + σ (w_{t+1}^i - x_t), with the duals of this loop."""
     sigma = 1 / runs.STEP_SIZE
     dual = run.duals[:, 0]
-    after = []
+    history = []
     for t in range(run.grads.shape[1]):
         params = run.params[:, t, None]
-        own = params - (run.grads[:, t] + dual) / sigma
-        dual = dual + sigma * (own - params)
-        after.append(dual)
-    return np.stack(after, axis=1)
+        local_params = params - (run.grads[:, t] + dual) / sigma
+        dual = dual + sigma * (local_params - params)
+        history.append(dual)
+    return np.stack(history, axis=1)
 
 
 CLAIMS = (

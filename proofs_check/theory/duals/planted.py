@@ -45,13 +45,13 @@ class _State(NamedTuple):
 def _with_memory(plant: Plant) -> Plant:
     """Return a bug whose steps have a `_State`."""
 
-    def planted(algorithm: Algorithm) -> Algorithm:
+    def plant_with_memory(algorithm: Algorithm) -> Algorithm:
         def init(key: Array, params: Params) -> _State:
             return _State(algorithm.init(key, params), jnp.broadcast_to(params, (algorithm.num_workers, *params.shape)))
 
         return plant(algorithm)._replace(init=init, global_params=lambda state: algorithm.global_params(state.right))
 
-    return planted
+    return plant_with_memory
 
 
 @_with_memory
@@ -61,13 +61,13 @@ def at_own_params(step: Taken) -> Any:
     state = step.state
     oracle = step.bound["oracle"]
 
-    def elsewhere(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+    def local_oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
         del views
         return oracle(keys, state.kept, data, workers)
 
-    new_state, info = step.again(state.right, oracle=elsewhere)
-    own = state.right.params[None] + (new_state.duals - state.right.duals) / step.bound["penalty"]
-    return _State(new_state, own), info
+    new_state, info = step.again(state.right, oracle=local_oracle)
+    local_params = state.right.params[None] + (new_state.duals - state.right.duals) / step.bound["penalty"]
+    return _State(new_state, local_params), info
 
 
 @_with_memory
@@ -76,5 +76,4 @@ def mean_first(step: Taken) -> Any:
     """Make the global step before the local ones, so that x is that of the previous round."""
     new_state, info = step.again(step.state.right)
     late = new_state._replace(params=step.state.kept[0])
-    kept = step.state.kept
-    return _State(late, jnp.broadcast_to(new_state.params, kept.shape)), info
+    return _State(late, jnp.broadcast_to(new_state.params, step.state.kept.shape)), info

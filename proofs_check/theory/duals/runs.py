@@ -67,8 +67,8 @@ def every(
         **sizes: arguments of `run`; by default, gradients are non-linear and have noise.
     """
     for name, build in settings.builds("penalty", "rho"):
-        for label, given in cases.subset(parts.items(), number=2):
-            yield run(f"{name} ({label}){note}", build, plant=plant, **sizes, **given)
+        for label, arguments in cases.subset(parts.items(), number=2):
+            yield run(f"{name} ({label}){note}", build, plant=plant, **sizes, **arguments)
 
 
 def run(
@@ -105,32 +105,32 @@ def run(
     if is_alike:
         data = data._replace(curvature=np.ones_like(data.curvature))
     keys = watched.keys(num_runs=num_runs, num_steps=num_steps)
-    of_steps = watched.repeated(data._replace(noise=()), keys)._replace(noise=data.noise)
-    return watched.record(setting, algorithm, starts, keys, of_steps, fields=fields, **data._asdict())
+    step_data = watched.repeated(data._replace(noise=()), keys)._replace(noise=data.noise)
+    return watched.record(setting, algorithm, starts, keys, step_data, fields=fields, **data._asdict())
 
 
 def draw(*, num_steps: int, num_runs: int, noise: float, bend: float) -> tuple[Data, np.ndarray]:
     """Draw different workers, the noise of all steps, [S, T, n, d], and starting points, [S, d]; see `run`."""
-    random = np.random.default_rng(0)
+    generator = np.random.default_rng(0)
     shape = (NUM_WORKERS, DIM)
-    curvature = random.uniform(0.5, 1.5, shape)
-    centre = random.standard_normal(shape)
-    data = Data(curvature, centre, np.float64(bend), noise * random.standard_normal((num_runs, num_steps, *shape)))
-    return data, random.standard_normal((num_runs, DIM))
+    curvature = generator.uniform(0.5, 1.5, shape)
+    centre = generator.standard_normal(shape)
+    data = Data(curvature, centre, np.float64(bend), noise * generator.standard_normal((num_runs, num_steps, *shape)))
+    return data, generator.standard_normal((num_runs, DIM))
 
 
 def oracle(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
     """Stacked oracle, which ignores its keys."""
     del keys
-    away = views - data.centre[workers]
-    grads = data.curvature[workers] * away + data.bend * jnp.tanh(away) + data.noise[workers]
+    offsets = views - data.centre[workers]
+    grads = data.curvature[workers] * offsets + data.bend * jnp.tanh(offsets) + data.noise[workers]
     return jnp.zeros(workers.shape[0], views.dtype), grads
 
 
 def gradients(run: Watched, points: np.ndarray, t: int) -> np.ndarray:
     """Return the same gradients in NumPy, [S, n, d], at points [S, d] with the noise of step t."""
-    away = points[:, None] - run.centre
-    return run.curvature * away + run.bend * np.tanh(away) + run.noise[:, t]
+    offsets = points[:, None] - run.centre
+    return run.curvature * offsets + run.bend * np.tanh(offsets) + run.noise[:, t]
 
 
 def optimum(run: Watched) -> np.ndarray:
