@@ -118,8 +118,8 @@ def farthest(run: Watched) -> np.ndarray:
 def floor(run: Watched) -> np.ndarray:
     """Return α σ/(2 + α L)."""
     first = run.grads.shape[1] // 2
-    own = norms_sq(PROBLEM.grads(PROBLEM.optimum))[run.workers[:, first:], run.functions[:, first:]]
-    return STEP_SIZE * np.sqrt(own.mean(axis=1)) / (2 + STEP_SIZE * PROBLEM.smoothness)
+    grads_sq_at_optimum = norms_sq(PROBLEM.grads(PROBLEM.optimum))[run.workers[:, first:], run.functions[:, first:]]
+    return STEP_SIZE * np.sqrt(grads_sq_at_optimum.mean(axis=1)) / (2 + STEP_SIZE * PROBLEM.smoothness)
 
 
 CLAIMS = (

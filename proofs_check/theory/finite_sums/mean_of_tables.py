@@ -46,9 +46,17 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     for name, build in runs.variants():
         for size, part in cases.subset(sizes_and_parts, number=2):
             n, q = SIZES[size]
-            given: dict[str, Any] = {"num_functions": q, "step_size": STEP_SIZE, **parts[part]}
             problem = runs.least_squares(n, q, 3)
-            yield runs.run(f"{name} ({size}, {part})", build, problem, np.ones(3), plant=plant, **given)
+            yield runs.run(
+                f"{name} ({size}, {part})",
+                build,
+                problem,
+                np.ones(3),
+                plant=plant,
+                num_functions=q,
+                step_size=STEP_SIZE,
+                **parts[part],
+            )
 
 
 def rebuilt(run: Watched) -> np.ndarray:
@@ -69,8 +77,8 @@ def means(run: Watched) -> np.ndarray:
 def stepped(run: Watched) -> np.ndarray:
     """Return x_t - α (g_t - a_t^{i,j} + 1/(n q) Σ_{k,l} a_t^{k,l})."""
     seeds, steps = np.indices(run.workers.shape)
-    taken_out = rebuilt(run)[seeds, steps, run.workers, run.functions]
-    return run.params[:, :-1] - STEP_SIZE * (run.grads - taken_out + means(run)[:, :-1])
+    old_entries = rebuilt(run)[seeds, steps, run.workers, run.functions]
+    return run.params[:, :-1] - STEP_SIZE * (run.grads - old_entries + means(run)[:, :-1])
 
 
 CLAIMS = (

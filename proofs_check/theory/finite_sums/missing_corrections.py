@@ -60,11 +60,11 @@ def worst(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     sizes_and_clocks = [(size, label) for label in runs.CLOCKS for size in SIZES]
     for name, build in runs.variants():
         for (n, q), label in cases.subset(sizes_and_clocks, number=2):
-            given: dict[str, Any] = {"num_workers": n, "num_functions": q, "step_size": STEP_SIZE}
+            arguments: dict[str, Any] = {"num_workers": n, "num_functions": q, "step_size": STEP_SIZE}
             with float64_on_cpu():
-                algorithm = build(_oracle(), clock=runs.CLOCKS[label], **given)
-            units = _run("", algorithm, np.stack([np.eye(NUM_STEPS)] * runs.NUM_SEEDS)).runs
-            signs = np.where(units.params[:, -2] > units.views[:, -1], -1.0, 1.0)
+                algorithm = build(_oracle(), clock=runs.CLOCKS[label], **arguments)
+            unit_runs = _run("", algorithm, np.stack([np.eye(NUM_STEPS)] * runs.NUM_SEEDS)).runs
+            signs = np.where(unit_runs.params[:, -2] > unit_runs.views[:, -1], -1.0, 1.0)
             setting = f"{name} ({n} machines, {q} functions each, {label})"
             yield _run(setting, plant(algorithm), signs[..., None])._replace(claims=["any schedule"])
 
@@ -117,13 +117,13 @@ def bounds() -> Iterator[Recording]:
             declared.append((float("inf") if bound is None else bound) / STEP_SIZE**2)
             s = np.arange(100 * n)  # larger values have a probability of (1 - 1/n)^(100 n) < 1e-43
             needed.append(float(np.sum((1 - 1 / n) ** s / n * most(s, n * q) ** 2)))
-        places = np.array([needed]), np.array([declared])
-        yield Recording(f"{name} (machines equally likely)", places, is_exact=True, claims=["mean over schedules"])
+        sides = np.array([needed]), np.array([declared])
+        yield Recording(f"{name} (machines equally likely)", sides, is_exact=True, claims=["mean over schedules"])
 
 
 CLAIMS = (
     Claim("any schedule", "tight", distance, largest_distance, in_every_run=True, axes=("t",)),
-    Claim("mean over schedules", "upper", lambda places: places[0], lambda places: places[1], axes=("row",)),
+    Claim("mean over schedules", "upper", lambda sides: sides[0], lambda sides: sides[1], axes=("row",)),
 )
 
 

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
 
 import numpy as np
 
@@ -49,10 +48,19 @@ FORMS: Mapping[str, Mapping[str, np.ndarray]] = {
 
 def tried(forms: Iterable[str] = FORMS, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Yield runs with both starting tables."""
-    given: dict[str, Any] = {"num_functions": NUM_FUNCTIONS, "step_size": STEP_SIZE, "num_steps": 120, "plant": plant}
     for form in forms:
         for name, build in runs.variants():
-            case = runs.run(f"{name}, tables {form}", build, PROBLEM, START, fields=FORMS[form], **given)
+            case = runs.run(
+                f"{name}, tables {form}",
+                build,
+                PROBLEM,
+                START,
+                fields=FORMS[form],
+                num_functions=NUM_FUNCTIONS,
+                step_size=STEP_SIZE,
+                num_steps=120,
+                plant=plant,
+            )
             yield case._replace(claims=[form, "no bias"])
 
 
@@ -71,12 +79,12 @@ def saga(run: Watched, *, has_looked: bool) -> np.ndarray:
     iterates = [run.params[:, 0]]
     for t in range(num_steps):
         x = iterates[-1]
-        at = (np.arange(num_seeds), run.functions[:, t])
+        drawn_entries = (np.arange(num_seeds), run.functions[:, t])
         entries = is_known * ((features * points).sum(axis=2) - targets)[..., None] * features
         grads = PROBLEM.grads(x)[:, 0]
-        iterates.append(x - STEP_SIZE * (grads[at] - entries[at] + entries.mean(axis=1)))
-        points[at] = x
-        is_known[at] = True
+        iterates.append(x - STEP_SIZE * (grads[drawn_entries] - entries[drawn_entries] + entries.mean(axis=1)))
+        points[drawn_entries] = x
+        is_known[drawn_entries] = True
     return np.stack(iterates, axis=1)
 
 

@@ -68,10 +68,10 @@ class LeastSquares(NamedTuple):
 
 def least_squares(num_workers: int, num_functions: int, dim: int, *, seed: int = 0) -> LeastSquares:
     """Draw normal features of norm about 1, and targets from a different linear rule for each machine, with noise."""
-    random = np.random.default_rng(seed)
-    features = random.normal(size=(num_workers, num_functions, dim)) / np.sqrt(dim)
-    rules = random.normal(size=(num_workers, 1, dim))
-    targets = np.sum(features * rules, axis=2) + random.normal(size=(num_workers, num_functions))
+    generator = np.random.default_rng(seed)
+    features = generator.normal(size=(num_workers, num_functions, dim)) / np.sqrt(dim)
+    rules = generator.normal(size=(num_workers, 1, dim))
+    targets = np.sum(features * rules, axis=2) + generator.normal(size=(num_workers, num_functions))
     return LeastSquares(features, targets)
 
 
@@ -126,12 +126,12 @@ def run(
 def single(case: Recording) -> Recording:
     """Drop the axis of gradients per step, of which there is one, and name the drawn functions j_t `functions`."""
     run = case.runs
-    of_steps = {name: getattr(run, name)[:, :, 0] for name in ("views", "grads", "workers", "staleness")}
+    squeezed = {name: getattr(run, name)[:, :, 0] for name in ("views", "grads", "workers", "staleness")}
     functions = np.round(np.nan_to_num(run.losses[:, :, 0])).astype(np.int64)
     setting = f"{case.setting}, {case.num_runs} seeds"
-    return watched.believing(case, functions=functions, **of_steps)._replace(setting=setting)
+    return watched.believing(case, functions=functions, **squeezed)._replace(setting=setting)
 
 
 def scale(run: Watched) -> float:
     """Return the largest number in any step; rounding errors are relative to it."""
-    return max(float(np.abs(each).max()) for each in (run.params, run.grads, run.tables))
+    return max(float(np.abs(array).max()) for array in (run.params, run.grads, run.tables))

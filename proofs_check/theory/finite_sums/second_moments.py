@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -50,14 +49,22 @@ def tried(
     sizes: Iterable[tuple[int, int, int]] = SIZES, *, clock: str = "exponential times", plant: Plant = watched.unchanged
 ) -> Iterator[Recording]:
     """Yield runs of every variant with gradient tables on each size of problem, with a clock of `runs.CLOCKS`."""
-    given: dict[str, Any] = {"step_size": STEP_SIZE, "clock": runs.CLOCKS[clock], "plant": plant}
     for n, q, d in sizes:
         problem = runs.least_squares(n, q, d, seed=1)
         start = np.ones(d)
         for name, build in runs.variants():
             setting = f"{name} ({n} machines, {q} functions each, d = {d})"
             yield runs.run(
-                setting, build, problem, start, num_steps=NUM_STEPS, num_seeds=4000, num_functions=q, **given
+                setting,
+                build,
+                problem,
+                start,
+                num_steps=NUM_STEPS,
+                num_seeds=4000,
+                num_functions=q,
+                step_size=STEP_SIZE,
+                clock=runs.CLOCKS[clock],
+                plant=plant,
             )
 
 
@@ -70,11 +77,11 @@ def maps(problem: LeastSquares, step_size: float) -> np.ndarray:
         x = z[:d]
         residuals = z[d : d + n * q].reshape(n, q)
         views = z[d + n * q :].reshape(n, d)
-        new = jnp.vdot(feature, views[i])
+        new_residual = jnp.vdot(feature, views[i])
         mean = jnp.einsum("nq,nqd->d", residuals, features) / (n * q)
-        x = x - step_size * ((new - residuals[i, j]) * feature + mean)
+        x = x - step_size * ((new_residual - residuals[i, j]) * feature + mean)
         # the machine stores the new residual and reads the new x
-        return jnp.concatenate([x, residuals.at[i, j].set(new).ravel(), views.at[i].set(x).ravel()])
+        return jnp.concatenate([x, residuals.at[i, j].set(new_residual).ravel(), views.at[i].set(x).ravel()])
 
     with float64_on_cpu():
         derivatives = jit_fast_compile(jax.vmap(jax.jacfwd(arrive, argnums=3), (0, 0, 0, None)))
@@ -93,10 +100,10 @@ def predicted(problem: LeastSquares, start: np.ndarray, step_size: float, num_st
     """
     n, _, d = problem.features.shape
     arrivals = maps(problem, step_size)
-    away = start - problem.optimum
+    offset = start - problem.optimum
     residuals = (problem.features @ problem.optimum - problem.targets).ravel()
-    first = np.concatenate([away, -residuals, np.tile(away, n)])
-    moments = np.outer(first, first)
+    z_0 = np.concatenate([offset, -residuals, np.tile(offset, n)])
+    moments = np.outer(z_0, z_0)
     distances_sq = []
     for _ in range(num_steps + 1):
         distances_sq.append(np.trace(moments[:d, :d]))
@@ -112,12 +119,10 @@ def largest_eigenvalue(problem: LeastSquares, step_size: float) -> float:
         step_size: α.
     """
     arrivals = maps(problem, step_size)
-    factor = 0.0
     moments = np.eye(arrivals.shape[1])
     for _ in range(1000):
         moments = _after(arrivals, moments / np.trace(moments))
-        factor = float(np.trace(moments))
-    return factor
+    return float(np.trace(moments))
 
 
 def _after(arrivals: np.ndarray, moments: np.ndarray) -> np.ndarray:
