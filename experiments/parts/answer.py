@@ -61,19 +61,30 @@ class Answer:
         changes = changes_of(question, size, config)
         if not counts_for_paper(question, changes):  # a paper has claimed nothing about this set-up
             claims = [replace(claim, source=OURS) for claim in claims]
-        stored = catalogue.read().get(name, {}).get("verdicts", "").split()
-        is_repeated = size == "small" and not (changes or is_earlier) and len(stored) == len(claims)
-        pairs = list(zip(stored, claims, strict=True)) if is_repeated else []
-        known = tuple(place for place, (old, claim) in enumerate(pairs) if old == claim.verdict == FAILS)
+
+        stored_verdicts = catalogue.read().get(name, {}).get("verdicts", "").split()
+        is_repeated = size == "small" and not (changes or is_earlier) and len(stored_verdicts) == len(claims)
+        pairs = list(zip(stored_verdicts, claims, strict=True)) if is_repeated else []
+        known_to_fail = tuple(index for index, (old, claim) in enumerate(pairs) if old == claim.verdict == FAILS)
+
         if size == SMOKE:
             words = "Size smoke shows that the experiment runs, and judges nothing. For an answer, use --size small."
         elif is_repeated and all((old != FAILS) == claim.holds for old, claim in pairs):
-            words = f"{_counted(claims, len(known))} {script.ANSWER}"
+            words = f"{_counted(claims, len(known_to_fail))} {script.ANSWER}"
         else:
-            before = f" For comparison, the stored run of size small gave: {script.ANSWER}" if stored else ""
-            words = _counted(claims, len(known)) + before
+            comparison = (
+                f" For comparison, the stored run of size small gave: {script.ANSWER}" if stored_verdicts else ""
+            )
+            words = _counted(claims, len(known_to_fail)) + comparison
         return cls(
-            question, size, tuple(claims), seconds, table=table, changes=changes, known_to_fail=known, words=words
+            question,
+            size,
+            tuple(claims),
+            seconds,
+            table=table,
+            changes=changes,
+            known_to_fail=known_to_fail,
+            words=words,
         )
 
     @property
@@ -92,9 +103,9 @@ class Answer:
 
     def tell(self, console: Console, run_dir: Path, *, data: str = "points") -> None:
         """Print the claims, the place of all files, and the answer; `data` is the word for the points of the figure."""
-        for place, claim in enumerate(self.claims):
-            known = "; known to fail at size small" * (place in self.known_to_fail)
-            console.print(f"not judged  {claim.figures}" if self.size == SMOKE else claim.line + known)
+        for index, claim in enumerate(self.claims):
+            note = "; known to fail at size small" if index in self.known_to_fail else ""
+            console.print(f"not judged  {claim.figures}" if self.size == SMOKE else claim.line + note)
         console.print(f"\nTable, {data}, figure and answer are in {texts.visible(run_dir)} ({self.seconds:.0f} s)")
         if self.changes:
             meaning = (
@@ -129,23 +140,32 @@ def as_changed(changes: dict[str, Any], size: str) -> str:
 
 def script_of(question: str) -> tuple[str, Any]:
     """Return the name and the module of a running experiment; "" and None if it is not registered."""
-    scripts = ((name, sys.modules.get(f"experiments.{name}")) for name in experiments.names())
-    return next((each for each in scripts if getattr(each[1], "QUESTION", None) == question), ("", None))
+    for name in experiments.names():
+        script = sys.modules.get(f"experiments.{name}")
+        if getattr(script, "QUESTION", None) == question:
+            return name, script
+    return "", None
 
 
 def _counted(claims: Sequence[Claim], num_known: int) -> str:
+    """Return a sentence that counts the verdicts; `num_known` claims also fail in the stored run."""
+    if not claims:
+        return "No claim applies."
+
     counts = Counter(NOT_REACHED if claim.expected == NOT_REACHED else claim.verdict for claim in claims)
-    known = (
-        "" if not num_known else " (as known at this size)" if num_known == counts[FAILS] else f" ({num_known} known)"
-    )
-    parts = {
+    note = ""
+    if num_known:
+        note = " (as known at this size)" if num_known == counts[FAILS] else f" ({num_known} known)"
+    phrases = {  # singular and plural
         HOLDS: ("holds", "hold"),
         UNDECIDED: (
             "is undecided, since its interval is too wide",
             "are undecided, since their intervals are too wide",
         ),
         NOT_REACHED: ("is not judged, since a run ended too early", "are not judged, since runs ended too early"),
-        FAILS: (f"fails{known}", f"fail{known}"),
+        FAILS: (f"fails{note}", f"fail{note}"),
     }
-    found = "; ".join(f"{counts[each]} {words[counts[each] > 1]}" for each, words in parts.items() if counts[each])
-    return f"Of {len(claims)} claim{'s' * (len(claims) != 1)}, {found}." if claims else "No claim applies."
+    summary = "; ".join(
+        f"{counts[verdict]} {forms[counts[verdict] > 1]}" for verdict, forms in phrases.items() if counts[verdict]
+    )
+    return f"Of {len(claims)} claim{'' if len(claims) == 1 else 's'}, {summary}."

@@ -62,7 +62,7 @@ class Traced(NamedTuple):
 
 def speeds(num_workers: int) -> tuple[float, ...]:
     """Return the mean seconds of each worker: i for worker i, counted from 1."""
-    return tuple(1 / place for place in range(1, num_workers + 1))
+    return tuple(1 / worker for worker in range(1, num_workers + 1))
 
 
 def schedule(rule: str, law: str, *, num_workers: int, num_awaited: int) -> schedules.Schedule:
@@ -74,9 +74,9 @@ def schedule(rule: str, law: str, *, num_workers: int, num_awaited: int) -> sche
 @lru_cache(maxsize=1)  # rules, clocks and numbers awaited share them, and all of them may not fit into memory
 def chunks(dataset: str, *, num_workers: int, batch_size: int, reg: float, num_seeds: int, seed: int) -> Chunks:
     """Build non-convex logistic regression on a data set; more than two classes are reduced to their parity."""
-    found = data.load(dataset)
-    kept = len(found.train_targets) // num_workers * num_workers
-    examples = (found.train_inputs[:kept], found.train_targets[:kept] % 2)
+    loaded = data.load(dataset)
+    num_examples = len(loaded.train_targets) // num_workers * num_workers
+    examples = (loaded.train_inputs[:num_examples], loaded.train_targets[:num_examples] % 2)
     build = partial(
         nonconvex_logistic.build,
         num_workers=num_workers,
@@ -86,11 +86,12 @@ def chunks(dataset: str, *, num_workers: int, batch_size: int, reg: float, num_s
         split="by_label",
     )
     problems = [build(seed=seed + number) for number in range(num_seeds)]
+
     problem = problems[0]
     if batch_size == ALL:
-        own = oracles.from_loss(partial(nonconvex_logistic.nonconvex_loss, reg=reg))
-        problem = problem._replace(oracle=partial(_whole_chunks, oracle=own))
-    return Chunks(problem, jax.tree.map(lambda *leaves: jnp.stack(leaves), *(one.data for one in problems)))
+        full_batch_oracle = oracles.from_loss(partial(nonconvex_logistic.nonconvex_loss, reg=reg))
+        problem = problem._replace(oracle=partial(_whole_chunks, oracle=full_batch_oracle))
+    return Chunks(problem, jax.tree.map(lambda *leaves: jnp.stack(leaves), *(reordered.data for reordered in problems)))
 
 
 def _whole_chunks(keys: Array, views: Any, shards: Any, workers: Array, /, *, oracle: base.Oracle) -> tuple[Array, Any]:
@@ -113,38 +114,38 @@ def trace(
     problem = sweeps.sweepable(found.problem)
     n = problem.num_workers
     algorithm = scheduled_sgd.build(problem.oracle, num_workers=n, step_size=1.0, schedule=own)
-    slope = jax.grad(problem.objective)
+    grad_fn = jax.grad(problem.objective)
 
-    def one(key: Array, shards: base.PyTree, step_size: Array) -> tuple[Array, Array, Array]:
+    def run_seed(key: Array, shards: base.PyTree, step_size: Array) -> tuple[Array, Array, Array]:
         key_start, key_steps = jax.random.split(key)
-        given = (shards, jnp.full(n, step_size))
+        swept_data = (shards, jnp.full(n, step_size))
 
         def step(carry: Any, t: Array) -> tuple[Any, None]:
             state, seconds, delays = carry
-            state, info = algorithm.step(base.step_key(key_steps, t), state, given)
-            late = info.staleness
-            total = delays[0] + jnp.sum(late, dtype=jnp.int32)
-            delays = jnp.stack([total, jnp.maximum(delays[1], jnp.max(late))])
+            state, info = algorithm.step(base.step_key(key_steps, t), state, swept_data)
+            staleness = info.staleness
+            total = delays[0] + jnp.sum(staleness, dtype=jnp.int32)
+            delays = jnp.stack([total, jnp.maximum(delays[1], jnp.max(staleness))])
             return (state, seconds + info.elapsed, delays), None
 
-        def point(carry: Any, number: Array) -> tuple[Any, tuple[Array, Array]]:
-            carry = lax.scan(step, carry, number * every + jnp.arange(every, dtype=jnp.int32))[0]
-            grad = slope(algorithm.global_params(carry[0]), given)
+        def run_block(carry: Any, block: Array) -> tuple[Any, tuple[Array, Array]]:
+            carry = lax.scan(step, carry, block * every + jnp.arange(every, dtype=jnp.int32))[0]
+            grad = grad_fn(algorithm.global_params(carry[0]), swept_data)
             return carry, (stacked.norm_sq(grad), carry[1])
 
         start = algorithm.init(key_start, problem.init(key_start))
-        numbers = jnp.arange(num_steps // every, dtype=jnp.int32)
+        blocks = jnp.arange(num_steps // every, dtype=jnp.int32)
         (state, _, delays), (norms_sq, seconds) = lax.scan(
-            point, (start, jnp.zeros((), jnp.float32), jnp.zeros(2, jnp.int32)), numbers
+            run_block, (start, jnp.zeros((), jnp.float32), jnp.zeros(2, jnp.int32)), blocks
         )
-        left = jnp.sum(num_steps - state.schedule_state.read_steps, dtype=jnp.int32)
-        return norms_sq, seconds, jnp.append(delays, left)
+        in_flight_delays = jnp.sum(num_steps - state.schedule_state.read_steps, dtype=jnp.int32)
+        return norms_sq, seconds, jnp.append(delays, in_flight_delays)
 
     # values shared by all step sizes are computed once
-    sizes = jax.vmap(one, (None, None, 0), (0, None, None))
-    seeds = jax.random.split(keys.unrolled(jax.random.key(seed)), jax.tree.leaves(found.data)[0].shape[0])
-    norms_sq, seconds, delays = jax.jit(jax.vmap(sizes, (0, 0, None)))(
-        seeds, found.data, jnp.asarray(step_sizes, jnp.float32)
+    run_step_sizes = jax.vmap(run_seed, (None, None, 0), (0, None, None))
+    seed_keys = jax.random.split(keys.unrolled(jax.random.key(seed)), jax.tree.leaves(found.data)[0].shape[0])
+    norms_sq, seconds, delays = jax.jit(jax.vmap(run_step_sizes, (0, 0, None)))(
+        seed_keys, found.data, jnp.asarray(step_sizes, jnp.float32)
     )
     return Traced(np.asarray(norms_sq, np.float64), np.asarray(seconds, np.float64), np.asarray(delays))
 
@@ -177,25 +178,30 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
         weights: [n], which sum to 1.
     """
     problem = found.problem
-    n = found.problem.num_workers
+    n = problem.num_workers
     start = np.asarray(problem.init(jax.random.key(0)), np.float64)
 
     @jax.jit
-    def both(params: Array, shards: base.PyTree) -> tuple[Array, Array, Array, Array]:
-        unused = jax.random.split(jax.random.key(0), n)
+    def weighted_and_uniform_means(params: Array, shards: base.PyTree) -> tuple[Array, Array, Array, Array]:
+        unused_keys = jax.random.split(jax.random.key(0), n)
         views = stacked.broadcast(params, n)
-        losses, grads = problem.oracle(unused, views, shards, jnp.arange(n, dtype=jnp.int32))
-        own = jnp.asarray(weights)
-        return own @ losses, stacked.weighted_sum(own, grads), stacked.worker_mean(losses), stacked.worker_mean(grads)
+        losses, grads = problem.oracle(unused_keys, views, shards, jnp.arange(n, dtype=jnp.int32))
+        worker_weights = jnp.asarray(weights)
+        return (
+            worker_weights @ losses,
+            stacked.weighted_sum(worker_weights, grads),
+            stacked.worker_mean(losses),
+            stacked.worker_mean(grads),
+        )
 
     def value_and_grad(params: np.ndarray, shards: base.PyTree) -> tuple[float, np.ndarray]:
-        value, grad, *_ = both(jnp.asarray(params), shards)
+        value, grad, *_ = weighted_and_uniform_means(jnp.asarray(params), shards)
         return float(value), np.asarray(grad, np.float64)
 
-    squares = []
+    norms_sq = []
     for number in range(jax.tree.leaves(found.data)[0].shape[0]):
         with platforms.float64_on_cpu():
-            shards = jax.tree.map(lambda leaf, own=number: platforms.in_float64(leaf[own]), found.data)
-            settled = optimize.minimize(value_and_grad, start, args=(shards,), jac=True, method="L-BFGS-B", tol=1e-10)
-            squares.append(float(stacked.norm_sq(both(jnp.asarray(settled.x), shards)[3])))
-    return np.array(squares)
+            shards = jax.tree.map(lambda leaf, index=number: platforms.in_float64(leaf[index]), found.data)
+            solution = optimize.minimize(value_and_grad, start, args=(shards,), jac=True, method="L-BFGS-B", tol=1e-10)
+            norms_sq.append(float(stacked.norm_sq(weighted_and_uniform_means(jnp.asarray(solution.x), shards)[3])))
+    return np.array(norms_sq)

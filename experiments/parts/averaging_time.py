@@ -53,8 +53,8 @@ def seconds(num_steps: np.ndarray, period: int, communication: float) -> np.ndar
 def over_blocks(values: np.ndarray, length: int) -> np.ndarray:
     """Average over blocks of the last axis: [..., T] -> [..., m]; a remainder at the end is left out."""
     values = np.asarray(values, np.float64)
-    whole = values.shape[-1] // length
-    return values[..., : whole * length].reshape(*values.shape[:-1], whole, length).mean(axis=-1)
+    num_blocks = values.shape[-1] // length
+    return values[..., : num_blocks * length].reshape(*values.shape[:-1], num_blocks, length).mean(axis=-1)
 
 
 def crossing(first: np.ndarray, second: np.ndarray) -> float:

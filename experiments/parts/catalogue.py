@@ -31,14 +31,14 @@ def read() -> dict[str, dict[str, Any]]:
 
 def of_answers(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
     """Return the catalogue for these stored answers, with the dry runs that it has."""
-    before = read()
+    previous = read()
     return {
         name: {
             "question": experiments.experiment(name).QUESTION,
             "data": downloads(name),
             "minutes": max(1, round(answers[name]["seconds"] / 60)) if name in answers else None,
             "verdicts": " ".join(map(judging.verdict, answers[name]["claims"])) if name in answers else "",
-            "paper": before.get(name, {}).get("paper"),
+            "paper": previous.get(name, {}).get("paper"),
         }
         for name in experiments.names()
     }
@@ -49,7 +49,7 @@ def downloads(name: str) -> list[str]:
     from elastic_jax import data
 
     values = ascii([field.value for field in settings.of(experiments.experiment(name).SIZES["small"]).values()])
-    return [each for each in data.names() if repr(each) in values and each != "digits"]
+    return [dataset for dataset in data.names() if repr(dataset) in values and dataset != "digits"]
 
 
 def write(entries: Mapping[str, Mapping[str, Any]]) -> None:
@@ -69,23 +69,28 @@ def plan(name: str) -> dict[str, Any]:
     from elastic_jax import dry_run
 
     script = experiments.experiment(name)
-    found, _ = dry_run.plan(script.main, script.SIZES["paper"], size="paper", name=name, accelerator=ACCELERATOR)
-    rounded = {key: float(f"{found[key]:.2g}") for key in ("hours", "memory_bytes")}
-    return {**rounded, "is_complete": found["is_complete"], "config": checksum(name)}
+    estimate, _ = dry_run.plan(script.main, script.SIZES["paper"], size="paper", name=name, accelerator=ACCELERATOR)
+    rounded = {key: float(f"{estimate[key]:.2g}") for key in ("hours", "memory_bytes")}
+    return {**rounded, "is_complete": estimate["is_complete"], "config": checksum(name)}
 
 
 def cost_of_paper(entry: Mapping[str, Any]) -> tuple[str, str]:
     """Return hours and GB of size paper, in words."""
-    if not (planned := entry["paper"]):
+    planned = entry["paper"]
+    if not planned:
         return "–", "–"
     hours = planned["hours"]
-    memory = planned["memory_bytes"] / 1e9
-    least = "" if planned["is_complete"] else "≥ "
-    return f"{least}{hours:,g}" if hours >= 0.1 or least else "< 0.1", f"{memory:g}" if memory >= 0.1 else "< 0.1"
+    gigabytes = planned["memory_bytes"] / 1e9
+    prefix = "" if planned["is_complete"] else "≥ "
+    return (
+        f"{prefix}{hours:,g}" if hours >= 0.1 or prefix else "< 0.1",
+        f"{gigabytes:g}" if gigabytes >= 0.1 else "< 0.1",
+    )
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:]:
-        paper = plan(each)
-        known = read()
-        write({**known, each: {**known[each], "paper": paper}})
+    for name in sys.argv[1:]:
+        paper = plan(name)
+        entries = read()
+        entries[name]["paper"] = paper
+        write(entries)

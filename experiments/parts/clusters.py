@@ -21,10 +21,10 @@ def build(
     random = np.random.default_rng(seed)
     centres = random.standard_normal((num_classes * clusters_per_class, dim), np.float32)
     centres /= np.linalg.norm(centres, axis=1, keepdims=True)
-    numbers = random.integers(len(centres), size=num_examples + num_test)
-    inputs = SPREAD * random.standard_normal((len(numbers), dim), np.float32)
-    inputs += centres[numbers]
-    targets = (numbers // clusters_per_class).astype(np.int32)
+    cluster_ids = random.integers(len(centres), size=num_examples + num_test)
+    inputs = SPREAD * random.standard_normal((len(cluster_ids), dim), np.float32)
+    inputs += centres[cluster_ids]
+    targets = (cluster_ids // clusters_per_class).astype(np.int32)
     train = slice(num_examples)
     test = slice(num_examples, None)
     return data.Dataset("clusters", inputs[train], targets[train], inputs[test], targets[test], num_classes)

@@ -103,29 +103,44 @@ def train(config: Network, shown: Mapping[str, Sequence[Run]], run_dir: Path) ->
     """Return a result for each curve of {figure: its runs}, with a `loss` [S, E] for each epoch."""
     n = config.num_network_workers
     dataset = config.load()
-    network: dict[str, Any] = {"channels": config.channels, "norm": "batch", "is_augmented": config.is_augmented}
-    problem = vgg.build(num_workers=n, dataset=dataset, batch_size=config.batch_size, **network)
+    problem = vgg.build(
+        num_workers=n,
+        dataset=dataset,
+        batch_size=config.batch_size,
+        channels=config.channels,
+        norm="batch",
+        is_augmented=config.is_augmented,
+    )
     epoch_length = math.ceil(len(dataset.train_targets) / (n * config.batch_size))
 
-    def one(figure: str, curve: tuple[Way, float]) -> Result:
+    def measure_curve(figure: str, curve: Run) -> Result:
         way, step_size = curve
         report(f"VGG-16, figure {figure}: {way.title}, step size {step_size:g}")
         compute = trainer(config, problem, way, step_size, epoch_length)
-        kept = record.kept_seeds(run_dir, f"vgg_{way.name}_{step_size:g}", config.num_network_seeds, compute)
-        labels = {"problem": VGG, "figure": figure, "curve": curve_name(way, n)}
-        settings = {"family": way.family, "period": way.period, "step size": step_size}
-        measured = {"epoch": np.arange(config.num_epochs)[None], "accuracy": kept["accuracy"]}
-        loss = np.abs(kept["workers"] - kept["anchor"]) if figure == "4b" else kept["workers"]
-        return {**labels, **settings, **measured, "loss": loss}
+        seeds = record.kept_seeds(run_dir, f"vgg_{way.name}_{step_size:g}", config.num_network_seeds, compute)
+        return {
+            "problem": VGG,
+            "figure": figure,
+            "curve": curve_name(way, n),
+            "family": way.family,
+            "period": way.period,
+            "step size": step_size,
+            "epoch": np.arange(config.num_epochs)[None],
+            "accuracy": seeds["accuracy"],
+            "loss": np.abs(seeds["workers"] - seeds["anchor"]) if figure == "4b" else seeds["workers"],
+        }
 
-    return jobs.concatenate(lambda figure: jobs.each(partial(one, figure), shown[figure]), shown)
+    return jobs.concatenate(lambda figure: jobs.each(partial(measure_curve, figure), shown[figure]), shown)
 
 
 def curve_name(way: Way, num_workers: int) -> str:
     """Return the name of a method in the paper's legends."""
     if way.family == "elastic":
-        return f"a = {way.elasticity(num_workers):.4g}" + f", τ = {way.period}" * (way.period > 1)
-    return f"τ = {way.period}" + (f", ζ = {way.zeta:g}" if way.zeta else f", {way.topology}" * bool(way.topology))
+        pull = f"a = {way.elasticity(num_workers):.4g}"
+        return f"{pull}, τ = {way.period}" if way.period > 1 else pull
+    if way.zeta:
+        return f"τ = {way.period}, ζ = {way.zeta:g}"
+    return f"τ = {way.period}, {way.topology}" if way.topology else f"τ = {way.period}"
 
 
 def trainer(
@@ -138,10 +153,11 @@ def trainer(
         losses["anchor"] = metrics.metric(partial(_at_anchor, problem=problem), 1)
     sgd = optimizer(config, step_size, epoch_length)
     algorithm = way.with_optimizer(problem.oracle, sgd, num_workers=problem.num_workers)
-    given = {"num_steps": num_steps, "metrics": losses, "on_divergence": "continue"}
 
     def train_seed(number: int) -> dict[str, np.ndarray]:
-        result = runs.of_one(algorithm, problem, number, seed=config.seed, **given)
+        result = runs.of_one(
+            algorithm, problem, number, seed=config.seed, num_steps=num_steps, metrics=losses, on_divergence="continue"
+        )
         means = {name: result.history[name][1].reshape(-1, epoch_length).mean(1, np.float64) for name in losses}
         return means | {"accuracy": 100.0 * np.asarray(problem.evaluate(result.params)["test_accuracy"])}
 
@@ -155,6 +171,7 @@ def optimizer(config: Network, step_size: float, epoch_length: int) -> optax.Gra
 
 
 def _at_anchor(moment: metrics.Moment, *, problem: base.Problem) -> Array:
+    """Return the mean loss of the anchor on the workers' samples of this step."""
     return jnp.mean(workers_and_mean.losses_at(moment.state.anchor_params, moment, problem))
 
 
@@ -174,35 +191,42 @@ def compared(results: Results) -> Results:
         theirs = their_curve(row["figure"], row["curve"])
         if theirs is None or "minutes" in row:
             continue
-        value = "difference to the anchor" if row["figure"] == "4b" else "loss"
-        for epochs in (each for each in STRETCHES if each.stop <= row["loss"].shape[1]):
-            what = f"{value}, epochs {epochs[0]} to {epochs[-1]}"
+        quantity = "difference to the anchor" if row["figure"] == "4b" else "loss"
+        for epochs in STRETCHES:
+            if epochs.stop > row["loss"].shape[1]:
+                continue
+            description = f"{quantity}, epochs {epochs[0]} to {epochs[-1]}"
             ours = row["loss"][:, epochs].mean(axis=1)
             points = published.at(theirs, [float(np.mean(epochs))]).y
-            rows += [{**labels, "value": what, "ours": ours, "published": float(y)} for y in points]
-        last = their_curve(ACCURACIES.get(row["figure"], ""), row["curve"])
-        if last is not None and row["loss"].shape[1] == STRETCHES[-1].stop:
+            rows += [{**labels, "value": description, "ours": ours, "published": float(y)} for y in points]
+
+        their_accuracy = their_curve(ACCURACIES.get(row["figure"], ""), row["curve"])
+        if their_accuracy is not None and row["loss"].shape[1] == STRETCHES[-1].stop:
             labels["figure"] = ACCURACIES[row["figure"]]
-            rows.append({**labels, "value": "test accuracy", "ours": row["accuracy"], "published": float(last.y[0])})
+            rows.append(
+                {**labels, "value": "test accuracy", "ours": row["accuracy"], "published": float(their_accuracy.y[0])}
+            )
     return Results(rows)
 
 
 def claims(results: Results) -> list[Claim]:
     """Judge that the values of each figure are the published ones, and that its outermost curves are in their order."""
     judged = []
-    for (figure, value), own in compared(results).by("figure", "value").items():
+    for (figure, value), rows in compared(results).by("figure", "value").items():
         name = f"figure {figure}, {value}"
         if figure in ACCURACIES.values():
             text = f"{name}: ours minus published, farthest for {{}}"
             rule = near(0, POINTS)
-            judged.append(claim(text, own["ours"] - own["published"], rule, own["curve"].tolist(), source=PAPER))
+            judged.append(claim(text, rows["ours"] - rows["published"], rule, rows["curve"].tolist(), source=PAPER))
             continue
-        for family, some in own.by("family").items():  # gossip apart, since a miss may be that of our graph
-            text = f"{name}{', our graphs' * (family == 'gossip')}: ln(ours / published), farthest for {{}}"
-            ratios = np.log(some["ours"] / some["published"])
-            judged.append(claim(text, ratios, near(0, TOLERANCE), some["curve"].tolist(), source=PAPER))
-        if len(own) > 1:
-            low, *_, high = sorted(own, key=lambda row: row["published"])
+
+        # Gossip is judged separately, because a mismatch may come from our choice of graph.
+        for family, family_rows in rows.by("family").items():
+            text = f"{name}{', our graphs' if family == 'gossip' else ''}: ln(ours / published), farthest for {{}}"
+            log_ratios = np.log(family_rows["ours"] / family_rows["published"])
+            judged.append(claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"].tolist(), source=PAPER))
+        if len(rows) > 1:
+            low, *_, high = sorted(rows, key=lambda row: row["published"])
             text = f"{name}: ln of that of {high['curve']} over that of {low['curve']}"
             judged.append(claim(text, np.log(high["ours"] / low["ours"]), above(0), source=PAPER))
     return judged
@@ -223,16 +247,16 @@ def plot(results: Results) -> Figure:
     """Draw a panel for each figure of the paper: our curves, and the published points."""
     groups = results.by("figure")
     figure, axes = figures.flat_panels(len(groups), height=2.3)
-    for axis, (name, own) in zip(axes, groups.items(), strict=True):
-        unit = "minutes" if "minutes" in own.rows[0] else "epoch"
-        for number, row in enumerate(own):
-            look = figures.CURVES[number]  # dashes show a curve that lies on another
-            figures.draw(axis, row[unit][0], bands.of_mean(row["loss"]), label=row["curve"], **look)
+    for axis, (name, curves) in zip(axes, groups.items(), strict=True):
+        unit = "minutes" if "minutes" in curves.rows[0] else "epoch"
+        for index, row in enumerate(curves):
+            style = figures.CURVES[index]  # dashes show a curve that lies on another
+            figures.draw(axis, row[unit][0], bands.of_mean(row["loss"]), label=row["curve"], **style)
             if (theirs := their_curve(name, row["curve"])) is not None:
-                axis.plot(theirs.x, theirs.y, "o", markersize=4, markerfacecolor="none", color=look["color"])
-        axis.set(yscale="log", xlabel=unit + " (ours are simulated)" * (unit == "minutes"))
+                axis.plot(theirs.x, theirs.y, "o", markersize=4, markerfacecolor="none", color=style["color"])
+        axis.set(yscale="log", xlabel="minutes (ours are simulated)" if unit == "minutes" else unit)
         axis.set_ylabel("|loss of workers - loss of anchor|" if name == "4b" else "training loss")
-        axis.set_title(f"figure {name}: step size {own['step size'][0]:g}")
+        axis.set_title(f"figure {name}: step size {curves['step size'][0]:g}")
         axis.legend()
         figures.plain_decades(axis)
     figure.supxlabel("lines: ours, with 95 % bands; circles: published, means of ten epochs", fontsize="medium")

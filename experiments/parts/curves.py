@@ -30,5 +30,5 @@ def last_quarter(values: np.ndarray) -> np.ndarray:
 def in_stretches(values: np.ndarray, num_points: int) -> np.ndarray:
     """Average over equal stretches: [S, T] -> float64[S, num_points]; a remainder at the end is left out."""
     length = values.shape[1] // num_points
-    kept = np.asarray(values[:, : length * num_points], np.float64)
-    return kept.reshape(len(kept), num_points, length).mean(axis=2)
+    trimmed = np.asarray(values[:, : length * num_points], np.float64)
+    return trimmed.reshape(len(trimmed), num_points, length).mean(axis=2)

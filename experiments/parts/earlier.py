@@ -45,17 +45,19 @@ def opened(question: str, size: str, config: Any, run_dir: Path) -> Answer | Non
     checksum = SET_UPS.get(script_of(question)[0], {}).get(size)
     if checksum is None or changes_of(question, size, config) or checksum != _checksum(run_dir / record.CONFIG):
         return None
+
     console = page()
     is_finished = (run_dir / "answer.json").exists()
     answer = _stored_answer(run_dir / "answer.json") if is_finished else Answer(question, size, (), 0.0)
     table = (run_dir / "table.md").read_text(encoding="utf-8") if (run_dir / "table.md").exists() else ""
     pieces = sorted(path.stem for path in (run_dir / record.PIECES).glob("*.npz"))
-    way_on = "" if is_finished else "To finish it, run the same command with 0.1.0 (commit efac0cb). "
+    resume_hint = "" if is_finished else "To finish it, run the same command with 0.1.0 (commit efac0cb). "
     words = (
         f"{texts.visible(run_dir)} holds {'a finished' if is_finished else 'an unfinished'} run of 0.1.0, whose set-up "
-        f"of size {size} has been replaced; see its {record.CONFIG}. Nothing was run or changed. {way_on}For the "
+        f"of size {size} has been replaced; see its {record.CONFIG}. Nothing was run or changed. {resume_hint}For the "
         "current set-up, give another --run-dir."
     )
+
     for line in (*table.splitlines(), *(claim.line for claim in answer.claims)):
         console.print(line, soft_wrap=True)
     console.print(f"\nFinished pieces, in {texts.visible(run_dir / record.PIECES)}: {', '.join(pieces) or 'none'}")
@@ -74,7 +76,7 @@ def _checksum(path: Path) -> int | None:
 def _stored_answer(path: Path) -> Answer:
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
-        known = {each.name: stored[each.name] for each in fields(Answer) if each.name in stored}
-        return Answer(**known | {"claims": tuple(Claim(**each) for each in stored["claims"])})
+        values = {field.name: stored[field.name] for field in fields(Answer) if field.name in stored}
+        return Answer(**values | {"claims": tuple(Claim(**claim) for claim in stored["claims"])})
     except (ValueError, TypeError, LookupError) as error:
         raise ValueError(f"{path} is damaged ({error}); remove it to see the rest of the folder") from error

@@ -72,17 +72,17 @@ def side_by_side(built: Mapping[str, Problem]) -> Problem:
     """Combine problems with equally many workers; parameters and data are {name: ...}, constants are unknown."""
 
     def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array, /) -> tuple[Array, PyTree]:
-        found = {name: one.oracle(keys, views[name], data[name], workers) for name, one in built.items()}
-        losses = jnp.sum(jnp.stack([losses for losses, _ in found.values()]), axis=0)
-        return losses, {name: grads for name, (_, grads) in found.items()}
+        outputs = {name: problem.oracle(keys, views[name], data[name], workers) for name, problem in built.items()}
+        losses = jnp.sum(jnp.stack([losses for losses, _ in outputs.values()]), axis=0)
+        return losses, {name: grads for name, (_, grads) in outputs.items()}
 
     def objective(params: Params, data: PyTree) -> Array:
-        return jnp.sum(jnp.stack([one.objective(params[name], data[name]) for name, one in built.items()]))
+        return jnp.sum(jnp.stack([problem.objective(params[name], data[name]) for name, problem in built.items()]))
 
     return Problem(
         oracle=oracle,
-        init=lambda key: {name: one.init(key) for name, one in built.items()},
-        data={name: one.data for name, one in built.items()},
+        init=lambda key: {name: problem.init(key) for name, problem in built.items()},
+        data={name: problem.data for name, problem in built.items()},
         objective=objective,
         evaluate=lambda _: {},
         constants=Constants(),

@@ -27,11 +27,13 @@ def renewed(optimizer: optax.GradientTransformation, period: int) -> optax.Gradi
     def update(
         grads: PyTree, state: tuple[Array, PyTree], params: PyTree = None
     ) -> tuple[PyTree, tuple[Array, PyTree]]:
-        count, kept = state
+        count, previous_state = state
         is_first = count % period == 0
-        own = jax.tree.map(lambda new, old: jnp.where(is_first, new, old), optimizer.init(params), kept)
-        updates, own = optimizer.update(grads, own, params)
-        return updates, (count + 1, own)
+        inner_state = jax.tree.map(
+            lambda new, old: jnp.where(is_first, new, old), optimizer.init(params), previous_state
+        )
+        updates, inner_state = optimizer.update(grads, inner_state, params)
+        return updates, (count + 1, inner_state)
 
     return optax.GradientTransformation(init, update)
 

@@ -100,23 +100,28 @@ def each(function: Callable[..., Value], *axes: Iterable[Any], has_one_program: 
     pending: dict[int, Pending] = {}
     ready: Sequence[int] = range(len(items))
     outer_pass = _pass_number.get()
-    for number in itertools.count(1):
-        for place in ready:
+
+    for pass_number in itertools.count(1):
+        for index in ready:
             try:
-                with assigned(_pass_number, outer_pass or number):
-                    values[place] = function(*items[place])
-                pending.pop(place, None)
+                with assigned(_pass_number, outer_pass or pass_number):
+                    values[index] = function(*items[index])
+                pending.pop(index, None)
             except Pending as error:
                 if has_one_program and outer_pass == 1 and error.taken:
                     raise
-                pending[place] = Pending(error.taken, error.left)  # a traceback would keep the item's arrays alive
-        ready = [place for place in pending if pending[place].taken] if number == 1 else _wait_for_any(pending)
+                pending[index] = Pending(error.taken, error.left)  # a traceback would keep the item's arrays alive
+        ready = [index for index in pending if pending[index].taken] if pass_number == 1 else _wait_for_any(pending)
         if outer_pass or not ready:
             break
+
     if pending:
         errors = pending.values()
-        raise Pending((path for e in errors for path in e.taken), (path for e in errors for path in e.left))
-    return [values[place] for place in range(len(items))]
+        raise Pending(
+            (path for missing in errors for path in missing.taken),
+            (path for missing in errors for path in missing.left),
+        )
+    return [values[index] for index in range(len(items))]
 
 
 def concatenate(function: Callable[..., Iterable[Value]], *axes: Iterable[Any]) -> list[Value]:
@@ -130,12 +135,12 @@ def join(*parts: Callable[[], Iterable[Value]]) -> list[Value]:
 
 
 def _wait_for_any(pending: dict[int, Pending]) -> list[int]:
-    """Return the items of which a piece is no longer taken, as soon as there are any; none if nothing is taken."""
+    """Wait until another job releases a piece, and return the items that need it; [] if no piece is taken."""
     taken = sorted({path for error in pending.values() for path in error.taken})
     for attempt in itertools.count() if taken else ():
         free = {path for path in taken if not is_taken(path)}
         if free:
-            return [place for place, error in pending.items() if free.intersection(error.taken)]
+            return [index for index, error in pending.items() if free.intersection(error.taken)]
         if attempt == 0:
             page().print(f"Waiting for other jobs: {', '.join(path.stem for path in taken)}")
         time.sleep(POLL_SECONDS)
@@ -170,9 +175,9 @@ def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
         Pending: another job holds the piece, or `--only` leaves it out and no other piece is asking for it.
     """
     mesh = processes.get_default_mesh()
-    outer = _work.get()
+    parent_work = _work.get()
     work = Work(piece.with_suffix(RUNNING), time.perf_counter())
-    is_wanted = outer or any(fnmatchcase(piece.stem, pattern) for pattern in options.get().only)
+    is_wanted = parent_work or any(fnmatchcase(piece.stem, pattern) for pattern in options.get().only)
     with ExitStack() as locks:
         if is_wanted and not _try_lock(piece, locks):
             raise Pending(taken=[piece])
@@ -183,8 +188,8 @@ def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
             with assigned(_work, work):
                 write(work)
             processes.exchange(mesh, (0,))
-            if outer:
-                outer.started_at += time.perf_counter() - start
+            if parent_work:
+                parent_work.started_at += time.perf_counter() - start
     if processes.writes(mesh):
         shutil.rmtree(work.folder, ignore_errors=True)
 
@@ -237,8 +242,8 @@ def result_folder(run_dir: Path, at_start: int | None) -> Iterator[Path]:
     """
     if not options.get().only:
         raise Pending
-    with take_turn(run_dir), tempfile.TemporaryDirectory() as spare:
-        yield run_dir if answer_time(run_dir) == at_start else Path(spare)
+    with take_turn(run_dir), tempfile.TemporaryDirectory() as temporary:
+        yield run_dir if answer_time(run_dir) == at_start else Path(temporary)
 
 
 def warn_of_weak_locks(run_dir: Path) -> None:
@@ -249,9 +254,13 @@ def warn_of_weak_locks(run_dir: Path) -> None:
             f"it until you delete its file lock.held, in this folder or in pieces/NAME{RUNNING}",
             stacklevel=2,
         )
-    lines = map(str.split, os.fsdecode(MOUNTS.read_bytes()).splitlines() if MOUNTS.exists() else ())
-    flags = {line[1]: line[3] for line in lines if run_dir.resolve().is_relative_to(line[1])}
-    if flags and (flag := re.search(r"localflock|nolock|local_lock=(all|flock)", flags[max(flags, key=len)])):
+
+    # The deepest mount point above the folder is the one that holds it.
+    mounts = map(str.split, os.fsdecode(MOUNTS.read_bytes()).splitlines() if MOUNTS.exists() else ())
+    mount_flags = {mount[1]: mount[3] for mount in mounts if run_dir.resolve().is_relative_to(mount[1])}
+    if not mount_flags:
+        return
+    if flag := re.search(r"localflock|nolock|local_lock=(all|flock)", mount_flags[max(mount_flags, key=len)]):
         warnings.warn(
             f"the storage of {run_dir} is mounted with {flag[0]}, so it cannot lock files between machines; run all "
             "jobs on one machine, or use other storage",

@@ -36,7 +36,8 @@ LANGUAGES = "help_en_de"
 """Name of a text whose first half is English and whose second half is German."""
 SCORES_AT_ONCE = 2**27
 """Largest number of scores evaluated at once: held-out windows x positions x subwords."""
-ALIKE, DIFFERENT = "iid", "by_label"
+ALIKE = "iid"
+DIFFERENT = "by_label"
 """Splits: windows from the whole text, or a separate part of the text for each worker."""
 
 
@@ -86,9 +87,11 @@ class Way(NamedTuple):
     """True if the outer rate is a constant of the program, which is then compiled for each rate."""
 
 
-def _data_parallel(oracle: base.Oracle, own: Setting, _: Server, inner: Mapping[str, Any], __: Any) -> base.Algorithm:
+def _data_parallel(
+    oracle: base.Oracle, setting: Setting, _: Server, inner: Mapping[str, Any], __: Any
+) -> base.Algorithm:
     outer = {"outer_optimizer": inner["optimizer"]} if "optimizer" in inner else {}
-    return outer_optimizer_sgd.build(oracle, num_workers=own.num_workers, step_size=1.0, period=1, **outer)
+    return outer_optimizer_sgd.build(oracle, num_workers=setting.num_workers, step_size=1.0, period=1, **outer)
 
 
 def diloco(
@@ -109,19 +112,19 @@ def diloco(
 
 
 def _asynchronous(
-    oracle: base.Oracle, own: Setting, server: Server, inner: Mapping[str, Any], rate: Any, *, is_delayed: bool
+    oracle: base.Oracle, setting: Setting, server: Server, inner: Mapping[str, Any], rate: Any, *, is_delayed: bool
 ) -> base.Algorithm:
     if rate is None:
         outer = None
     elif is_delayed:
-        outer = optimizers.delayed_nesterov(rate, num_pushes=own.num_workers)
+        outer = optimizers.delayed_nesterov(rate, num_pushes=setting.num_workers)
     else:
         outer = optax.sgd(rate, momentum=0.9, nesterov=True)
     return fedbuff_sgd.build(
         oracle,
-        num_workers=own.num_workers,
+        num_workers=setting.num_workers,
         outer_optimizer=outer,
-        local_steps=local_steps(own, server),
+        local_steps=local_steps(setting, server),
         staleness_exponent=0.0,
         clock=server.clock,
         link=links.link(server.copy_seconds),
@@ -129,13 +132,13 @@ def _asynchronous(
     )
 
 
-def _noloco(oracle: base.Oracle, own: Setting, _: Server, inner: Mapping[str, Any], rate: Any) -> base.Algorithm:
+def _noloco(oracle: base.Oracle, setting: Setting, _: Server, inner: Mapping[str, Any], rate: Any) -> base.Algorithm:
     outer = {} if rate is None else {"outer_step_size": rate}
-    return noloco_sgd.build(oracle, num_workers=own.num_workers, period=own.period, **outer, **inner)
+    return noloco_sgd.build(oracle, num_workers=setting.num_workers, period=setting.period, **outer, **inner)
 
 
-def _swarm(oracle: base.Oracle, own: Setting, _: Server, inner: Mapping[str, Any], __: Any) -> base.Algorithm:
-    return swarm_sgd.build(oracle, num_workers=own.num_workers, local_steps=own.period, parallel=True, **inner)
+def _swarm(oracle: base.Oracle, setting: Setting, _: Server, inner: Mapping[str, Any], __: Any) -> base.Algorithm:
+    return swarm_sgd.build(oracle, num_workers=setting.num_workers, local_steps=setting.period, parallel=True, **inner)
 
 
 OVERLAP = 5
@@ -332,29 +335,29 @@ class Trainer:
             seed=self.seed + number,
         )
 
-    def _program(self, own: Setting, constant: float | None) -> Tunable:
-        problem = self.problem(own.num_workers, ALIKE, 0)
-        server = self.servers(own)
+    def _program(self, setting: Setting, constant: float | None) -> Tunable:
+        problem = self.problem(setting.num_workers, ALIKE, 0)
+        server = self.servers(setting)
 
         def build(inner: Any, outer: Any = constant) -> base.Algorithm:
             adam = optax.adamw(inner, weight_decay=self.sizes.weight_decay)
-            return self.ways[own.way].build(problem.oracle, own, server, {"optimizer": adam}, outer)
+            return self.ways[setting.way].build(problem.oracle, setting, server, {"optimizer": adam}, outer)
 
         return Tunable(build)
 
-    def _metrics(self, own: Setting, half: int) -> dict[str, metrics.Metric]:
-        loss = partial(mean_loss, self.problem(own.num_workers, ALIKE, 0).objective, self.held_out[half])
-        costs = metrics.metric(partial(_step_costs, own.num_workers), 1)
-        return {"losses": _losses_at(self.measured_steps(own), loss), "costs": costs}
+    def _metrics(self, setting: Setting, half: int) -> dict[str, metrics.Metric]:
+        loss = partial(mean_loss, self.problem(setting.num_workers, ALIKE, 0).objective, self.held_out[half])
+        costs = metrics.metric(partial(_step_costs, setting.num_workers), 1)
+        return {"losses": _losses_at(self.measured_steps(setting), loss), "costs": costs}
 
     def train(self, own: Setting, rates: Rates, number: int, *, split: str = ALIKE, half: int = 0) -> Trained:
         """Train seed `number` of a setting, and evaluate it on one half of the held-out windows."""
-        constant = rates.outer if self.ways[own.way].is_constant else None
+        constant_rate = rates.outer if self.ways[own.way].is_constant else None
         steps = self.measured_steps(own)
         problem = self.problem(own.num_workers, ALIKE, 0)
         key = run.seed_key(jax.random.key(self.seed + 1), number)
-        result = self.program(own, constant).run(
-            {"inner": rates.inner} if rates.outer == constant else rates._asdict(),
+        result = self.program(own, constant_rate).run(
+            {"inner": rates.inner} if rates.outer == constant_rate else rates._asdict(),
             problem.init(jax.random.key(self.seed)),
             self.problem(own.num_workers, split, number).data,
             num_steps=int(steps[-1]),
@@ -363,8 +366,8 @@ class Trainer:
             metrics=self.metrics(own, half),
             **jobs.run_options(),
         )
-        last = mean_loss(problem.objective, self.held_out[half], result.model_params)
-        losses = np.append(result.history["losses"][1][-1], float(last))
+        final_loss = mean_loss(problem.objective, self.held_out[half], result.model_params)
+        losses = np.append(result.history["losses"][1][-1], float(final_loss))
         return Trained(steps, losses, *np.asarray(result.history["costs"][1], np.float64))
 
     def measured_steps(self, own: Setting) -> np.ndarray:
@@ -385,14 +388,14 @@ class Trainer:
 
 def as_shards(dataset: data.Dataset, half: int) -> base.Shards:
     """Return every other held-out window in p equal parts, whose scores fit into memory: leaves [p, 1, ...]."""
-    number, length = dataset.test_inputs[half::2].shape
-    most = max(1, SCORES_AT_ONCE // (length * dataset.num_classes))
-    size = max(each for each in range(1, number + 1) if number % each == 0 and each <= most)
+    num_windows, length = dataset.test_inputs[half::2].shape
+    max_size = max(1, SCORES_AT_ONCE // (length * dataset.num_classes))
+    size = max(divisor for divisor in range(1, num_windows + 1) if num_windows % divisor == 0 and divisor <= max_size)
     inputs, targets = (
-        jnp.asarray(rows[half::2]).reshape(number // size, 1, size, -1)
+        jnp.asarray(rows[half::2]).reshape(num_windows // size, 1, size, -1)
         for rows in (dataset.test_inputs, dataset.test_targets)
     )
-    return base.Shards((inputs, targets), jnp.full((number // size, 1), size, jnp.int32))
+    return base.Shards((inputs, targets), jnp.full((num_windows // size, 1), size, jnp.int32))
 
 
 @partial(jax.jit, static_argnums=0)

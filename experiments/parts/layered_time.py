@@ -37,8 +37,8 @@ class Layers(NamedTuple):
 
 def plain(layers: Layers) -> float:
     """Return the seconds of an iteration that waits for all layers."""
-    made = made_at(layers)
-    return float(arrivals(layers, made).max(initial=made[0])) + float(np.sum(layers.forward))
+    computed_at = made_at(layers)
+    return float(arrivals(layers, computed_at).max(initial=computed_at[0])) + float(np.sum(layers.forward))
 
 
 def cross_barrier(layers: Layers, *, needed_first: bool = True) -> float:
@@ -48,11 +48,11 @@ def cross_barrier(layers: Layers, *, needed_first: bool = True) -> float:
         layers: the seconds.
         needed_first: if true, the link sends the ready layer that is needed first; else in the order computed.
     """
-    made = made_at(layers)
-    came = arrivals(layers, made, needed_first=needed_first)
-    now = float(made[0])  # the backward pass is finished
+    computed_at = made_at(layers)
+    arrived_at = arrivals(layers, computed_at, needed_first=needed_first)
+    now = float(computed_at[0])  # the backward pass is finished
     for layer, seconds in enumerate(layers.forward):
-        now = max(now, came[layer]) + seconds
+        now = max(now, arrived_at[layer]) + seconds
     return now
 
 
@@ -63,17 +63,17 @@ def elastic(layers: Layers, num_awaited: Sequence[int]) -> np.ndarray:
         layers: the seconds.
         num_awaited: int[T], each in [0, m]: number of layers of the round that must have arrived; m is plain.
     """
-    began = 0.0
+    start = 0.0
     link_free = 0.0
-    all_before = 0.0
+    previous_arrival = 0.0
     durations = []
     for awaited in num_awaited:
-        made = began + float(np.sum(layers.forward)) + made_at(layers)
-        came = arrivals(layers, made, link_free=link_free)[::-1]  # in the order sent
-        opened = max(made[0], all_before, *came[:awaited])
-        all_before = link_free = came[-1]
-        durations.append(opened - began)
-        began = opened
+        computed_at = start + float(np.sum(layers.forward)) + made_at(layers)
+        arrived_at = arrivals(layers, computed_at, link_free=link_free)[::-1]  # in the order sent
+        next_start = max(computed_at[0], previous_arrival, *arrived_at[:awaited])
+        previous_arrival = link_free = arrived_at[-1]
+        durations.append(next_start - start)
+        start = next_start
     return np.array(durations)
 
 
@@ -91,12 +91,12 @@ def arrivals(layers: Layers, made: np.ndarray, *, link_free: float = 0.0, needed
         link_free: when the link has sent all earlier messages.
         needed_first: as in `cross_barrier`; a layer that is being sent is not interrupted.
     """
-    came = np.zeros(len(made))
-    waiting = list(range(len(made)))
-    while waiting:
-        last = waiting[-1]  # the unsent layer that was computed first
-        start = max(link_free, made[last])
-        chosen = min(layer for layer in waiting if made[layer] <= start) if needed_first else last
-        waiting.remove(chosen)
-        link_free = came[chosen] = start + layers.link[chosen]
-    return came
+    arrived_at = np.zeros(len(made))
+    unsent = list(range(len(made)))
+    while unsent:
+        oldest = unsent[-1]  # the unsent layer that was computed first
+        start = max(link_free, made[oldest])
+        chosen = min(layer for layer in unsent if made[layer] <= start) if needed_first else oldest
+        unsent.remove(chosen)
+        link_free = arrived_at[chosen] = start + layers.link[chosen]
+    return arrived_at

@@ -33,19 +33,23 @@ def measure(function: Callable[..., Any], params: Params, *inputs: Any) -> Costs
     """Measure the costs of `function(params, *inputs)`, for which shapes suffice; it must use every leaf."""
     leaves = jax.tree.leaves(params)
     jaxpr = jax.make_jaxpr(function)(params, *inputs).jaxpr
-    owners = dict(zip(jaxpr.invars, range(len(leaves)), strict=False))
+    leaf_indices = dict(zip(jaxpr.invars, range(len(leaves)), strict=False))
     order: list[int] = []
     operations = [0] * len(leaves)
     for equation in jaxpr.eqns:
         operands = [operand for operand in equation.invars if isinstance(operand, Var)]
-        owned = [owners[operand] for operand in operands if operand in owners]
-        if owned and len(owned) == len(operands):  # parameters alone, reshaped or converted: not yet used
-            owners.update(dict.fromkeys(equation.outvars, owned[0]))
+        used_leaves = [leaf_indices[operand] for operand in operands if operand in leaf_indices]
+        if used_leaves and len(used_leaves) == len(operands):  # parameters alone, reshaped or converted: not yet used
+            leaf_indices.update(dict.fromkeys(equation.outvars, used_leaves[0]))
             continue
-        if owned and owned[0] not in order:
-            order.append(owned[0])
-        layer = owned[0] if owned else order[-1] if order else 0
+        if used_leaves:
+            layer = used_leaves[0]
+            if layer not in order:
+                order.append(layer)
+        else:
+            layer = order[-1] if order else 0
         operations[layer] += _operations(equation)
+
     assert sorted(order) == list(range(len(leaves))), "a leaf is not used"
     return Costs(
         tuple(order),

@@ -18,43 +18,51 @@ OURS = "Our own questions"
 def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
     """Print the experiments of these papers, or all; return {papers: [{title, link, experiments: [...]}]}."""
     entries = catalogue.read()
-    groups = [(each.title, each.link, each.experiments) for each in chosen or papers.PAPERS]
+    groups = [(paper.title, paper.link, paper.experiments) for paper in chosen or papers.PAPERS]
     if not chosen:
         groups.append((OURS, "", {name: [] for name in experiments.names() if not papers.of_experiment(name)}))
-    found = []
+
+    listing = []
     for title, link, figures in groups:
-        own = [{"name": name, "reproduces": list(rows), **_costs(entries[name])} for name, rows in figures.items()]
-        found.append({"title": title, "link": link, "experiments": own})
+        summaries = [
+            {"name": name, "reproduces": list(rows), **_costs(entries[name])} for name, rows in figures.items()
+        ]
+        listing.append({"title": title, "link": link, "experiments": summaries})
+
         table = Table(title=f"{title}  {link}".strip(), title_justify="left", show_lines=len(chosen) == 1)
         table.add_column("experiment", no_wrap=True)
         table.add_column("reproduces" if link else "question")
         for heading in ("small:\ndata", "small:\nminutes", "paper:\nhours", "paper:\nGB"):
             table.add_column(heading, justify="right", no_wrap=True)
-        for place, (name, rows) in enumerate(figures.items()):
-            shown = name + "\n(the main one)" * (bool(link) and not place and len(figures) > 1)
+        for index, (name, rows) in enumerate(figures.items()):
+            label = f"{name}\n(the main one)" if link and index == 0 and len(figures) > 1 else name
             entry = entries[name]
             costs = "\n".join(entry["data"]) or "–", str(entry["minutes"] or "–"), *catalogue.cost_of_paper(entry)
-            table.add_row(shown, "\n".join(rows) or terms.spelled(entry["question"]), *costs)
-        table.caption = next((each.caveat for each in papers.PAPERS if each.title == title), "")
+            table.add_row(label, "\n".join(rows) or terms.spelled(entry["question"]), *costs)
+        table.caption = next((paper.caveat for paper in papers.PAPERS if paper.title == title), "")
         page().print(table)
-    first = next(iter(groups[0][2]))
+
+    example = next(iter(groups[0][2]))
     page().print(
         "Minutes were measured on one or two CPU cores. Hours and memory are estimates for one NVIDIA H100.\n"
         "Above 60 GB, an H100 needs a larger XLA_PYTHON_CLIENT_MEM_FRACTION than JAX's default of 0.75.\n"
         "Download a data set with elastic-jax data fetch NAME.\n"
-        f"  elastic-jax reproduce {first}                           runs it at size small\n"
-        f"  elastic-jax reproduce {first} --help                    shows what --set can change\n"
-        f"  elastic-jax reproduce {first} --size paper --dry-run    estimates it, for any --accelerator",
+        f"  elastic-jax reproduce {example}                           runs it at size small\n"
+        f"  elastic-jax reproduce {example} --help                    shows what --set can change\n"
+        f"  elastic-jax reproduce {example} --size paper --dry-run    estimates it, for any --accelerator",
         highlight=False,
         soft_wrap=True,
     )
-    return {"papers": found}
+    return {"papers": listing}
 
 
 def _costs(entry: dict[str, Any]) -> dict[str, Any]:
     planned = entry["paper"] or {}
-    return {key: entry[key] for key in ("question", "minutes")} | {
-        key: planned.get(key) for key in ("hours", "memory_bytes")
+    return {
+        "question": entry["question"],
+        "minutes": entry["minutes"],
+        "hours": planned.get("hours"),
+        "memory_bytes": planned.get("memory_bytes"),
     }
 
 

@@ -156,31 +156,31 @@ def asking(
     times = _endless(lambda: compute.draw(random, num_steps, (BLOCK,)))
     others = _endless(lambda: random.integers(num_workers - 1, size=BLOCK))
     is_busy = [False] * num_workers
-    # stored at both workers: which worker waits, since which turn, and for which
+    # {waiting worker: (turn of its request, its partner)}, stored at both workers
     queues: list[dict[int, tuple[int, int]]] = [{} for _ in range(num_workers)]
     events = [(next(times), worker, -1) for worker in range(num_workers)]
 
-    def start(now: float, worker: int, other: int) -> None:
+    def start_exchange(now: float, worker: int, other: int) -> None:
         if is_exclusive:
             is_busy[worker] = is_busy[other] = True
         heapq.heappush(events, (now + exchange, worker, other))
 
     def after_steps(now: float, worker: int, turn: int) -> None:
         other = next(others)
-        other += other >= worker
+        other += other >= worker  # skip the worker itself
         if is_busy[worker] or is_busy[other]:
             queues[worker][worker] = queues[other][worker] = (turn, other)
         else:
-            start(now, worker, other)
+            start_exchange(now, worker, other)
 
     def after_meeting(now: float, worker: int, other: int) -> None:
         heapq.heappush(events, (now + next(times), worker, -1))
         is_busy[worker] = is_busy[other] = False
         asked = {**queues[worker], **queues[other]}  # no worker waits unless meetings are exclusive
-        for who, (_, whom) in sorted(asked.items(), key=lambda item: item[1][0]):
-            if not (is_busy[who] or is_busy[whom]):
-                del queues[who][who], queues[whom][who]
-                start(now, who, whom)
+        for requester, (_, partner) in sorted(asked.items(), key=lambda item: item[1][0]):
+            if not (is_busy[requester] or is_busy[partner]):
+                del queues[requester][requester], queues[partner][requester]
+                start_exchange(now, requester, partner)
 
     return _simulate(events, after_steps, after_meeting, span, num_steps)
 
@@ -206,14 +206,16 @@ def waiting(
     times = _endless(lambda: compute.draw(random, num_steps, (BLOCK,)))
     waits_for_it = [-1] * num_workers
     free = list(range(num_workers))  # workers that compute and are not picked
-    places = list(range(num_workers))  # in `free`
+    slots = list(range(num_workers))  # in `free`
     events = [(next(times), worker, -1) for worker in range(num_workers)]
-    shares = _endless(lambda: random.random(BLOCK))
+    uniforms = _endless(lambda: random.random(BLOCK))
 
     def take(worker: int) -> None:
+        """Remove a worker from `free` in constant time, by moving the last entry into its slot."""
         moved = free.pop()
         if moved != worker:
-            free[places[worker]], places[moved] = moved, places[worker]
+            free[slots[worker]] = moved
+            slots[moved] = slots[worker]
 
     def after_steps(now: float, worker: int, _: int) -> None:
         if waits_for_it[worker] >= 0:
@@ -221,15 +223,15 @@ def waiting(
             waits_for_it[worker] = -1
         else:
             take(worker)
-            chosen = free[int(next(shares) * len(free))]
+            chosen = free[int(next(uniforms) * len(free))]
             take(chosen)
             waits_for_it[chosen] = worker
 
     def after_meeting(now: float, *pair: int) -> None:
-        for one in pair:
-            places[one] = len(free)
-            free.append(one)
-            heapq.heappush(events, (now + next(times), one, -1))
+        for worker in pair:
+            slots[worker] = len(free)
+            free.append(worker)
+            heapq.heappush(events, (now + next(times), worker, -1))
 
     return _simulate(events, after_steps, after_meeting, span, num_steps)
 
@@ -244,18 +246,18 @@ def _simulate(events: list[Any], after_steps: _Handler, after_meeting: _Handler,
     first, last = (num_workers * turn for turn in span.turns(num_steps))
     num_turns = 0
     num_meetings = 0
-    began = 0.0
-    met_before = 0
+    warm_up_end = 0.0
+    warm_up_meetings = 0
     while True:
         now, worker, other = heapq.heappop(events)
         if other < 0:
             num_turns += 1
             if num_turns == first:
-                began = now
-                met_before = num_meetings
+                warm_up_end = now
+                warm_up_meetings = num_meetings
             if num_turns == last:
-                per_batch = (last - first) * num_steps / num_workers
-                return Timed((now - began) / per_batch, (num_meetings - met_before) / per_batch)
+                num_batches = (last - first) * num_steps / num_workers
+                return Timed((now - warm_up_end) / num_batches, (num_meetings - warm_up_meetings) / num_batches)
             after_steps(now, worker, num_turns)
         else:
             num_meetings += 1
@@ -294,13 +296,13 @@ def _rounds(
 
     `next_beginnings(done float[S, n], t)` returns when workers start again, given when they finish round t.
     """
-    begins = began = np.zeros((seeds, num_workers))
+    start_times = warm_up_ends = np.zeros((seeds, num_workers))
     for number in range(span.warm_up + span.batches):
         if number == span.warm_up:
-            began = begins
-        done = begins + compute.draw(random, 1, begins.shape)
-        begins = next_beginnings(done, number)
-    return np.asarray((begins - began).mean(axis=1) / span.batches)
+            warm_up_ends = start_times
+        done = start_times + compute.draw(random, 1, start_times.shape)
+        start_times = next_beginnings(done, number)
+    return np.asarray((start_times - warm_up_ends).mean(axis=1) / span.batches)
 
 
 def _distance(number: int, num_workers: int) -> int:

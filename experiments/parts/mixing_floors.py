@@ -72,8 +72,8 @@ def of_quadratic(problem: base.Problem, cycle: tuple[Draws, ...], *, period: int
     curvatures, centres = (np.asarray(problem.data[name], np.float64) for name in ("curvatures", "centres"))
     dim = curvatures.shape[1]
     variance = problem.constants.grad_variance or 0.0
-    away = centres - np.asarray(problem.constants.optimum, np.float64)
-    return Mixed(curvatures, np.full(dim, variance / dim), cycle, period, step_size, away)
+    offsets = centres - np.asarray(problem.constants.optimum, np.float64)
+    return Mixed(curvatures, np.full(dim, variance / dim), cycle, period, step_size, offsets)
 
 
 class Moments(NamedTuple):
@@ -92,33 +92,37 @@ def constant(matrix: np.ndarray) -> tuple[Draws, ...]:
 
 def draws(mixing: mixings.Mixing) -> tuple[Draws, ...]:
     """Return the distribution of W_k for k = 0, 1, ..., used in turn."""
-    known = mixing.matrix.keywords  # type: ignore[attr-defined]  # of a partial
-    own = np.eye(mixing.num_rows)
-    if "partners" in known:
-        partners = known["partners"]
-        return (tuple((1 / len(partners), (own + own[row]) / 2) for row in partners),)
-    if "laplacians" in known:
-        return (_activated(known["laplacians"], known["rates"], known["step"]),)
+    keywords = mixing.matrix.keywords  # type: ignore[attr-defined]  # of a partial
+    identity = np.eye(mixing.num_rows)
+    if "partners" in keywords:
+        partners = keywords["partners"]
+        return (tuple((1 / len(partners), (identity + identity[row]) / 2) for row in partners),)
+    if "laplacians" in keywords:
+        return (_activated(keywords["laplacians"], keywords["rates"], keywords["step"]),)
     key = jax.random.key(0)
-    number = 1 if mixing.constant_matrix is not None else mixing.block
-    return tuple(((1.0, np.asarray(mixing.matrix(key, jnp.int32(k)), np.float64)),) for k in range(number))
+    cycle_length = 1 if mixing.constant_matrix is not None else mixing.block
+    return tuple(((1.0, np.asarray(mixing.matrix(key, jnp.int32(k)), np.float64)),) for k in range(cycle_length))
 
 
 def _activated(laplacians: np.ndarray, rates: np.ndarray, step: float) -> Draws:
     """Return a matrix for every set of active matchings."""
-    found = []
+    outcomes = []
     for active in itertools.product((False, True), repeat=len(rates)):
         probability = float(np.prod(np.where(active, rates, 1 - rates)))
-        found.append((probability, np.eye(laplacians.shape[1]) - step * laplacians[list(active)].sum(axis=0)))
-    return tuple(found)
+        outcomes.append((probability, np.eye(laplacians.shape[1]) - step * laplacians[list(active)].sum(axis=0)))
+    return tuple(outcomes)
 
 
 def num_messages(cycle: tuple[Draws, ...]) -> float:
     """Return the mean number of messages that a worker sends in a mixing, over workers, draws and the cycle."""
-    own = np.eye(len(cycle[0][0][1]), dtype=bool)
+    is_diagonal = np.eye(len(cycle[0][0][1]), dtype=bool)
     return float(
-        sum(share * np.count_nonzero((matrix != 0) & ~own) for some in cycle for share, matrix in some)
-        / (len(cycle) * len(own))
+        sum(
+            probability * np.count_nonzero((matrix != 0) & ~is_diagonal)
+            for outcomes in cycle
+            for probability, matrix in outcomes
+        )
+        / (len(cycle) * len(is_diagonal))
     )
 
 
@@ -130,15 +134,16 @@ def stationary(mixed: Mixed) -> Moments:
     """
     (((_, matrix),),) = mixed.cycle
     starts = []
-    for decay, noise in zip(*(np.diagonal(each, axis1=1, axis2=2)[:, :-1] for each in _recursion(mixed)), strict=True):
-        over_period = matrix * decay**mixed.period
-        largest = np.abs(np.linalg.eigvals(over_period)).max()
-        if largest >= 1:
-            raise ValueError(f"α = {mixed.step_size:g} is unstable: a period multiplies rows by {largest:.4g}")
-        gathered = np.diag(sum(decay ** (2 * step) for step in range(mixed.period)) * noise)
-        starts.append(linalg.solve_discrete_lyapunov(over_period, matrix @ gathered @ matrix.T))
-    found = _follow(mixed, np.pad(starts, ((0, 0), (0, 1), (0, 1))), mixed.period)
-    return Moments(found.mean.mean(axis=0), found.workers.mean(axis=0))
+    decays, noises = (np.diagonal(term, axis1=1, axis2=2)[:, :-1] for term in _recursion(mixed))
+    for decay, noise in zip(decays, noises, strict=True):
+        transition = matrix * decay**mixed.period
+        spectral_radius = np.abs(np.linalg.eigvals(transition)).max()
+        if spectral_radius >= 1:
+            raise ValueError(f"α = {mixed.step_size:g} is unstable: a period multiplies rows by {spectral_radius:.4g}")
+        accumulated_noise = np.diag(sum(decay ** (2 * step) for step in range(mixed.period)) * noise)
+        starts.append(linalg.solve_discrete_lyapunov(transition, matrix @ accumulated_noise @ matrix.T))
+    moments = _follow(mixed, np.pad(starts, ((0, 0), (0, 1), (0, 1))), mixed.period)
+    return Moments(moments.mean.mean(axis=0), moments.workers.mean(axis=0))
 
 
 def path(mixed: Mixed, start: np.ndarray, num_steps: int) -> Moments:
@@ -158,43 +163,45 @@ def promised_network_error(mixing: mixings.Mixing, period: int) -> float:
     return _network_error(1 - mixing.contraction, mixing.block * period)
 
 
-def _network_error(kept: float, period: int) -> float:
-    return period * (1 + kept) / (1 - kept) - 1 if kept < 1 else np.inf
+def _network_error(zeta_sq: float, period: int) -> float:
+    return period * (1 + zeta_sq) / (1 - zeta_sq) - 1 if zeta_sq < 1 else np.inf
 
 
 def network_error(matrix: np.ndarray, period: int, *, num_workers: int) -> float:
     """Return the same with the noise in its actual modes: the mean over workers without curvature."""
-    away = matrix - 1 / len(matrix)
+    deviation = matrix - 1 / len(matrix)
     centred = np.eye(len(matrix)) - 1 / len(matrix)
     noise = centred[:, :num_workers] @ centred[:num_workers]
-    after = linalg.solve_discrete_lyapunov(away, period * away @ noise @ away.T)
-    middle = after + (period - 1) / 2 * noise
-    return float(2 * np.trace(middle[:num_workers, :num_workers]) / num_workers)
+    after_mixing = linalg.solve_discrete_lyapunov(deviation, period * deviation @ noise @ deviation.T)
+    period_mean = after_mixing + (period - 1) / 2 * noise
+    return float(2 * np.trace(period_mean[:num_workers, :num_workers]) / num_workers)
 
 
 def _recursion(mixed: Mixed) -> tuple[np.ndarray, np.ndarray]:
     """Return D and α² s P: [d, r + 1, r + 1]."""
     num_workers, dim = mixed.curvatures.shape
     decays = np.tile(np.eye(len(mixed.cycle[0][0][1]) + 1), (dim, 1, 1))
-    added = np.zeros_like(decays)
+    noise = np.zeros_like(decays)
     rows = np.arange(num_workers)
     decays[:, rows, rows] -= mixed.step_size * mixed.curvatures.T
     decays[:, rows, -1] = mixed.step_size * (mixed.curvatures * mixed.centres).T
-    added[:, rows, rows] = mixed.step_size**2 * mixed.variances[:, None]
-    return decays, added
+    noise[:, rows, rows] = mixed.step_size**2 * mixed.variances[:, None]
+    return decays, noise
 
 
 def _follow(mixed: Mixed, moments: np.ndarray, num_steps: int) -> Moments:
     """Follow the recursion from S_0 [d, r + 1, r + 1], which is right after a mixing or at the start."""
-    decays, added = _recursion(mixed)
-    cycle = [[(share, linalg.block_diag(matrix, 1)) for share, matrix in some] for some in mixed.cycle]
+    decays, noise = _recursion(mixed)
+    cycle = [
+        [(probability, linalg.block_diag(matrix, 1)) for probability, matrix in outcomes] for outcomes in mixed.cycle
+    ]
     means = []
     workers = []
     for step in range(num_steps):
         means.append(moments[:, :-1, :-1].mean(axis=(1, 2)))
         workers.append(np.einsum("dii->di", moments)[:, : len(mixed.curvatures)].mean(axis=1))
-        moments = decays @ moments @ decays.transpose(0, 2, 1) + added
+        moments = decays @ moments @ decays.transpose(0, 2, 1) + noise
         if (step + 1) % mixed.period == 0:
-            some = cycle[step // mixed.period % len(cycle)]
-            moments = np.sum([share * (matrix @ moments @ matrix.T) for share, matrix in some], axis=0)
+            outcomes = cycle[step // mixed.period % len(cycle)]
+            moments = np.sum([probability * (matrix @ moments @ matrix.T) for probability, matrix in outcomes], axis=0)
     return Moments(np.array(means), np.array(workers))

@@ -63,8 +63,8 @@ def server_variance(curvatures: np.ndarray, variances: np.ndarray, num_workers: 
     C = P / n + (1 - 1/n) F and 2 h a C = h² (a² P + s).
     """
     scaled = step * curvatures
-    together = (1 + scaled) / (1 + num_workers * scaled)  # C / P
-    return step * variances / (2 * curvatures * together - step * curvatures**2)
+    correlation = (1 + scaled) / (1 + num_workers * scaled)  # C / P
+    return step * variances / (2 * curvatures * correlation - step * curvatures**2)
 
 
 def of_quadratic(problem: Problem) -> Coordinates:

@@ -80,11 +80,11 @@ def train(
         metrics=measured,
         progress=False,
     )
-    found: dict[str, np.ndarray] = {}
+    measurements: dict[str, np.ndarray] = {}
     for name, (_, values) in result.history.items():
         leaves = values.items() if isinstance(values, dict) else [(name, values)]
-        found |= {leaf: np.asarray(value, np.float64) for leaf, value in leaves}
-    return {**found, PARAMS: np.asarray(ravel_pytree(result.model_params)[0])}
+        measurements |= {leaf: np.asarray(value, np.float64) for leaf, value in leaves}
+    return {**measurements, PARAMS: np.asarray(ravel_pytree(result.model_params)[0])}
 
 
 def train_on_splits(
@@ -103,14 +103,21 @@ def train_on_splits(
     `measured` must include `views`, which are not returned. Each seed is stored as NAME_α_NUMBER in the run folder.
     """
 
-    def one(own: splits.Splits, number: int) -> dict[str, np.ndarray]:
-        found = train(network, algorithm, own[number], measured, num_steps=num_steps, seed=seed, number=number)
-        return {**{key: values for key, values in found.items() if key != "views"}, **judged(network, found)}
+    def train_seed(seed_shards: splits.Splits, number: int) -> dict[str, np.ndarray]:
+        measurements = train(
+            network, algorithm, seed_shards[number], measured, num_steps=num_steps, seed=seed, number=number
+        )
+        return {
+            **{key: values for key, values in measurements.items() if key != "views"},
+            **judged(network, measurements),
+        }
 
-    def on_split(alpha: float) -> tuple[float, record.Arrays]:
-        return alpha, record.kept_seeds(run_dir, f"{name}_{alpha:g}", len(shards[alpha]), partial(one, shards[alpha]))
+    def train_split(alpha: float) -> tuple[float, record.Arrays]:
+        return alpha, record.kept_seeds(
+            run_dir, f"{name}_{alpha:g}", len(shards[alpha]), partial(train_seed, shards[alpha])
+        )
 
-    return dict(jobs.each(on_split, shards))
+    return dict(jobs.each(train_split, shards))
 
 
 def copies_sent(every: int) -> metrics.Metric:
@@ -152,9 +159,9 @@ def judged(network: Network, found: Mapping[str, np.ndarray]) -> dict[str, np.nd
     problem = network.problem
     params = _params(network, found[PARAMS])
     held_out = {name: np.asarray(value, np.float64) for name, value in problem.evaluate(params).items()}
-    of_workers = [float(problem.evaluate(_params(network, row))["test_accuracy"]) for row in found["views"][-1]]
+    worker_accuracies = [float(problem.evaluate(_params(network, row))["test_accuracy"]) for row in found["views"][-1]]
     train_loss = np.asarray(problem.objective(params, problem.data), np.float64)
-    return {"train_loss": train_loss, **held_out, "of_workers": np.array(of_workers)}
+    return {"train_loss": train_loss, **held_out, "of_workers": np.array(worker_accuracies)}
 
 
 def _params(network: Network, vector: np.ndarray) -> base.Params:
@@ -166,14 +173,14 @@ def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> 
     """Return (1/n) Σ_i ‖∇f_i - ∇f‖² and ‖∇f‖² at `vector`, one of `PARAMS`: float64[2], gradient units squared."""
     params = _params(network, vector)
     objective = network.problem.objective
-    rows = np.stack(
+    grads = np.stack(
         [
             _gradient(params, _of_one(shards, worker), objective=objective)
             for worker in range(network.problem.num_workers)
         ]
     )
-    mean = rows.mean(axis=0, dtype=np.float64)
-    return np.array([((rows - mean) ** 2).sum(axis=1).mean(), (mean**2).sum()])
+    mean = grads.mean(axis=0, dtype=np.float64)
+    return np.array([((grads - mean) ** 2).sum(axis=1).mean(), (mean**2).sum()])
 
 
 def _of_one(shards: base.Shards, worker: int) -> base.Shards:

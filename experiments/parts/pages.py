@@ -49,7 +49,8 @@ def take(root: Path, name: str, run_dir: Path) -> None:
     points = "metrics.csv" if (run_dir / "metrics.csv").exists() else "points.csv"
     files = {"answer.json": f"{name}.json", points: f"{name}.csv", "figure.png": f"{name}.png"}
     if answer["size"] == "smoke":
-        if answer["commit"] != (commit := _read(folder, name)["commit"]):
+        commit = _read(folder, name)["commit"]
+        if answer["commit"] != commit:
             raise ValueError(f"{run_dir} is from commit {answer['commit']}; it must be from the result's, {commit}")
         files = {points: f"smoke/{name}.csv"}
     for source, target in files.items():
@@ -70,19 +71,19 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     """
     script = experiments.experiment(name)
     figure = re.search(r"!\[(.*?)\]\(", before)
-    described = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
+    alt_text = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
     caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
-    words = before.partition(begin)[2].partition(end)[0].strip() or _escaped(_body(script.__doc__ or ""))
+    prose = before.partition(begin)[2].partition(end)[0].strip() or _escaped(_body(script.__doc__ or ""))
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
         f"# {terms.spelled(script.QUESTION)}",
         f"**{script.ANSWER}**",
         _sources(name),
-        f"![{described}]({name}.png)",
+        f"![{alt_text}]({name}.png)",
         caption[1] if caption else "",
         terms.spelled(answer["table"].strip()),
-        f"{begin}\n{words}\n{end}",
+        f"{begin}\n{prose}\n{end}",
         f"## Claims\n\n{terms.spelled(claims_table(name, answer['claims']))}",
         f"## Repeat it\n\n```\n{command}\n```\n\n{_provenance(name, answer)}",
         _configuration(name),
@@ -94,13 +95,13 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
     """Return the table of an experiment's claims: source, expected value, and measured value with its band."""
     lines = [
         (
-            _escaped(each["claim"]),
-            papers.source(name, each),
-            _escaped(each["expected"]),
-            papers.measured(each),
-            _describe_verdict(name, each),
+            _escaped(claim["claim"]),
+            papers.source(name, claim),
+            _escaped(claim["expected"]),
+            papers.measured(claim),
+            _describe_verdict(name, claim),
         )
-        for each in claims
+        for claim in claims
     ]
     headings = ("claim", "[source](../sources.md)", "expected", "measured", "")
     return tables.as_markdown(headings, lines, numbers=False).strip()
@@ -114,11 +115,11 @@ def _describe_verdict(name: str, claim: dict[str, Any]) -> str:
 
 def _sources(name: str) -> str:
     """Return the papers of an experiment, with what it reproduces of each."""
-    found = (
+    paragraphs = (
         f"Paper: [{paper.title}]({paper.link}) ({paper.mark}). Reproduced here: {'; '.join(paper.experiments[name])}."
         for paper in papers.of_experiment(name)
     )
-    return "\n\n".join(found) or "This question is our own; the experiment does not reproduce a figure of a paper."
+    return "\n\n".join(paragraphs) or "This question is our own; the experiment does not reproduce a figure of a paper."
 
 
 def _configuration(name: str) -> str:
@@ -127,7 +128,7 @@ def _configuration(name: str) -> str:
     hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
     lines = [(f"`{field}`", *map(_escaped, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
-    cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " * (hours != "–")
+    cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
     return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{table}".strip()
 
 
@@ -144,14 +145,16 @@ def _escaped(text: str) -> str:
 
 def _provenance(name: str, answer: dict[str, Any]) -> str:
     versions = ", ".join(f"{package} {version}" for package, version in answer["versions"].items())
-    where = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
+    environment = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
     files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
-    took = f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"
-    return f"It took {took} on {where}. {files}."
+    duration = (
+        f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"
+    )
+    return f"It took {duration} on {environment}. {files}."
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:]:
-        chosen, _, folder = each.partition("=")
-        take(Path.cwd(), chosen, Path(folder))
+    for argument in sys.argv[1:]:
+        name, _, folder = argument.partition("=")
+        take(Path.cwd(), name, Path(folder))
     write(Path.cwd())

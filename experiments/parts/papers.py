@@ -427,12 +427,12 @@ def find(text: str) -> list[Paper]:
     """
     if number := re.search(r"(?<![\d.])\d{4}\.\d{4,5}(?!\d)", text):
         return [paper for paper in PAPERS if paper.link.endswith(f"/{number[0]}")]
-    wanted, *titles = (re.sub(r"[\W_]", "", each).lower() for each in (text, *(paper.title for paper in PAPERS)))
-    if wanted in titles:
-        return [PAPERS[titles.index(wanted)]]
-    if cited := [paper for paper in PAPERS if wanted in paper.authors.lower().split()]:
-        return cited
-    return [paper for paper, title in zip(PAPERS, titles, strict=True) if len(wanted) > 2 and wanted in title]
+    query, *titles = (re.sub(r"[\W_]", "", title).lower() for title in (text, *(paper.title for paper in PAPERS)))
+    if query in titles:
+        return [PAPERS[titles.index(query)]]
+    if by_author := [paper for paper in PAPERS if query in paper.authors.lower().split()]:
+        return by_author
+    return [paper for paper, title in zip(PAPERS, titles, strict=True) if len(query) > 2 and query in title]
 
 
 def page(answers: Answers) -> str:
@@ -451,6 +451,7 @@ def page(answers: Answers) -> str:
         lines = [line(row, answers) for row in paper.rows]
         headings = ("figure or statement", "experiment", "set-up", "agrees qualitatively", "agrees quantitatively")
         parts.append(f"## [{paper.title}]({paper.link}) ({paper.mark})\n\n{_table(headings, lines)}")
+
     failing = []
     differing = []
     for name, answer in answers.items():
@@ -469,9 +470,10 @@ def page(answers: Answers) -> str:
         "Here the protocol or the limit is ours, so the result does not count against the paper.",
         _table((*columns, "difference"), differing),
     ]
+
     scripts = {name: experiments.experiment(name) for name in answers}
-    asked = [(f"[{each.QUESTION}](experiments/{name}.md)", each.ANSWER) for name, each in scripts.items()]
-    parts.append(f"## All experiments\n\n{_table(('question', 'answer'), asked)}")
+    questions = [(f"[{script.QUESTION}](experiments/{name}.md)", script.ANSWER) for name, script in scripts.items()]
+    parts.append(f"## All experiments\n\n{_table(('question', 'answer'), questions)}")
     return terms.spelled("\n\n".join(parts)) + "\n"
 
 
@@ -487,8 +489,9 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     sign = _verdict(sign_claims, lambda claim: claim["holds"])
     if any(find_difference(row.experiment, claim) for claim in sign_claims):
         sign += f"; {DIFFERS}"
-    whose = "the paper's claims are not known; of ours: " * row.is_ours
-    return row.name, _link(row.experiment), row.set_up, whose + sign, size
+    if row.is_ours:
+        sign = f"the paper's claims are not known; of ours: {sign}"
+    return row.name, _link(row.experiment), row.set_up, sign, size
 
 
 def find_difference(experiment: str, claim: Mapping[str, Any]) -> str:
@@ -519,7 +522,7 @@ def source(experiment: str, claim: Mapping[str, Any]) -> str:
 
 def matching(claims: Sequence[Mapping[str, Any]], pattern: str) -> list[Mapping[str, Any]]:
     """Return the claims whose text matches the pattern."""
-    return [each for each in claims if re.search(pattern, each["claim"])]
+    return [claim for claim in claims if re.search(pattern, claim["claim"])]
 
 
 def is_of_our_size(claim: Mapping[str, Any]) -> bool:
@@ -533,7 +536,8 @@ def _verdict(claims: Sequence[Mapping[str, Any]], agrees: Callable[[Mapping[str,
     if len(set(verdicts)) == 1:
         return {judging.HOLDS: "yes", judging.FAILS: "no"}.get(verdicts[0], verdicts[0])
     undecided = verdicts.count(judging.UNDECIDED)
-    return f"{verdicts.count(judging.HOLDS)} of {len(verdicts)}" + f", {undecided} undecided" * bool(undecided)
+    summary = f"{verdicts.count(judging.HOLDS)} of {len(verdicts)}"
+    return f"{summary}, {undecided} undecided" if undecided else summary
 
 
 def _link(name: str) -> str:

@@ -65,12 +65,12 @@ def in_logarithms(theirs: Curve) -> Curve:
 
 def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray:
     """Read our values [m] at ascending positions [m] in the same way as the paper's: float[k]; NaN beyond our ends."""
-    found = np.interp(theirs.x, positions, values, left=np.nan, right=np.nan)
-    for place, (x, half) in enumerate(zip(theirs.x, theirs.half_window, strict=True)):
-        near = (positions >= x - half) & (positions <= x + half)
-        if half > 0 and near.any() and x <= positions[-1]:
-            found[place] = values[near].mean()
-    return found
+    readings = np.interp(theirs.x, positions, values, left=np.nan, right=np.nan)
+    for index, (x, half_window) in enumerate(zip(theirs.x, theirs.half_window, strict=True)):
+        in_window = (positions >= x - half_window) & (positions <= x + half_window)
+        if half_window > 0 and in_window.any() and x <= positions[-1]:
+            readings[index] = values[in_window].mean()
+    return readings
 
 
 def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
@@ -78,16 +78,16 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
 
     The band contains the mean over points of another run with a probability of 95 %, minus the mean of the paper's.
     """
-    is_there = np.isfinite(runs).all(axis=0)
-    distances = (runs[:, is_there] - theirs.y[is_there]).mean(axis=1)
-    number = len(distances)
-    error = float(theirs.error[is_there].mean())
-    reach = stats.t.ppf((1 + bands.LEVEL) / 2, number - 1) * distances.std(ddof=1) * (1 + 1 / number) ** 0.5
+    is_finite = np.isfinite(runs).all(axis=0)
+    distances = (runs[:, is_finite] - theirs.y[is_finite]).mean(axis=1)
+    num_seeds = len(distances)
+    error = float(theirs.error[is_finite].mean())
+    half_width = stats.t.ppf((1 + bands.LEVEL) / 2, num_seeds - 1) * distances.std(ddof=1) * (1 + 1 / num_seeds) ** 0.5
     middle = float(distances.mean())
-    holds = abs(middle) <= reach + error
+    holds = abs(middle) <= half_width + error
     expected = f"0, within one run's band and a reading error of {error:.2g}"
     return Claim.of_band(
-        text, expected, (middle, middle - reach, middle + reach), holds=holds, source=PAPER, limits=around(0)
+        text, expected, (middle, middle - half_width, middle + half_width), holds=holds, source=PAPER, limits=around(0)
     )
 
 
@@ -95,13 +95,13 @@ def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: C
     """Judge whether the paper's curve could be one of ours: values [S, m] at positions [S, m] or [1, m]."""
     if curves.ends_before(positions, theirs.x.min()).any():
         return Claim.exact(text, NOT_REACHED, np.nan, holds=True, source=PAPER)
-    both = zip(np.broadcast_to(positions, values.shape), values, strict=True)
-    return claim(text, np.stack([ours(*each, theirs) for each in both]), theirs)
+    runs = zip(np.broadcast_to(positions, values.shape), values, strict=True)
+    return claim(text, np.stack([ours(*run, theirs) for run in runs]), theirs)
 
 
 def draw(axis: Axes, theirs: Curve, *, color: str, marker: str = "o") -> None:
     """Draw hollow marks, with a single entry in the legend for all."""
-    hollow = partial(axis.plot, linestyle="", marker=marker, markersize=4, markerfacecolor="none")
-    hollow(theirs.x, theirs.y, markeredgecolor=color)
+    plot_hollow = partial(axis.plot, linestyle="", marker=marker, markersize=4, markerfacecolor="none")
+    plot_hollow(theirs.x, theirs.y, markeredgecolor=color)
     if "published" not in axis.get_legend_handles_labels()[1]:
-        hollow([], [], markeredgecolor="grey", label="published")
+        plot_hollow([], [], markeredgecolor="grey", label="published")

@@ -99,10 +99,10 @@ def watching_inputs(run_dir: Path) -> Iterator[None]:
     """Warn if a file that an earlier start has read has changed; record the user's files that are read within."""
     path = run_dir / INPUTS
     try:
-        sums: dict[str, str] = dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
+        checksums: dict[str, str] = dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
     except (ValueError, TypeError) as error:
         raise ValueError(f"{path} is damaged ({error}); remove it, and it is written again") from error
-    for name, old in sums.items():
+    for name, old in checksums.items():
         if os.path.isfile(name) and files.checksum(Path(name)) != old:
             warnings.warn(
                 f"{name} has changed since it was used for {run_dir}, whose results are kept; for those of the new "
@@ -110,13 +110,13 @@ def watching_inputs(run_dir: Path) -> Iterator[None]:
                 stacklevel=3,
             )
 
-    def note(read: Path) -> None:
-        if str(read) not in sums and jobs.options.get().only:
-            sums[str(read)] = files.checksum(read)
+    def record_input(input_path: Path) -> None:
+        if str(input_path) not in checksums and jobs.options.get().only:
+            checksums[str(input_path)] = files.checksum(input_path)
             with jobs.take_turn(run_dir):
-                write_atomically(path, json.dumps(sums, indent=2) + "\n")
+                write_atomically(path, json.dumps(checksums, indent=2) + "\n")
 
-    with jobs.assigned(files.on_input, note):
+    with jobs.assigned(files.on_input, record_input):
         yield
 
 
@@ -167,10 +167,10 @@ def read(path: Path) -> Arrays:
 def kept_seeds(run_dir: Path, name: str, num_seeds: int, compute: Callable[[int], Mapping[str, np.ndarray]]) -> Arrays:
     """Return `compute(number)` of all seeds, stacked: [S, ...]. Each seed is a piece of its own, NAME_0, NAME_1, ..."""
 
-    def one(number: int) -> Arrays:
+    def load_or_compute_seed(number: int) -> Arrays:
         return kept(run_dir, f"{name}_{number}", partial(compute, number), is_lasting=True)
 
-    return stack(jobs.each(one, range(num_seeds), has_one_program=True))
+    return stack(jobs.each(load_or_compute_seed, range(num_seeds), has_one_program=True))
 
 
 def stack(pieces: Sequence[Mapping[str, Any]]) -> Arrays:

@@ -39,11 +39,11 @@ NO_POINTS = Curve(*np.zeros((4, 0)))
 
 def examples(dataset: str) -> tuple[np.ndarray, np.ndarray]:
     """Return features float64[N, d] and labels in {0, 1} in the order of the file; other classes by their parity."""
-    found = data.load(dataset, with_test=False)
-    if found.num_classes < 2:
-        raise ValueError(f"dataset = {dataset!r} has {found.num_classes} classes; it must have at least 2")
-    inputs = found.train_inputs.reshape(len(found.train_inputs), -1)
-    return inputs.astype(np.float64) / (255 if inputs.dtype == np.uint8 else 1), found.train_targets % 2
+    loaded = data.load(dataset, with_test=False)
+    if loaded.num_classes < 2:
+        raise ValueError(f"dataset = {dataset!r} has {loaded.num_classes} classes; it must have at least 2")
+    inputs = loaded.train_inputs.reshape(len(loaded.train_inputs), -1)
+    return inputs.astype(np.float64) / (255 if inputs.dtype == np.uint8 else 1), loaded.train_targets % 2
 
 
 def repeat(
@@ -52,8 +52,8 @@ def repeat(
     """Scan `advance(run, given)` for all `runs` [S, ...] at once, with a progress bar; the outputs are [S, length]."""
 
     @partial(jax.jit, static_argnums=2)
-    def piece(runs: PyTree, given: PyTree, size: int) -> tuple[PyTree, PyTree]:
-        return jax.vmap(lambda run: jax.lax.scan(lambda old, _: advance(old, given), run, length=size))(runs)
+    def run_chunk(runs: PyTree, constants: PyTree, size: int) -> tuple[PyTree, PyTree]:
+        return jax.vmap(lambda run: jax.lax.scan(lambda state, _: advance(state, constants), run, length=size))(runs)
 
     is_dry = dry_run.recorder() is not None  # it has its own progress, and would execute pieces that are cheap
     size = length if is_dry else -(-length // 50)
@@ -61,7 +61,7 @@ def repeat(
     console = Console(stderr=True)
     is_hidden = is_dry or not console.is_terminal
     for first in track(range(0, length, size), "steps", console=console, transient=True, disable=is_hidden):
-        runs, output = jax.block_until_ready(piece(runs, given, min(size, length - first)))
+        runs, output = jax.block_until_ready(run_chunk(runs, given, min(size, length - first)))
         outputs.append(output)
     return runs, jax.tree.map(lambda *parts: np.concatenate(parts, axis=1), *outputs)
 
@@ -80,10 +80,12 @@ def coins(key: jax.Array, *, mean_period: float, num_steps: int, num_seeds: int)
     keys = jax.vmap(jax.vmap(jax.random.fold_in, (None, 0)), (0, None))(
         jax.random.split(key, num_seeds), jnp.arange(num_steps)
     )
-    is_heads = jax.vmap(lambda own: jax.random.bernoulli(base.split_key(own)[0], 1 / mean_period))(keys.ravel())
-    ends = np.cumsum(np.random.default_rng(42).geometric(1 / mean_period, num_steps))
-    theirs = np.where(np.isin(np.arange(1, num_steps + 1), ends), np.argmax(is_heads), np.argmin(is_heads))
-    return jnp.concatenate([keys.ravel()[theirs][None], keys])
+    is_heads = jax.vmap(lambda step_key: jax.random.bernoulli(base.split_key(step_key)[0], 1 / mean_period))(
+        keys.ravel()
+    )
+    round_ends = np.cumsum(np.random.default_rng(42).geometric(1 / mean_period, num_steps))
+    their_indices = np.where(np.isin(np.arange(1, num_steps + 1), round_ends), np.argmax(is_heads), np.argmin(is_heads))
+    return jnp.concatenate([keys.ravel()[their_indices][None], keys])
 
 
 def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Curve:
@@ -96,7 +98,7 @@ def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Cu
 
 def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray:
     """Read our values [S, m] at positions [m] as theirs were read, on a logarithmic axis: float[S, k]."""
-    return np.exp([published.ours(positions, np.log(positive(each)), theirs) for each in values])
+    return np.exp([published.ours(positions, np.log(positive(run)), theirs) for run in values])
 
 
 def positive(values: np.ndarray) -> np.ndarray:
@@ -126,8 +128,8 @@ def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
 
 def cells(theirs: float, values: np.ndarray, form: str) -> dict[str, str]:
     """Return the cells of a table: a published value, and the geometric mean and the range of our values [S]."""
-    shown = {"published": theirs, "ours": np.exp(np.log(values).mean()), "least": values.min(), "most": values.max()}
-    return {heading: "" if np.isnan(value) else format(value, form) for heading, value in shown.items()}
+    columns = {"published": theirs, "ours": np.exp(np.log(values).mean()), "least": values.min(), "most": values.max()}
+    return {heading: "" if np.isnan(value) else format(value, form) for heading, value in columns.items()}
 
 
 def draw(axis: Axes, curves: Sequence[Curve]) -> None:

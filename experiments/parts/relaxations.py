@@ -44,18 +44,18 @@ class Relaxation:
         """Return the paper's bound in σ² as if its condition on α held: the declared bound for an L close to 0."""
         if not self.needs_variance:
             return None
-        granted = Constants(smoothness=1e-9, grad_variance=constants.grad_variance, heterogeneity=0.0)
-        return algorithm.consistency_bound(granted, {})
+        assumed = Constants(smoothness=1e-9, grad_variance=constants.grad_variance, heterogeneity=0.0)
+        return algorithm.consistency_bound(assumed, {})
 
 
 def relaxations() -> tuple[Relaxation, ...]:
     """Return all relaxations in the order of the figure."""
     drop = drops.random(0.2)
     top = compressors.top_k(0.05)
-    stop = barriers.own_norm_squared(0.5)
+    barrier = barriers.own_norm_squared(0.5)
     delay = delays.uniform(4)
     sign = compressors.scaled_sign()
-    scheduler = {"barrier": stop, "leaf_order": "names"}  # the bounds hold for every order in which layers arrive
+    scheduler = {"barrier": barrier, "leaf_order": "names"}  # the bounds hold for every order in which layers arrive
     return (
         Relaxation(
             "shared_memory", "shared memory, τ = 8", "shared_memory_sgd", {"reads": reads.ages(8)}, is_single_step=True

@@ -22,8 +22,8 @@ from experiments.parts import averaging_time
 def gradients(clock: clocks.Clock, *, num_steps: int, num_workers: int, seed: int) -> np.ndarray:
     """Return the seconds of each gradient of each worker: float64[T, n]."""
     numbers, workers = jnp.indices((num_steps, num_workers), jnp.int32).reshape(2, -1)
-    drawn = clock.draw(jax.random.key(seed), workers, numbers)
-    return np.asarray(drawn, np.float64).reshape(num_steps, num_workers)
+    seconds = clock.draw(jax.random.key(seed), workers, numbers)
+    return np.asarray(seconds, np.float64).reshape(num_steps, num_workers)
 
 
 def together(computing: np.ndarray, sending: np.ndarray, *, overlap: int = 0) -> np.ndarray:
@@ -35,31 +35,33 @@ def together(computing: np.ndarray, sending: np.ndarray, *, overlap: int = 0) ->
         overlap: D >= 0, steps that are computed while a message is sent.
     """
     num_steps, num_workers = computing.shape
-    done = np.zeros(num_workers)
-    found = np.zeros(num_steps)
-    is_free = 0.0
+    finish_times = np.zeros(num_workers)
+    mean_times = np.zeros(num_steps)
+    link_free_at = 0.0
     arrivals = np.zeros(num_steps + overlap)
     for step in range(num_steps):
-        done += computing[step]
+        finish_times += computing[step]
         if sending[step] > 0:
             link = averaging_time.Link(0.0, sending[step])
-            is_free = max(is_free, done.max()) + averaging_time.all_reduce(link, num_workers=num_workers)
-            arrivals[step + overlap] = is_free
-        done = np.maximum(done, arrivals[step])
-        found[step] = done.mean()
-    return found
+            link_free_at = max(link_free_at, finish_times.max()) + averaging_time.all_reduce(
+                link, num_workers=num_workers
+            )
+            arrivals[step + overlap] = link_free_at
+        finish_times = np.maximum(finish_times, arrivals[step])
+        mean_times[step] = finish_times.mean()
+    return mean_times
 
 
 def in_pairs(computing: np.ndarray, sending: np.ndarray, *, seed: int) -> np.ndarray:
     """Return the same if workers meet in pairs; if their number is odd, one is left out."""
     num_steps, num_workers = computing.shape
     rng = np.random.default_rng(seed)
-    done = np.zeros(num_workers)
-    found = np.zeros(num_steps)
+    finish_times = np.zeros(num_workers)
+    mean_times = np.zeros(num_steps)
     for step in range(num_steps):
-        done += computing[step]
+        finish_times += computing[step]
         if sending[step] > 0:
             pairs = rng.permutation(num_workers)[: num_workers // 2 * 2].reshape(-1, 2)
-            done[pairs] = done[pairs].max(axis=1, keepdims=True) + sending[step]
-        found[step] = done.mean()
-    return found
+            finish_times[pairs] = finish_times[pairs].max(axis=1, keepdims=True) + sending[step]
+        mean_times[step] = finish_times.mean()
+    return mean_times

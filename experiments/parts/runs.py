@@ -26,14 +26,14 @@ def train(algorithm: base.Algorithm, params: base.Params, data: base.PyTree, **o
 def of_seeds(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> run.Result:
     """Run `config.num_seeds` seeds from one starting point; arguments of `run.run` in `others` take precedence."""
     key = jax.random.key(config.seed)
-    given = {"params": problem.init(key), "key": jax.random.key(config.seed + 1), "seeds": config.num_seeds}
-    return train(algorithm, data=problem.data, **{**given, **others})
+    defaults = {"params": problem.init(key), "key": jax.random.key(config.seed + 1), "seeds": config.num_seeds}
+    return train(algorithm, data=problem.data, **defaults | others)
 
 
 def of_one(algorithm: base.Algorithm, problem: base.Problem, number: int, *, seed: int, **others: Any) -> run.Result:
     """Run seed `number` from its own starting point."""
-    start, key = (run.seed_key(jax.random.key(own), number) for own in (seed, seed + 1))
-    return train(algorithm, problem.init(start), problem.data, key=key, **others)
+    init_key, key = (run.seed_key(jax.random.key(root_seed), number) for root_seed in (seed, seed + 1))
+    return train(algorithm, problem.init(init_key), problem.data, key=key, **others)
 
 
 def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> Runs:
@@ -41,8 +41,8 @@ def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any,
 
     def runs(step_size: float, key: int, num_seeds: int) -> run.Result:
         swept = problem._replace(data=sweeps.with_step_size(problem, step_size))
-        own = {"key": jax.random.key(key), "seeds": num_seeds, "on_divergence": "continue", **others}
-        return of_seeds(algorithm, swept, config, **own)
+        options = {"key": jax.random.key(key), "seeds": num_seeds, "on_divergence": "continue", **others}
+        return of_seeds(algorithm, swept, config, **options)
 
     return runs
 
@@ -50,5 +50,5 @@ def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any,
 def evaluated(problem: base.Problem, params: base.Params) -> dict[str, np.ndarray]:
     """Return {held-out metric: float64[S]} for the parameters [S, ...] of all seeds."""
     seeds = range(len(jax.tree.leaves(params)[0]))
-    found = [problem.evaluate(jax.tree.map(itemgetter(seed), params)) for seed in seeds]
-    return {name: np.array([float(each[name]) for each in found]) for name in found[0]}
+    scores = [problem.evaluate(jax.tree.map(itemgetter(seed), params)) for seed in seeds]
+    return {name: np.array([float(seed_scores[name]) for seed_scores in scores]) for name in scores[0]}

@@ -38,20 +38,23 @@ def reconcile(path: Path, config: Config, size: str) -> tuple[Config, bool]:
     """
     former = _former_values(config, size)
     former_json = json.loads(json.dumps(former))
-    asked = _flatten(describe(config, size))
+    requested = _flatten(describe(config, size))
     defaults = _flatten(describe(type(config)(), size)) | former_json
     try:
         stored = _flatten(json.loads(path.read_text(encoding="utf-8")))
     except (ValueError, AttributeError) as error:
         raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
-    stored = {name: defaults.get(name) for name in asked} | stored
-    if stored == asked:
+    stored = {name: defaults.get(name) for name in requested} | stored
+    if stored == requested:
         return config, False
-    corrected = {name: value for name, value in former_json.items() if stored[name] == value != asked[name]}
-    conflicts = _find_conflicts(stored, asked | corrected)
+
+    corrected = {name: value for name, value in former_json.items() if stored[name] == value != requested[name]}
+    conflicts = _find_conflicts(stored, requested | corrected)
 
     # a value that was given by --set may since have become the size's own
-    agreed = {name: field.value for name, field in settings.of(config).items() if stored.get(name) == asked.get(name)}
+    agreed = {
+        name: field.value for name, field in settings.of(config).items() if stored.get(name) == requested.get(name)
+    }
     for earlier in _earlier_set_ups(config, size):
         candidate = settings.with_values(earlier, agreed) if conflicts else earlier
         values = _flatten(describe(candidate, size))
@@ -64,15 +67,15 @@ def reconcile(path: Path, config: Config, size: str) -> tuple[Config, bool]:
             return candidate, stored != values
 
     if conflicts:
-        differences = ", ".join(f"{name} = {stored.get(name)} there, {asked.get(name)} now" for name in conflicts)
+        differences = ", ".join(f"{name} = {stored.get(name)} there, {requested.get(name)} now" for name in conflicts)
         raise ValueError(f"{path.parent} holds a run with another configuration: {differences}; give another --run-dir")
     for name, value in corrected.items():
         warnings.warn(
             f"{path.parent} was started with {name} = {value!r} and continues with it; for the corrected "
-            f"{name} = {asked[name]!r}, give another --run-dir",
+            f"{name} = {requested[name]!r}, give another --run-dir",
             stacklevel=3,
         )
-    return settings.with_values(config, {name: former[name] for name in corrected}), stored != asked | corrected
+    return settings.with_values(config, {name: former[name] for name in corrected}), stored != requested | corrected
 
 
 def describe(config: Any, size: str) -> Any:
@@ -83,12 +86,12 @@ def describe(config: Any, size: str) -> Any:
 def restored(like: Any, stored: Any) -> Any:
     """Return the content of config.json as a configuration with the dataclasses of `like`."""
     if isinstance(stored, list):
-        return tuple(restored(None, each) for each in stored)
+        return tuple(restored(None, item) for item in stored)
     if not isinstance(stored, dict) or not is_dataclass(like):
         return stored
-    kind: Any = type(like)
-    known = {each.name: each.metadata[FORMERLY] for each in fields(like) if FORMERLY in each.metadata} | stored
-    return kind(**{name: restored(value, known[name]) for name, value in vars(like).items() if name in known})
+    config_class: Any = type(like)
+    values = {field.name: field.metadata[FORMERLY] for field in fields(like) if FORMERLY in field.metadata} | stored
+    return config_class(**{name: restored(value, values[name]) for name, value in vars(like).items() if name in values})
 
 
 def _earlier_set_ups(config: Any, size: str) -> Iterator[Any]:
@@ -108,7 +111,8 @@ def _former_values(config: Any, size: str, prefix: str = "") -> dict[str, Any]:
         for key in keys:
             if key in field.metadata:
                 former[prefix + field.name] = field.metadata[key]
-        if is_dataclass(value := getattr(config, field.name)):
+        value = getattr(config, field.name)
+        if is_dataclass(value):
             former |= _former_values(value, size, f"{prefix}{field.name}.")
     return former
 
@@ -120,11 +124,11 @@ def _flatten(nested: dict[str, Any], prefix: str = "") -> Values:
     return values
 
 
-def _find_conflicts(stored: Values, asked: Values) -> list[str]:
+def _find_conflicts(stored: Values, requested: Values) -> list[str]:
     """Return the fields that differ, except numbers of seeds that have grown."""
-    seeds = (name for name in asked if re.fullmatch(r"(.*\.)?num_(network_|convex_)?seeds", name))
-    grown = {name for name in seeds if (stored.get(name) or 0) < (asked[name] or 0)}
-    return sorted(name for name in {*stored, *asked} - grown if stored.get(name) != asked.get(name))
+    seeds = (name for name in requested if re.fullmatch(r"(.*\.)?num_(network_|convex_)?seeds", name))
+    grown = {name for name in seeds if (stored.get(name) or 0) < (requested[name] or 0)}
+    return sorted(name for name in {*stored, *requested} - grown if stored.get(name) != requested.get(name))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-import functools
 import math
 import re
 import typing
@@ -93,16 +92,16 @@ class Field(NamedTuple):
 
 def of(config: Any, prefix: str = "") -> dict[str, Field]:
     """Return all fields by name; those of a nested dataclass have names such as "network.dataset"."""
-    found: dict[str, Field] = {}
-    kinds = typing.get_type_hints(type(config))
-    for each in dataclasses.fields(config):
-        value = getattr(config, each.name)
+    fields: dict[str, Field] = {}
+    types = typing.get_type_hints(type(config))
+    for field in dataclasses.fields(config):
+        value = getattr(config, field.name)
         if dataclasses.is_dataclass(value):
-            found |= of(value, f"{prefix}{each.name}.")
+            fields |= of(value, f"{prefix}{field.name}.")
         else:
-            choices = _choices(each, value) if kinds[each.name] == tuple[str, ...] else ()
-            found[prefix + each.name] = Field(value, kinds[each.name], type(config), choices)
-    return found
+            choices = _choices(field, value) if types[field.name] == tuple[str, ...] else ()
+            fields[prefix + field.name] = Field(value, types[field.name], type(config), choices)
+    return fields
 
 
 def _choices(field: dataclasses.Field[Any], value: tuple[str, ...]) -> tuple[str, ...]:
@@ -122,14 +121,15 @@ def changed(config: Config, given: Sequence[str]) -> Config:
         ValueError: naming the field, the value and what it must be; for an unknown name, the closest one.
     """
     fields = of(config)
-    done = set()
+    seen = set()
     for text in given:
-        short, value = assignments.split(text)
+        short_name, value = assignments.split(text)
         if value is None:
             raise ValueError(f"--set {text} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=...")
-        if (name := _full_name(short, fields)) in done:
+        name = _full_name(short_name, fields)
+        if name in seen:
             raise ValueError(f"--set has {name} twice; give it once, and write a list as {name}=1,2")
-        done.add(name)
+        seen.add(name)
         config = _replaced(config, name, _checked(name, value, fields[name]))
     return config
 
@@ -138,7 +138,9 @@ def differences(config: Any, original: Any) -> dict[str, Any]:
     """Return {name: value} for the fields in which `config` differs from `original`."""
     before = of(original)
     return {
-        name: own.value for name, own in of(config).items() if name not in before or own.value != before[name].value
+        name: field.value
+        for name, field in of(config).items()
+        if name not in before or field.value != before[name].value
     }
 
 
@@ -157,30 +159,40 @@ def with_values(config: Config, values: Mapping[str, Any]) -> Config:
 def as_text(value: Any, separators: str = ",:") -> str:
     """Return a value as `changed` reads it."""
     if isinstance(value, tuple | list):
-        return separators[0].join(as_text(each, separators[1:]) for each in value)
+        return separators[0].join(as_text(item, separators[1:]) for item in value)
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
 def label(changes: Mapping[str, Any]) -> str:
     """Return the end of a folder's name, which differs for other changes, and for another content of a named file."""
-    whole = ",".join(f"{name.rpartition('.')[2]}={as_text(value)}" for name, value in changes.items())
-    short = re.sub(r"[^\w=,.-]+", "_", whole, flags=re.ASCII)[:LONGEST_LABEL]
+    if not changes:
+        return ""
+    text = ",".join(f"{name.rpartition('.')[2]}={as_text(value)}" for name, value in changes.items())
+    sanitized = re.sub(r"[^\w=,.-]+", "_", text, flags=re.ASCII)[:LONGEST_LABEL]
+    files = [Path(value) for value in changes.values() if isinstance(value, str) and Path(value).is_file()]
+    if sanitized == text and not files and not any("." in name for name in changes):
+        return f"-{sanitized}"
+
+    # The text alone does not identify these changes.
     crc = zlib.crc32(ascii(changes).encode())
-    files = [path for value in changes.values() if isinstance(value, str) and (path := Path(value)).is_file()]
     for path in files:
         with path.open("rb") as file:
-            crc = functools.reduce(lambda crc, part: zlib.crc32(part, crc), iter(lambda: file.read(2**20), b""), crc)
-    is_plain = short == whole and not files and not any("." in name for name in changes)
-    return "" if not changes else f"-{short}" if is_plain else f"-{short}-{crc:08x}"
+            while chunk := file.read(2**20):
+                crc = zlib.crc32(chunk, crc)
+    return f"-{sanitized}-{crc:08x}"
 
 
 def lines(sizes: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
     """Yield for each field its name, its value at each size, and its meaning."""
-    fields = [of(config) for config in sizes.values()]
-    for name, field in {name: field for each in fields for name, field in each.items()}.items():
-        values = [as_text(_quoted(each[name].value)) or "–" if name in each else "–" for each in fields]
-        is_shown = any(set(field.choices) <= set(each[name].value) for each in fields if name in each and field.choices)
-        choices = f" Any of {', '.join(_quoted(field.choices))}." if field.choices and not is_shown else ""
+    fields_by_size = [of(config) for config in sizes.values()]
+    for name, field in {name: field for fields in fields_by_size for name, field in fields.items()}.items():
+        values = [as_text(_quoted(fields[name].value)) or "–" if name in fields else "–" for fields in fields_by_size]
+        shows_all_choices = any(
+            set(field.choices) <= set(fields[name].value)
+            for fields in fields_by_size
+            if name in fields and field.choices
+        )
+        choices = f" Any of {', '.join(_quoted(field.choices))}." if field.choices and not shows_all_choices else ""
         yield name, *values, _meaning(name.rpartition(".")[2], field.owner) + choices
 
 
@@ -188,7 +200,7 @@ def _quoted(value: Any) -> Any:
     """Put the names of a list that have a comma in quotes."""
     if not isinstance(value, tuple):
         return value
-    return tuple(f"'{each}'" if isinstance(each, str) and "," in each else each for each in value)
+    return tuple(f"'{item}'" if isinstance(item, str) and "," in item else item for item in value)
 
 
 def _full_name(short: str, fields: Mapping[str, Field]) -> str:
@@ -199,14 +211,16 @@ def _full_name(short: str, fields: Mapping[str, Field]) -> str:
         return matching[0]
     if matching:
         raise ValueError(f"--set {short} may mean {' or '.join(matching)}; write the whole name")
-    ends = {name.rpartition(".")[2]: name for name in reversed(list(fields))}
-    close = "".join(f" did you mean {ends[each]}?" for each in difflib.get_close_matches(short, ends, n=1))
-    raise ValueError(f"--set {short} is not a field of this experiment;{close} Its fields are {', '.join(fields)}")
+    full_names = {name.rpartition(".")[2]: name for name in reversed(list(fields))}
+    hint = "".join(f" did you mean {full_names[match]}?" for match in difflib.get_close_matches(short, full_names, n=1))
+    raise ValueError(f"--set {short} is not a field of this experiment;{hint} Its fields are {', '.join(fields)}")
 
 
 def _replaced(config: Any, name: str, value: Any) -> Any:
     first, _, rest = name.partition(".")
-    return dataclasses.replace(config, **{first: _replaced(getattr(config, first), rest, value) if rest else value})
+    if rest:
+        value = _replaced(getattr(config, first), rest, value)
+    return dataclasses.replace(config, **{first: value})
 
 
 def _checked(name: str, text: str, field: Field) -> Any:
@@ -215,28 +229,36 @@ def _checked(name: str, text: str, field: Field) -> Any:
     except ValueError:
         raise ValueError(f"--set {name}={text} is not valid; it must be {assignments.in_words(field.kind)}") from None
     if field.choices:  # a name may be given as tables and figures show it
-        value = tuple({terms.spelled(own): own for own in field.choices}.get(each, each) for each in value)
-    # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
-    old, new = (each if isinstance(each, tuple) else (each,) for each in (field.value, value))
-    if any(each in (math.inf, -math.inf) for each in new) and "alpha" not in name and math.inf not in old:
+        spellings = {terms.spelled(choice): choice for choice in field.choices}
+        value = tuple(spellings.get(item, item) for item in value)
+
+    old, new = (item if isinstance(item, tuple) else (item,) for item in (field.value, value))
+    if any(item in (math.inf, -math.inf) for item in new) and "alpha" not in name and math.inf not in old:
         raise ValueError(f"--set {name}={text} is out of range; it must be finite")  # α = ∞ is the i.i.d. split
-    if new == () != old:
+    if old and not new:
         raise ValueError(f"--set {name}={text} is empty; it must be {assignments.in_words(field.kind)}")
-    if field.choices and (unknown := [each for each in new if each not in field.choices]):
+    unknown = [item for item in new if item not in field.choices]
+    if field.choices and unknown:
         valid = as_text(_quoted(field.choices))
         raise ValueError(f"--set {name} has the unknown {unknown[0]!r}; give any of {valid} (no blank after a comma)")
+
+    # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
     if re.search(r"(^|\.)(num_|numbers_|batch_size)", name):
-        least = 2 if name.endswith("num_seeds") and field.value != 1 else 0 if 0 in old else 1
-        if any(isinstance(each, int) and each < least for each in new):
-            why = ", since claims are judged by intervals over seeds" * (least == 2)
-            raise ValueError(f"--set {name}={text} is out of range; it must be at least {least}{why}")
+        minimum = 0 if 0 in old else 1
+        if name.endswith("num_seeds") and field.value != 1:
+            minimum = 2
+        if any(isinstance(item, int) and item < minimum for item in new):
+            reason = ", since claims are judged by intervals over seeds" if minimum == 2 else ""
+            raise ValueError(f"--set {name}={text} is out of range; it must be at least {minimum}{reason}")
     return value
 
 
 def _meaning(name: str, owner: type) -> str:
-    own = field_docs.of(owner).get(name, "")
+    """Return a field's docstring, completed from `USUAL` if it is missing or only a symbol."""
+    docstring = field_docs.of(owner).get(name, "")
     usual = USUAL.get(name.replace("network_", ""), "")
-    if " " in own or not usual:
-        return own
-    usual = usual[:-1] + ", for the neural network." if "network_" in name else usual
-    return f"{own[:-1]}: {usual[0].lower()}{usual[1:]}" if own else usual
+    if " " in docstring or not usual:
+        return docstring
+    if "network_" in name:
+        usual = usual[:-1] + ", for the neural network."
+    return f"{docstring[:-1]}: {usual[0].lower()}{usual[1:]}" if docstring else usual

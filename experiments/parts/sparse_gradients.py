@@ -37,10 +37,12 @@ def of(problem: Problem, *, reg: float) -> Problem:
     """Return a binary `problems.logistic` with this `reg` in sparse form: its oracle must be asked for all workers."""
     features = finite_sum.shard_features(problem.data)
     signs = 2 * np.asarray(problem.data.examples[1]) - 1
-    blocks = [sparse.csr_array(rows * own[: len(rows), None]) for rows, own in zip(features, signs, strict=True)]
+    blocks = [
+        sparse.csr_array(rows * row_signs[: len(rows), None]) for rows, row_signs in zip(features, signs, strict=True)
+    ]
     weighted = [block.T / block.shape[0] for block in blocks]
     means = [sparse.csr_array(np.full((1, len(rows)), 1 / len(rows))) for rows in features]
-    matrices = (sparse.block_diag(each, format="csr") for each in (blocks, weighted, means))
+    matrices = (sparse.block_diag(diagonal, format="csr") for diagonal in (blocks, weighted, means))
     arrays = (jax.device_put((m.data, m.indices.astype(np.int32), m.indptr.astype(np.int32))) for m in matrices)
     return problem._replace(oracle=partial(_oracle, reg=reg), data=Blocks(*arrays))
 
@@ -60,6 +62,7 @@ def _of_seeds(params: Array, data: Blocks) -> tuple[Array, Array]:
 
 @jax.custom_batching.custom_vmap
 def _of_one(params: Array, data: Blocks) -> tuple[Array, Array]:
+    """Return the losses [n] and gradients [n d] of one seed, without the l2 term."""
     losses, grads = _of_seeds(params[None], data)
     return losses[0], grads[0]
 

@@ -31,7 +31,7 @@ class Splits(Sequence[base.Shards]):
         self._parts = parts
         self._length = length
         num_bytes = len(parts[0]) * length * sum(leaf[0].nbytes for leaf in examples)
-        self._shards = lru_cache(maxsize=max(1, KEPT_BYTES // num_bytes))(self._made)
+        self._shards = lru_cache(maxsize=max(1, KEPT_BYTES // num_bytes))(self._build_shards)
 
     def __len__(self) -> int:
         """Return the number of seeds."""
@@ -44,7 +44,7 @@ class Splits(Sequence[base.Shards]):
             return [self[number] for number in numbers]
         return self._shards(0 if dry_run.recorder() else numbers)
 
-    def _made(self, seed: int) -> base.Shards:
+    def _build_shards(self, seed: int) -> base.Shards:
         parts = self._parts[seed]
         rows = np.stack([np.resize(part, self._length) for part in parts])
         return base.Shards(
@@ -65,7 +65,7 @@ def build(
 ) -> dict[float, Splits]:
     """Return {α: Dirichlet splits with the seeds `seed`, `seed` + 1, ...}; see `data.partition`."""
 
-    def part(alpha: float, number: int) -> list[np.ndarray]:
+    def partition(alpha: float, number: int) -> list[np.ndarray]:
         return data.partition(
             len(labels),
             num_workers=num_workers,
@@ -76,15 +76,22 @@ def build(
             min_size=min_size,
         )
 
-    found = {alpha: [part(alpha, number) for number in range(num_seeds)] for alpha in alphas}
-    longest = max(len(own) for parts in found.values() for each in parts for own in each)
-    return {alpha: Splits(examples, parts, longest) for alpha, parts in found.items()}
+    partitions = {alpha: [partition(alpha, number) for number in range(num_seeds)] for alpha in alphas}
+    longest = max(len(shard) for parts in partitions.values() for shards in parts for shard in shards)
+    return {alpha: Splits(examples, parts, longest) for alpha, parts in partitions.items()}
 
 
 def of_features(config: Any, alphas: Sequence[float], batch_size: int) -> dict[float, Splits]:
     """Split `config.dataset` for a linear model: the splits that are reported, then those that choose step sizes."""
-    found = finite_sum.examples(data.load(config.dataset), num_examples=1, dim=1, num_classes=2, seed=0)
-    examples = (found.features, found.targets)
-    count = config.num_splits + config.num_tuning_splits
-    sizes = {"num_workers": config.num_workers, "min_size": batch_size}
-    return build(examples, found.targets, alphas, **sizes, num_seeds=count, seed=config.seed)
+    loaded = finite_sum.examples(data.load(config.dataset), num_examples=1, dim=1, num_classes=2, seed=0)
+    examples = (loaded.features, loaded.targets)
+    num_seeds = config.num_splits + config.num_tuning_splits
+    return build(
+        examples,
+        loaded.targets,
+        alphas,
+        num_workers=config.num_workers,
+        min_size=batch_size,
+        num_seeds=num_seeds,
+        seed=config.seed,
+    )

@@ -20,8 +20,8 @@ MOST_SHOWN = 4
 def show(run_dir: Path, left: Iterable[Path]) -> list[dict[str, Any]]:
     """Print and return {name, state, values} for each piece that is in the folder, or known to be `left`."""
     folder = run_dir / record.PIECES
-    begun = (path.with_suffix(".npz") for path in folder.glob(f"*{jobs.RUNNING}"))
-    rows = [_describe(path) for path in sorted({*folder.glob("*.npz"), *begun, *left})]
+    unfinished = (path.with_suffix(".npz") for path in folder.glob(f"*{jobs.RUNNING}"))
+    rows = [_describe(path) for path in sorted({*folder.glob("*.npz"), *unfinished, *left})]
     counts = Counter(row["state"] for row in rows)
     table = Table("piece", "state", "values", title=str(run_dir))
     for row in rows:
@@ -39,20 +39,24 @@ def _describe(piece: Path) -> dict[str, Any]:
         return {"name": piece.stem, "state": "done", "values": _summarize(piece)}
     folder = piece.with_suffix(jobs.RUNNING)
     state = "running" if folder.exists() and jobs.is_taken(piece) else "left"
-    saved = [(int(path.parts[-3]), int(path.name)) for path in folder.glob("*/checkpoints/*") if path.name.isdecimal()]
+    checkpoints = [
+        (int(path.parts[-3]), int(path.name)) for path in folder.glob("*/checkpoints/*") if path.name.isdecimal()
+    ]
     values = ""
-    if saved:
-        run, step = max(saved)
+    if checkpoints:
+        run, step = max(checkpoints)
         values = f"run {run} is saved at step {step}. {_summarize(folder / str(run) / BINARY)}"
     return {"name": piece.stem, "state": state, "values": values}
 
 
 def _summarize(path: Path) -> str:
     """Return the real numbers of a file in short; nothing if a job has just removed it."""
+    if not path.exists():
+        return ""
     texts = []
-    for name, values in record.read(path).items() if path.exists() else ():
+    for name, values in record.read(path).items():
         if values.dtype.kind == "f":
-            last = values.size > MOST_SHOWN
-            numbers = " ".join(f"{value:.4g}" for value in values.flat[-1 if last else 0 :])
-            texts.append(f"{name.removesuffix('/0')} {'… ' if last else ''}{numbers}")
+            is_long = values.size > MOST_SHOWN
+            numbers = " ".join(f"{value:.4g}" for value in values.flat[-1 if is_long else 0 :])
+            texts.append(f"{name.removesuffix('/0')} {'… ' if is_long else ''}{numbers}")
     return "; ".join(texts)

@@ -12,7 +12,6 @@ single gradients, which take n steps for each step of the others.
 
 from __future__ import annotations
 
-import itertools
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -37,10 +36,10 @@ PLACES = ("x", "one node")
 TIMES = ("half-way", "at the end")
 """Times of these measurements. Half-way, while step sizes are large, is midway between two averagings."""
 ACCURACIES = {
-    name: f"{place}, {time}"
-    for name, (time, place) in zip(
-        ("half_way", "half_way_of_node", "accuracy", "accuracy_of_node"), itertools.product(TIMES, PLACES), strict=True
-    )
+    "half_way": "x, half-way",
+    "half_way_of_node": "one node, half-way",
+    "accuracy": "x, at the end",
+    "accuracy_of_node": "one node, at the end",
 }
 """{name in results: name in tables}."""
 
@@ -120,20 +119,24 @@ class Comparison:
         report(name)
         name = "_".join(name.replace(",", "").split())
         shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}
-        problem, tuning = (build_problem(self.network, held, **shards) for held in (0, self.num_validation))
-        made = partial(build, self.network, variant=variant, arguments=arguments, epochs=self.epochs, local_steps=1)
-        best = cache(lambda: sweeps.best(search(self, tuning, made, run_dir, name)))
-        program = cache(lambda: made(problem, highest=best()))
+        problem, tuning = (
+            build_problem(self.network, num_held_out, **shards) for num_held_out in (0, self.num_validation)
+        )
+        build_program = partial(
+            build, self.network, variant=variant, arguments=arguments, epochs=self.epochs, local_steps=1
+        )
+        best_step_size = cache(lambda: sweeps.best(search(self, tuning, build_program, run_dir, name)))
+        program = cache(lambda: build_program(problem, highest=best_step_size()))
 
-        def one(number: int) -> dict[str, np.ndarray]:
+        def train_seed(number: int) -> dict[str, np.ndarray]:
             run = train(problem, program(), seed=self.seed, number=number)
             copies = run["bits"][-1] / bits_of_copy(problem) / program().num_rounds
             return {"accuracy": 100 * run["accuracies"][1, 0], "copies": copies}
 
-        seeds = record.kept_seeds(run_dir, name, self.num_seeds, one)
+        seeds = record.kept_seeds(run_dir, name, self.num_seeds, train_seed)
         if is_baseline:
             baselines.warn_if_behind(name, seeds["accuracy"], self.network.published_accuracy)
-        return {"step_size": best(), **seeds}
+        return {"step_size": best_step_size(), **seeds}
 
 
 def search(
@@ -148,11 +151,11 @@ def search(
     numbers = range(config.num_seeds, config.num_seeds + config.num_search_seeds)
 
     def cost(size: float) -> float:
-        given = scaled._replace(data=sweeps.with_step_size(problem, size))
-        ends = [train(given, program(), seed=config.seed, number=number) for number in numbers]
+        trial_problem = scaled._replace(data=sweeps.with_step_size(problem, size))
+        trials = [train(trial_problem, program(), seed=config.seed, number=number) for number in numbers]
         if config.num_validation:
-            return 1 - float(np.mean([end["accuracies"][1, 0] for end in ends]))
-        return float(np.mean([over_blocks(end["losses"], config.num_points)[-1] for end in ends]))
+            return 1 - float(np.mean([trial["accuracies"][1, 0] for trial in trials]))
+        return float(np.mean([over_blocks(trial["losses"], config.num_points)[-1] for trial in trials]))
 
     return sweeps.kept_search(run_dir, f"{name}_search", cost, highest_step_size(config.network, problem.num_workers))
 
@@ -207,6 +210,7 @@ def build(
         optimizer=optax.sgd(schedule, momentum=network.momentum),
         **arguments,
     )
+
     num_active = base.num_active(algorithm, problem.init(jax.random.key(0)), problem.data)
     num_steps = num_rounds * problem.num_workers // num_active
     half_way = (turns // 2 * local_steps + local_steps // 2) * problem.num_workers // num_active
@@ -241,21 +245,29 @@ def train(problem: base.Problem, program: Program, *, seed: int, number: int) ->
     """
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".* messages were decoded wrongly", RuntimeWarning)
-        given = {"num_steps": program.num_steps, "metrics": program.measured, "on_divergence": "continue"}
-        result = runs.of_one(program.algorithm, problem, number, seed=seed, **given)
+        result = runs.of_one(
+            program.algorithm,
+            problem,
+            number,
+            seed=seed,
+            num_steps=program.num_steps,
+            metrics=program.measured,
+            on_divergence="continue",
+        )
+
     steps, vectors = result.history["places"]
     half_way = vectors[int(np.flatnonzero(steps == program.half_way)[0])]
-    last, restore = ravel_pytree(result.params)
+    last, unravel = ravel_pytree(result.params)
     ends = last, vectors[-1, 1]
-    held_out = [[problem.evaluate(restore(jnp.asarray(vector))) for vector in some] for some in (half_way, ends)]
-    found = {
+    held_out = [[problem.evaluate(unravel(jnp.asarray(vector))) for vector in pair] for pair in (half_way, ends)]
+    measurements = {
         "losses": result.history["losses"][1],
         "bits": result.history["bits"][1] / problem.num_workers,
-        "accuracies": [[float(place["test_accuracy"]) for place in some] for some in held_out],
-        "test_losses": [[float(place["test_loss"]) for place in some] for some in held_out],
+        "accuracies": [[float(scores["test_accuracy"]) for scores in pair] for pair in held_out],
+        "test_losses": [[float(scores["test_loss"]) for scores in pair] for pair in held_out],
         "num_failures": result.num_failures,
     }
-    return {name: finite(np.asarray(values, np.float64)) for name, values in found.items()}
+    return {name: finite(np.asarray(values, np.float64)) for name, values in measurements.items()}
 
 
 def bits_of_copy(problem: base.Problem) -> int:

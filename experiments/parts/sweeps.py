@@ -31,8 +31,8 @@ def sweepable(problem: Problem) -> Problem:
     """Return `problem` with gradients α g; its data are those of `with_step_size`, its constants unknown."""
 
     def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array, /) -> tuple[Array, PyTree]:
-        own, step_sizes = data
-        losses, grads = problem.oracle(keys, views, own, workers)
+        inner_data, step_sizes = data
+        losses, grads = problem.oracle(keys, views, inner_data, workers)
         return losses, stacked.scale_rows(step_sizes[workers], grads)
 
     return problem._replace(
@@ -57,22 +57,22 @@ def tracer(
     `grid` has the first steps of the m blocks after which they are measured.
     """
 
-    def follow(data: PyTree, step_size: Array, number: Any) -> tuple[Array, ...]:
+    def run_seed(data: PyTree, step_size: Array, number: Any) -> tuple[Array, ...]:
         key = jax.random.fold_in(jax.random.key(seed), number)
-        given = data, jnp.full(algorithm.num_workers, step_size, jnp.float32)
+        swept_data = data, jnp.full(algorithm.num_workers, step_size, jnp.float32)
 
         def step(t: Array, carry: Any) -> Any:
-            state, info = algorithm.step(step_key(key, t), carry[0], given)
+            state, info = algorithm.step(step_key(key, t), carry[0], swept_data)
             return state, [add(total, info) for add, total in zip(costs, carry[1], strict=True)]
 
-        def block(carry: Any, first: Array) -> tuple[Any, tuple[Array, ...]]:
+        def run_block(carry: Any, first: Array) -> tuple[Any, tuple[Array, ...]]:
             state, totals = carry = lax.fori_loop(first, first + grid.step, step, carry)
             return carry, (*values(stored.model(state, algorithm.global_params(state)), data), *totals)
 
         start = algorithm.init(key, params), [jnp.zeros((), jnp.float32)] * len(costs)
-        return lax.scan(block, start, jnp.asarray(grid, jnp.int32))[1]
+        return lax.scan(run_block, start, jnp.asarray(grid, jnp.int32))[1]
 
-    return jax.jit(jax.vmap(follow, (None, 0, None)))
+    return jax.jit(jax.vmap(run_seed, (None, 0, None)))
 
 
 def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
@@ -86,10 +86,10 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
     best = start
     for factor in (2.0, 0.5):
         while best * factor not in costs:
-            new = costs[best * factor] = _finite(cost(best * factor))
+            new_cost = costs[best * factor] = _finite(cost(best * factor))
             # The smaller step size wins a tie, so it needs a neighbour too; a plateau ends the search.
-            wins_tie = factor < 1 and new == costs[best] and list(costs.values()).count(new) == 2
-            if new >= costs[best] and not wins_tie:
+            wins_tie = factor < 1 and new_cost == costs[best] and list(costs.values()).count(new_cost) == 2
+            if new_cost >= costs[best] and not wins_tie:
                 break
             best *= factor
     return dict(sorted(costs.items()))
@@ -98,11 +98,11 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
 def kept_search(run_dir: Path, name: str, cost: Callable[[float], float], start: float) -> dict[float, float]:
     """Run `search`, or read its result from the run folder; each trial is a piece, too."""
 
-    def tried() -> dict[str, np.ndarray]:
+    def run_search() -> dict[str, np.ndarray]:
         costs = search(partial(kept_trial, run_dir, name, cost), start)
         return {"step_sizes": np.array(list(costs)), "losses": np.array(list(costs.values()))}
 
-    sizes, costs = record.kept(run_dir, name, tried, is_lasting=True).values()
+    sizes, costs = record.kept(run_dir, name, run_search, is_lasting=True).values()
     return dict(zip(sizes.tolist(), costs.tolist(), strict=True))
 
 

@@ -37,8 +37,13 @@ class Course(NamedTuple):
 
     def as_result(self, times: np.ndarray) -> Result:
         """Return the measurements for a list of results."""
-        names = ("loss", "accuracy", "gradients", "awaited")
-        return {"seconds": times[None], **dict(zip(names, self, strict=True))}
+        return {
+            "seconds": times[None],
+            "loss": self.losses,
+            "accuracy": self.accuracies,
+            "gradients": self.grads,
+            "awaited": self.awaited,
+        }
 
 
 class _Carried(NamedTuple):
@@ -62,10 +67,17 @@ def follow(
     x is measured after the last step that has ended by each of `times` [m]; they ascend from 0.
     """
     start = _start(keys.unrolled(seed_keys), params, algorithm=algorithm)
-    stretches = jnp.asarray(np.diff(times), jnp.float32)
-    static = {"algorithm": algorithm, "objective": problem.objective, "evaluate": problem.evaluate}
-    _, found = _run(keys.unrolled(seed_keys), start, data, stretches, **static)
-    return _as_course(found)
+    intervals = jnp.asarray(np.diff(times), jnp.float32)
+    _, measurements = _run(
+        keys.unrolled(seed_keys),
+        start,
+        data,
+        intervals,
+        algorithm=algorithm,
+        objective=problem.objective,
+        evaluate=problem.evaluate,
+    )
+    return _as_course(measurements)
 
 
 def trainer(
@@ -79,7 +91,7 @@ def trainer(
         return jnp.float32(0), jnp.int32(0), jnp.zeros((4, len(times)), jnp.float32), jnp.zeros(2, jnp.float32)
 
     def update(carried: tuple[Array, ...], moment: metrics.Moment) -> tuple[Array, ...]:
-        seconds, place, table, counts = carried
+        seconds, num_measured, table, counts = carried
 
         def is_due(due: PyTree) -> Array:
             return due[0] > stretches[due[1]]
@@ -90,11 +102,11 @@ def trainer(
             return lax.while_loop(is_due, partial(write, jnp.float32([*values, *counts])), due)
 
         def write(values: Array, due: PyTree) -> PyTree:
-            seconds, place, table = due
-            return seconds - stretches[place], place + 1, table.at[:, place].set(values)
+            seconds, num_measured, table = due
+            return seconds - stretches[num_measured], num_measured + 1, table.at[:, num_measured].set(values)
 
         info = moment.info
-        due = seconds + info.elapsed, place, table
+        due = seconds + info.elapsed, num_measured, table
         # without the condition, XLA would move the evaluation out of the loop, and so into every step
         due = lax.cond(is_due(due), measure, lambda due: due, due)
         return *due, counts + jnp.float32([info.workers.shape[0], jnp.any(info.weights > 0)])
@@ -105,46 +117,55 @@ def trainer(
     def train(params: Params, key: Array) -> Course:
         table = np.ones((4, len(times)))
 
-        def watch(_: int, seen: PyTree) -> None:
-            _, place, table[:], _ = seen["course"]
-            if place == len(times):
+        def watch(_: int, latest: PyTree) -> None:
+            _, num_measured, table[:], _ = latest["course"]  # fills `table` in place
+            if num_measured == len(times):
                 raise Finished
 
-        options = {"metrics": measured, "watch": watch, "on_divergence": "continue", "progress": False}
-        runs.train(algorithm, params, problem.data, num_steps=num_steps, key=key, **options)
+        runs.train(
+            algorithm,
+            params,
+            problem.data,
+            num_steps=num_steps,
+            key=key,
+            metrics=measured,
+            watch=watch,
+            on_divergence="continue",
+            progress=False,
+        )
         return _as_course(table)
 
     return train
 
 
-def _as_course(found: Any) -> Course:
-    losses, accuracies, grads, updates = (np.asarray(each, np.float64) for each in found)
+def _as_course(measurements: Any) -> Course:
+    losses, accuracies, grads, updates = (np.asarray(column, np.float64) for column in measurements)
     return Course(losses, accuracies, grads, np.diff(grads, prepend=0) / np.maximum(np.diff(updates, prepend=0), 1))
 
 
 @partial(jax.jit, static_argnames="algorithm")
 def _start(keys: Array, params: Params, *, algorithm: Algorithm) -> _Carried:
-    def one(key: Array) -> _Carried:
+    def init_seed(key: Array) -> _Carried:
         state = algorithm.init(base.step_key(key, INIT), params)
         counts = jnp.zeros(2, jnp.int32)
         return _Carried(state, jnp.int32(0), jnp.float32(0), counts, (algorithm.global_params(state), counts))
 
-    return lax.map(one, keys)
+    return lax.map(init_seed, keys)
 
 
 @partial(jax.jit, static_argnames=("algorithm", "objective", "evaluate"))
 def _run(
-    keys: Array, start: _Carried, data: PyTree, stretches: Array, *, algorithm: Algorithm, objective: Any, evaluate: Any
+    keys: Array, start: _Carried, data: PyTree, intervals: Array, *, algorithm: Algorithm, objective: Any, evaluate: Any
 ) -> Any:
-    def one(given: tuple[Array, _Carried]) -> Any:
-        key, carried = given
+    def run_seed(key_and_start: tuple[Array, _Carried]) -> Any:
+        key, carried = key_and_start
         first = measure(carried)
-        carried, others = lax.scan(partial(advance, key), carried, stretches)
+        carried, others = lax.scan(partial(advance, key), carried, intervals)
         return carried.step, jax.tree.map(lambda a, b: jnp.concatenate([a[None], b]), first, others)
 
-    def advance(key: Array, carried: _Carried, stretch: Array) -> tuple[_Carried, Any]:
-        done = lax.while_loop(lambda each: each.seconds <= stretch, partial(update, key), carried)
-        return done._replace(seconds=done.seconds - stretch), measure(done)
+    def advance(key: Array, carried: _Carried, interval: Array) -> tuple[_Carried, Any]:
+        done = lax.while_loop(lambda current: current.seconds <= interval, partial(update, key), carried)
+        return done._replace(seconds=done.seconds - interval), measure(done)
 
     def update(key: Array, carried: _Carried) -> _Carried:
         state, info = algorithm.step(base.step_key(key, carried.step), carried.state, data)
@@ -156,4 +177,4 @@ def _run(
         params, counts = carried.before
         return objective(params, data), evaluate(params)["test_accuracy"], *counts
 
-    return lax.map(one, (keys, start))
+    return lax.map(run_seed, (keys, start))

@@ -84,8 +84,8 @@ class Softmax:
 
     def server(self, variant: str, oracle: Oracle, *, seconds: float, **others: Any) -> Algorithm:
         """Build a variant whose workers need exponential times for a gradient, with this mean."""
-        given = {"num_workers": self.num_workers, "clock": clocks.exponential(seconds), **others}
-        return algorithms.variant(variant).build(oracle, **given)
+        arguments = {"num_workers": self.num_workers, "clock": clocks.exponential(seconds), **others}
+        return algorithms.variant(variant).build(oracle, **arguments)
 
     def train(self, algorithm: Algorithm, problem: Problem, steps: np.ndarray) -> dict[str, np.ndarray]:
         """Run all seeds, each from its own starting point; return the fields of a `Path`."""
@@ -111,58 +111,58 @@ def follow(
     algorithm: Algorithm, problem: Problem, starts: Params, data: PyTree, *, steps: np.ndarray, seed_keys: Array
 ) -> Path:
     """Run all seeds, each from its start [S, ...] with its key [S], and measure at `steps`, which ascend from 0."""
-    own = keys.unrolled(seed_keys)
+    run_keys = keys.unrolled(seed_keys)
     measure = partial(_measure, data=data, algorithm=algorithm, objective=problem.objective, evaluate=problem.evaluate)
-    carried = _start(own, starts, algorithm=algorithm)
+    carried = _start(run_keys, starts, algorithm=algorithm)
 
-    def row(seconds: np.ndarray, shares: np.ndarray) -> tuple[Any, ...]:
+    def measure_row(seconds: np.ndarray, shares: np.ndarray) -> tuple[Any, ...]:
         loss, error, test_loss = measure(carried.state)
         return seconds, loss, error, shares, test_loss
 
-    rows = [row(np.zeros(len(own)), np.ones(len(own)))]
+    rows = [measure_row(np.zeros(len(run_keys)), np.ones(len(run_keys)))]
     for before, after in pairwise(steps):
-        carried = _advance(own, carried, data, np.int32(before), np.int32(after), algorithm=algorithm)
+        carried = _advance(run_keys, carried, data, np.int32(before), np.int32(after), algorithm=algorithm)
         # since the measurement before: a sum over the whole run would lose digits
         seconds = np.asarray(carried.seconds, np.float64)
         shares = np.asarray(carried.shares, np.float64) / (after - before)
-        rows.append(row(seconds, shares))
+        rows.append(measure_row(seconds, shares))
     seconds, *others = (np.asarray(column, np.float64).T for column in zip(*rows, strict=True))
     return Path(np.asarray(steps), np.cumsum(seconds, axis=1), *others)
 
 
 @partial(jax.jit, static_argnames="algorithm")
 def _start(keys: Array, starts: Params, *, algorithm: Algorithm) -> _Carried:
-    def one(key: Array, params: Params) -> _Carried:
+    def init_seed(key: Array, params: Params) -> _Carried:
         state = algorithm.init(base.step_key(key, INIT), params)
         return _Carried(state, jnp.zeros((), jnp.float32), jnp.zeros((), jnp.float32))
 
-    return jax.vmap(one)(keys, starts)
+    return jax.vmap(init_seed)(keys, starts)
 
 
 @partial(jax.jit, static_argnames="algorithm")
 def _advance(
     keys: Array, carried: _Carried, data: PyTree, before: Array, after: Array, *, algorithm: Algorithm
 ) -> _Carried:
-    def one(key: Array, state: PyTree) -> _Carried:
-        nothing = jnp.zeros((), jnp.float32)
-        return lax.fori_loop(before, after, partial(update, key), _Carried(state, nothing, nothing))
+    def advance_seed(key: Array, state: PyTree) -> _Carried:
+        zero = jnp.zeros((), jnp.float32)
+        return lax.fori_loop(before, after, partial(update, key), _Carried(state, zero, zero))
 
     def update(key: Array, step: Array, carried: _Carried) -> _Carried:
         state, info = algorithm.step(base.step_key(key, step), carried.state, data)
         share = jnp.sum(info.weights).astype(jnp.float32)
         return _Carried(state, carried.seconds + info.elapsed, carried.shares + share)
 
-    return jax.vmap(one)(keys, carried.state)
+    return jax.vmap(advance_seed)(keys, carried.state)
 
 
 @partial(jax.jit, static_argnames=("algorithm", "objective", "evaluate"))
 def _measure(state: PyTree, *, data: PyTree, algorithm: Algorithm, objective: Any, evaluate: Any) -> Any:
-    def one(state: PyTree) -> tuple[Array, Array, Array]:
+    def measure_seed(state: PyTree) -> tuple[Array, Array, Array]:
         params = algorithm.global_params(state)
         held_out = evaluate(params)
         return objective(params, data), 1 - held_out["test_accuracy"], held_out["test_loss"]
 
-    return jax.vmap(one)(state)
+    return jax.vmap(measure_seed)(state)
 
 
 def at(seconds: np.ndarray, values: np.ndarray, times: np.ndarray) -> np.ndarray:
@@ -176,7 +176,7 @@ def at(seconds: np.ndarray, values: np.ndarray, times: np.ndarray) -> np.ndarray
 
 def overtaking(means: np.ndarray, *, times: np.ndarray) -> float:
     """Return when the second of two curves [2, k] > 0 becomes and stays the lower one; ∞ if never, 0 if always."""
-    first, second = (np.stack([times, own]) for own in means)
+    first, second = (np.stack([times, losses]) for losses in means)
     return averaging_time.crossing(first, second)
 
 
@@ -185,6 +185,6 @@ def reaching(means: np.ndarray, *, times: np.ndarray, goals: np.ndarray) -> floa
 
     The mean is geometric. It is ∞ if one of the curves does not reach one of the goals.
     """
-    first, second = (np.stack([times, own]) for own in means)
-    both = np.array([[averaging_time.time_to(curve, goal) for curve in (first, second)] for goal in goals])
-    return float(np.exp(np.mean(np.log(both[:, 0] / both[:, 1])))) if np.all(np.isfinite(both)) else np.inf
+    first, second = (np.stack([times, losses]) for losses in means)
+    seconds = np.array([[averaging_time.time_to(curve, goal) for curve in (first, second)] for goal in goals])
+    return float(np.exp(np.mean(np.log(seconds[:, 0] / seconds[:, 1])))) if np.all(np.isfinite(seconds)) else np.inf

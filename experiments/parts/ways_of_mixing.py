@@ -63,9 +63,9 @@ class Way:
             return np.full((num_workers, num_workers), 1 / num_workers)
         if self.family == "gossip":
             return self.graph(num_workers).mixing_matrix
-        found = mixings.elastic(num_workers, self.elasticity(num_workers)).constant_matrix
-        assert found is not None
-        return found
+        matrix = mixings.elastic(num_workers, self.elasticity(num_workers)).constant_matrix
+        assert matrix is not None
+        return matrix
 
     def step_size(self, effective: float, num_workers: int) -> float:
         """Return α of a worker, such that the mean of all rows moves by `effective` times the mean gradient."""
@@ -101,7 +101,7 @@ def ring_with(zeta: float, num_workers: int) -> topologies.Topology:
     """Build a ring with this ζ in (0, 1): its matrix is blended with J to mix faster, or with I to mix more slowly."""
     zeta = arguments.real("zeta", zeta, above=0.0, below=1.0)
     ring = topologies.ring(num_workers)
-    own = topologies.zeta(ring)
-    if zeta >= own:
-        return topologies.lazy(ring, (1 - zeta) / (1 - own))
-    return topologies.from_matrix(zeta / own * ring.mixing_matrix + (1 - zeta / own) / num_workers)
+    ring_zeta = topologies.zeta(ring)
+    if zeta >= ring_zeta:
+        return topologies.lazy(ring, (1 - zeta) / (1 - ring_zeta))
+    return topologies.from_matrix(zeta / ring_zeta * ring.mixing_matrix + (1 - zeta / ring_zeta) / num_workers)
