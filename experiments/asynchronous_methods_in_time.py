@@ -51,7 +51,7 @@ PLAIN = "async"
 
 def _unequal(num_workers: int) -> clocks.Clock:
     speeds = np.geomspace(1.0, 1 / SLOWEST, num_workers)
-    return clocks.per_worker(clocks.exponential(), tuple(float(speed) for speed in speeds / speeds.mean()))
+    return clocks.per_worker(clocks.exponential(), tuple(map(float, speeds / speeds.mean())))
 
 
 CLOCKS: Mapping[str, Callable[[int], clocks.Clock]] = {
@@ -137,14 +137,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Run each method under each clock at its best step size."""
     problem = build_problem(config)
 
-    def one(clock: str, method: str) -> Result:
+    def measure_method(clock: str, method: str) -> Result:
         report(f"{clock}: {method}")
-        kept = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
-        course = Course(**{name: kept[name] for name in Course._fields})
-        labels = {"clock": clock, "method": method, "step_size": float(kept["step_size"])}
-        return {**labels, **course.as_result(times_of(config))}
+        arrays = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
+        course = Course(**{name: arrays[name] for name in Course._fields})
+        return {
+            "clock": clock,
+            "method": method,
+            "step_size": float(arrays["step_size"]),
+            **course.as_result(times_of(config)),
+        }
 
-    return Results(jobs.each(one, config.clocks, config.methods))
+    return Results(jobs.each(measure_method, config.clocks, config.methods))
 
 
 def build_problem(config: Config) -> base.Problem:
@@ -178,9 +182,11 @@ def race(config: Config, problem: base.Problem, clock: str, method: str) -> dict
     shards, _ = problem.data
 
     def run(step_size: float, key: int, num_seeds: int) -> Course:
-        given = shards, np.full(config.num_workers, step_size, np.float32)
-        seeds = jax.random.split(jax.random.key(key), num_seeds)
-        return training_at_times.follow(algorithm, problem, params, given, times=times_of(config), seed_keys=seeds)
+        swept_data = shards, np.full(config.num_workers, step_size, np.float32)
+        seed_keys = jax.random.split(jax.random.key(key), num_seeds)
+        return training_at_times.follow(
+            algorithm, problem, params, swept_data, times=times_of(config), seed_keys=seed_keys
+        )
 
     seconds = []
     for step_size in config.step_sizes:
@@ -219,14 +225,14 @@ def ratio_of(one: Result, other: Result, config: Config, level: float) -> Band:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge for each clock which method is the fastest, and that thresholds and smaller steps cost no time."""
     judged = []
-    for clock, own in results.by("clock").items():
-        times = [time_of(row, config) for row in own]
-        first = int(np.argmin([float(time.middle) for time in times]))
-        text = f"{clock}: seconds of the fastest, {own['method'][first]}"
-        judged.append(claim(text, times[first], below(config.horizon)))
-        compared = own.where(method=COMPARED)
+    for clock, rows in results.by("clock").items():
+        times = [time_of(row, config) for row in rows]
+        fastest = int(np.argmin([float(time.middle) for time in times]))
+        text = f"{clock}: seconds of the fastest, {rows['method'][fastest]}"
+        judged.append(claim(text, times[fastest], below(config.horizon)))
+        compared = rows.where(method=COMPARED)
         for row in compared:
-            ratio = ratio_of(row, own.only(method=PLAIN), config, bands.simultaneous(len(compared)))
+            ratio = ratio_of(row, rows.only(method=PLAIN), config, bands.simultaneous(len(compared)))
             text = f"{clock}: seconds of {row['method']} / {PLAIN}"
             judged.append(claim(text, ratio, at_most(1 + NEAR, "middle")))
     return judged
@@ -235,11 +241,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method."""
     lines = []
-    for method, own in results.by("method").items():
+    for method, rows in results.by("method").items():
         line: dict[str, Any] = {"": method}
-        for row in own:
+        for row in rows:
             line |= {row["clock"]: time_of(row, config), f"α, {row['clock']}": f"{row['step_size']:g}"}
-        accuracies = [f"{100 * row['accuracy'][:, -1].mean():.1f}" for row in own]
+        accuracies = [f"{100 * row['accuracy'][:, -1].mean():.1f}" for row in rows]
         lines.append({**line, "final test accuracy (%)": ", ".join(accuracies)})
     caption = (
         f"simulated seconds until the training loss is {config.goal:g}; bands over {config.num_seeds} seeds in brackets"
@@ -250,9 +256,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw losses against time at the best step size of each method: a panel for each clock."""
     figure, axes = figures.panels(1, len(config.clocks), height=3.2, sharey=True)
-    for axis, (clock, own) in zip(axes[0], results.by("clock").items(), strict=True):
-        for row, look in zip(own, figures.CURVES, strict=False):
-            figures.draw(axis, row["seconds"][0, 1:], bands.of_mean(row["loss"][:, 1:]), label=row["method"], **look)
+    for axis, (clock, rows) in zip(axes[0], results.by("clock").items(), strict=True):
+        for row, style in zip(rows, figures.CURVES, strict=False):
+            figures.draw(axis, row["seconds"][0, 1:], bands.of_mean(row["loss"][:, 1:]), label=row["method"], **style)
         axis.axhline(config.goal, color=figures.GREY, linewidth=0.8, label="target loss")
         axis.set(xscale="log", yscale="log", title=f"compute times: {clock}", xlabel="simulated seconds")
     axes[0, 0].set_ylabel("training loss")

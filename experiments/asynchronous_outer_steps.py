@@ -179,11 +179,11 @@ def algorithm(config: Config, oracle: Oracle, setting: Setting) -> tuple[Algorit
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train all settings; synchronous local SGD also measures how well its workers agree."""
-    built = problem(config)
+    task = problem(config)
 
-    def one(name: str) -> Result:
+    def measure_setting(name: str) -> Result:
         setting = SETTINGS[name]
-        made, num_steps = algorithm(config, built.oracle, setting)
+        method, num_steps = algorithm(config, task.oracle, setting)
         measured = {"gradients": metrics.total_gradients(num_steps)}
         if setting == Setting(SYNCHRONOUS):
             measured |= {
@@ -191,12 +191,12 @@ def measure(config: Config, run_dir: Path) -> Results:
                 "noise_cosine": metrics.noise_cosine(num_steps),
                 "critical_batch_size": metrics.critical_batch_size(num_steps, batch_size=config.batch_size),
             }
-        compute = partial(train, built, made, seed=config.seed, num_steps=num_steps, metrics=measured)
-        kept = record.kept_seeds(run_dir, setting.piece, config.num_seeds, compute)
-        report(f"{name}: loss {kept['loss'].mean():.4f}")
-        return {"name": name, **setting._asdict(), **kept}
+        compute = partial(train, task, method, seed=config.seed, num_steps=num_steps, metrics=measured)
+        seeds = record.kept_seeds(run_dir, setting.piece, config.num_seeds, compute)
+        report(f"{name}: loss {seeds['loss'].mean():.4f}")
+        return {"name": name, **setting._asdict(), **seeds}
 
-    return Results(jobs.each(one, config.settings))
+    return Results(jobs.each(measure_setting, config.settings))
 
 
 def train(built: Problem, made: Algorithm, number: int, **settings: Any) -> dict[str, np.ndarray]:
@@ -251,12 +251,15 @@ COMPARISONS = (
 def compared(results: Results) -> list[Comparison]:
     """Return the comparisons whose settings were trained."""
     names = {row["name"] for row in results}
-    return [each for each in COMPARISONS if {each.first, each.second} <= names]
+    return [comparison for comparison in COMPARISONS if {comparison.first, comparison.second} <= names]
 
 
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge each comparison, and that updates of different workers are nearly orthogonal."""
-    judged = [claim(f"decrease of the loss, {each.text}", each.gain(results), each.rule) for each in compared(results)]
+    judged = [
+        claim(f"decrease of the loss, {comparison.text}", comparison.gain(results), comparison.rule)
+        for comparison in compared(results)
+    ]
     cosine = results.only(name="synchronous")["update_cosine"]
     return [*judged, claim("cosine between two workers' changes", cosine, below(0.2))]
 
@@ -288,16 +291,16 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Loss against the outer step, and the change of the loss by each difference between the methods."""
-    figure, axes = figures.panels(1, 2, height=3.2)
-    left, right = axes[0]
+    figure, [[left, right]] = figures.panels(1, 2, height=3.2)
     plain = results.where(by_speed=False, is_constant=False, rate_factor=1.0)
     panels.lines(left, plain, "outer_step", "loss", by="method")
     left.set(xlabel="outer step size ε", ylabel="held-out loss", xscale="log")
     figures.plain_ticks(left, sorted({row["outer_step"] for row in plain}))
     left.legend()
-    shown = compared(results)
-    gains = bands.of_mean(np.stack([each.gain(results) for each in shown], axis=1))
-    panels.bars(right, gains, [each.text for each in shown])
+
+    comparisons = compared(results)
+    gains = bands.of_mean(np.stack([comparison.gain(results) for comparison in comparisons], axis=1))
+    panels.bars(right, gains, [comparison.text for comparison in comparisons])
     right.axvline(0, color=figures.GREY, linewidth=0.8)
     right.set_xlabel("decrease of the held-out loss")
     right.locator_params(axis="x", nbins=4)

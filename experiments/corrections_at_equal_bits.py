@@ -133,27 +133,27 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all methods on all splits: the gap at the best step size within each budget."""
-    built = cache(partial(_problem, config))
+    problem_and_splits = cache(partial(_problem, config))
 
-    def of_method(batch_size: int, way: str) -> list[Result]:
-        problem, of_alphas = built(batch_size)
-        traced = tracer(config, problem, way)
+    def measure_method(batch_size: int, way: str) -> list[Result]:
+        problem, splits_by_alpha = problem_and_splits(batch_size)
+        program = tracer(config, problem, way)
 
         def compute(alpha: float) -> record.Arrays:
-            shards = of_alphas[alpha]
-            least = record.kept(run_dir, f"lowest_{batch_size}_{alpha:g}", partial(lowest, config, problem, shards))
-            return trace(config, traced, shards, least["values"])
+            shards = splits_by_alpha[alpha]
+            minima = record.kept(run_dir, f"lowest_{batch_size}_{alpha:g}", partial(lowest, config, problem, shards))
+            return trace(config, program, shards, minima["values"])
 
-        def one(alpha: float) -> list[Result]:
+        def measure_split(alpha: float) -> list[Result]:
             name = f"{way}_{batch_size}_{alpha:g}".replace(" ", "_").replace(",", "")
-            kept = record.kept(run_dir, name, partial(compute, alpha))
+            traces = record.kept(run_dir, name, partial(compute, alpha))
             labels = {"method": way, "examples": batch_size, "alpha": alpha}
-            return [{**labels, "budget": budget, **reported(config, kept, budget)} for budget in BUDGETS]
+            return [{**labels, "budget": budget, **reported(config, traces, budget)} for budget in BUDGETS]
 
         report(f"{way} with {batch_size} examples")
-        return jobs.concatenate(one, of_alphas)
+        return jobs.concatenate(measure_split, splits_by_alpha)
 
-    return Results(jobs.concatenate(of_method, config.batch_sizes, config.ways))
+    return Results(jobs.concatenate(measure_method, config.batch_sizes, config.ways))
 
 
 def within(gaps: np.ndarray, spent: np.ndarray, limit: float) -> np.ndarray:
@@ -162,7 +162,9 @@ def within(gaps: np.ndarray, spent: np.ndarray, limit: float) -> np.ndarray:
     The mean is ∞ if a run has diverged, and NaN if it ended before it had spent the budget.
     """
     is_last = (spent > 0.9 * limit) & (spent <= limit)
-    is_last |= ~is_last.any(axis=1, keepdims=True) & (spent == np.where(spent <= limit, spent, 0).max(1)[:, None])
+    # If no measurement falls into the last tenth, use the last one within the budget.
+    last_spent = np.where(spent <= limit, spent, 0).max(1)[:, None]
+    is_last |= ~is_last.any(axis=1, keepdims=True) & (spent == last_spent)
     means = np.where(is_last[:, None], gaps, 0).sum(axis=-1) / is_last.sum(axis=-1)[:, None]
     return np.where(curves.ends_before(spent, limit), np.nan, np.where(np.isfinite(means), means, np.inf))
 
@@ -207,14 +209,14 @@ def tracer(config: Config, problem: base.Problem, way: str) -> Tracer:
     oracle = sweeps.sweepable(problem).oracle
     algorithm = algorithms.variant(variant).build(oracle, num_workers=config.num_workers, step_size=1.0, **arguments)
     params = jnp.zeros(arrangements.param_shapes(problem).shape, jnp.float32)
-    one_copy = 8.0 * stacked.num_bytes(params)
+    bits_per_copy = 8.0 * stacked.num_bytes(params)
     costs: list[sweeps.Cost] = [
-        lambda copies, info: copies + jnp.mean(info.bits_sent / one_copy),
-        lambda seconds, info: seconds + 1 + COPY_SECONDS[FAST] * jnp.max(info.bits_sent / one_copy),
-        lambda seconds, info: seconds + 1 + COPY_SECONDS[SLOW] * jnp.max(info.bits_sent / one_copy),
+        lambda copies, info: copies + jnp.mean(info.bits_sent / bits_per_copy),
+        lambda seconds, info: seconds + 1 + COPY_SECONDS[FAST] * jnp.max(info.bits_sent / bits_per_copy),
+        lambda seconds, info: seconds + 1 + COPY_SECONDS[SLOW] * jnp.max(info.bits_sent / bits_per_copy),
     ]
     grid = range(0, config.num_steps - config.every + 1, config.every)
-    return sweeps.tracer(algorithm, params, costs, lambda *given: (problem.objective(*given),), grid, config.seed)
+    return sweeps.tracer(algorithm, params, costs, lambda *args: (problem.objective(*args),), grid, config.seed)
 
 
 def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> dict[str, np.ndarray]:
@@ -223,8 +225,8 @@ def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> dic
     `least` is f* of each split.
     """
     step_sizes = jnp.asarray(config.step_sizes, jnp.float32)
-    traces = [[np.asarray(each) for each in traced(shards, step_sizes, number)] for number, shards in enumerate(own)]
-    values, copies, fast, slow = (np.stack(each) for each in zip(*traces, strict=True))
+    traces = [list(map(np.asarray, traced(shards, step_sizes, number))) for number, shards in enumerate(own)]
+    values, copies, fast, slow = map(np.stack, zip(*traces, strict=True))
     return {"gaps": values - least[:, None, None], BITS: copies[:, 0], FAST: fast[:, 0], SLOW: slow[:, 0]}
 
 
@@ -235,9 +237,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
     alpha = config.alphas[0]
     judged = []
     for budget, title in BUDGETS.items():
-        own = results.where(examples=batch_size, alpha=alpha, budget=budget)
+        rows = results.where(examples=batch_size, alpha=alpha, budget=budget)
         for corrected, plain in pairs:
-            gaps = own.only(method=plain)["gap"], own.only(method=corrected)["gap"]
+            gaps = rows.only(method=plain)["gap"], rows.only(method=corrected)["gap"]
             ratio = ratios.of_means(*gaps, bands.simultaneous(len(pairs)))
             text = f"{title}, Dirichlet {alpha:g}, {batch_size} examples: gap of {plain} / {corrected}"
             judged.append(claim(text, ratio, above(1).simultaneous).unless_ended(np.isnan(gaps)))
@@ -247,9 +249,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method and size of mini-batch."""
     lines = []
-    for (batch_size, method), own in results.by("examples", "method").items():
+    for (batch_size, method), rows in results.by("examples", "method").items():
         line = {"": method, "examples": batch_size}
-        for row in own:
+        for row in rows:
             cell = f"{row['gap'].mean():.3g} ({row['step_size']:g})"
             line[f"{row['alpha']:g}, {row['budget']}"] = tables.unless_ended(cell, np.isnan(row["gap"]))
         lines.append(line)
@@ -262,10 +264,17 @@ def plot(results: Results, config: Config) -> Figure:
     height = 0.24 * len(config.ways) + 1.1
     figure, axes = figures.panels(1, len(config.alphas), height=height, sharex=True, sharey=True)
     for axis, alpha in zip(axes[0], config.alphas, strict=True):
-        for number, (budget, title) in enumerate(BUDGETS.items()):
-            own = results.where(examples=config.batch_sizes[-1], alpha=alpha, budget=budget)
-            look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number], "label": title}
-            panels.bars(axis, ratios.of_means(own["gap"]), own["method"], shift=0.2 * (number - 1), **look)
+        for index, (budget, title) in enumerate(BUDGETS.items()):
+            rows = results.where(examples=config.batch_sizes[-1], alpha=alpha, budget=budget)
+            panels.bars(
+                axis,
+                ratios.of_means(rows["gap"]),
+                rows["method"],
+                shift=0.2 * (index - 1),
+                color=figures.COLORS[index],
+                marker=figures.MARKERS[index],
+                label=title,
+            )
         axis.set(xscale="log", xlabel="f(x) − f*", title=f"Dirichlet {alpha:g}")
     figures.legend(figure, axes, columns=len(BUDGETS))
     return figure

@@ -61,7 +61,9 @@ STEADY = (RINGLEADER, MALENIA)
 """Methods whose best step size should not depend on the slow worker."""
 SIMILAR = at_most(2, "low")
 """The rule for the ratio of two gaps that should not differ much."""
-STABLE, GAP, CURVE = "largest stable step size", "gap", "gap over time"
+STABLE = "largest stable step size"
+GAP = "gap"
+CURVE = "gap over time"
 """Values of the entry `what` of results."""
 
 
@@ -118,16 +120,17 @@ SIZES: Mapping[str, Config] = {
 
 def clock(num_workers: int, slowdown: float) -> clocks.Clock:
     """Return fixed times of 1 to 1.3 seconds, and `slowdown` seconds for the last worker."""
-    return clocks.recorded([[float(own)] for own in (*np.linspace(1.0, 1.3, num_workers - 1).round(3), slowdown)])
+    fast_seconds = np.linspace(1.0, 1.3, num_workers - 1).round(3)
+    return clocks.recorded([[float(seconds)] for seconds in (*fast_seconds, slowdown)])
 
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Find the largest stable step sizes, and train on digits."""
 
-    def stable(method: str, slowdown: float) -> Result:
+    def measure_stability(method: str, slowdown: float) -> Result:
         name = f"stable_{METHODS[method][0]}_{slowdown:g}"
-        kept = record.kept(run_dir, name, partial(largest_step_size, config, method, slowdown))
-        return {"what": STABLE, "method": method, "slowdown": slowdown, "step_size": float(kept["step_size"])}
+        limit = record.kept(run_dir, name, partial(largest_step_size, config, method, slowdown))
+        return {"what": STABLE, "method": method, "slowdown": slowdown, "step_size": float(limit["step_size"])}
 
     problem = logistic.build(
         num_workers=config.num_workers,
@@ -135,34 +138,36 @@ def measure(config: Config, run_dir: Path) -> Results:
         reg=config.reg,
         batch_size=config.batch_size,
     )
-    own = split(config)
-    reported = range(config.num_splits)
-    tuned = range(config.num_splits, len(own))
-    traced = cache(partial(tracer, config, problem))
+    all_splits = split(config)
+    reported_splits = range(config.num_splits)
+    tuning_splits = range(config.num_splits, len(all_splits))
+    program = cache(partial(tracer, config, problem))
 
-    def least(contrast: float) -> np.ndarray:
-        return record.kept(run_dir, f"lowest_{contrast:g}", partial(lowest, config, problem, own, contrast))["values"]
+    def minima(contrast: float) -> np.ndarray:
+        return record.kept(run_dir, f"lowest_{contrast:g}", partial(lowest, config, problem, all_splits, contrast))[
+            "values"
+        ]
 
-    def one(method: str, slowdown: float, contrast: float) -> list[Result]:
-        def best_at(slowdown: float) -> float:
-            tune = partial(train, traced(method, slowdown), own, contrast, tuned, config.step_sizes)
+    def measure_method(method: str, slowdown: float, contrast: float) -> list[Result]:
+        def best_step_size(slowdown: float) -> float:
+            tune = partial(train, program(method, slowdown), all_splits, contrast, tuning_splits, config.step_sizes)
             tuning = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}_tuning", tune)
-            gaps = last_gaps(config, tuning, least(contrast)[tuned], slowdown)
+            gaps = last_gaps(config, tuning, minima(contrast)[tuning_splits], slowdown)
             return float(config.step_sizes[gaps.mean(axis=0).argmin()])
 
         def compute() -> record.Arrays:
-            both = np.array([best_at(slowdown), best_at(config.trained[0])])
-            return train(traced(method, slowdown), own, contrast, reported, both)
+            step_sizes = np.array([best_step_size(slowdown), best_step_size(config.trained[0])])
+            return train(program(method, slowdown), all_splits, contrast, reported_splits, step_sizes)
 
-        kept = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}", compute)
+        traces = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}", compute)
         report(f"{method}, {slowdown:g} times slower, contrast {contrast:g}: done")
-        labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best_at(slowdown)}
-        return judged(config, kept, least(contrast)[reported], labels)
+        labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best_step_size(slowdown)}
+        return judged(config, traces, minima(contrast)[reported_splits], labels)
 
     return Results(
         jobs.join(
-            lambda: jobs.each(stable, ON_QUADRATICS, config.slowdowns),
-            lambda: jobs.concatenate(one, METHODS, config.trained, config.contrasts),
+            lambda: jobs.each(measure_stability, ON_QUADRATICS, config.slowdowns),
+            lambda: jobs.concatenate(measure_method, METHODS, config.trained, config.contrasts),
         )
     )
 
@@ -174,8 +179,8 @@ def largest_step_size(config: Config, method: str, slowdown: float) -> dict[str,
     n = len(config.curvatures)
     variant, arguments = METHODS[method]
     build = partial(algorithms.variant(variant).build, clock=clock(n, slowdown), **arguments(n))
-    found = stability.largest_step_size(build, num_workers=n, curvatures=config.curvatures)
-    return {"step_size": np.asarray(found)}
+    limit = stability.largest_step_size(build, num_workers=n, curvatures=config.curvatures)
+    return {"step_size": np.asarray(limit)}
 
 
 def split(config: Config) -> Splits:
@@ -197,7 +202,9 @@ def lowest(config: Config, problem: base.Problem, own: Splits, contrast: float) 
         return {"values": np.zeros(len(own))}
     shape = arrangements.param_shapes(problem).shape
     loss = partial(logistic.multinomial_loss, reg=config.reg)
-    return {"values": np.array([finite_sum.minimise(loss, with_contrast(each, contrast), shape)[1] for each in own])}
+    return {
+        "values": np.array([finite_sum.minimise(loss, with_contrast(shards, contrast), shape)[1] for shards in own])
+    }
 
 
 Tracer = Callable[[base.Shards, Array, int], tuple[Array, ...]]
@@ -206,8 +213,8 @@ Tracer = Callable[[base.Shards, Array, int], tuple[Array, ...]]
 def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) -> Tracer:
     """Return a program for one method on one split: f(x), the test error and the seconds, [A, m] for A step sizes."""
     variant, arguments = METHODS[method]
-    times = clock(config.num_workers, slowdown)
     n = config.num_workers
+    times = clock(n, slowdown)
     algorithm = algorithms.variant(variant).build(
         sweeps.sweepable(problem).oracle, num_workers=n, step_size=1.0, clock=times, **arguments(n)
     )
@@ -230,10 +237,8 @@ def train(
 ) -> dict[str, np.ndarray]:
     """Return {losses and errors: [S, A, m], seconds: [m]} of the splits with these numbers."""
     sizes = jnp.asarray(step_sizes, jnp.float32)
-    traces = [
-        [np.asarray(each) for each in traced(with_contrast(own[number], contrast), sizes, number)] for number in numbers
-    ]
-    losses, errors, seconds = (np.stack(each) for each in zip(*traces, strict=True))
+    traces = [list(map(np.asarray, traced(with_contrast(own[number], contrast), sizes, number))) for number in numbers]
+    losses, errors, seconds = map(np.stack, zip(*traces, strict=True))
     return {"losses": losses, "errors": errors, "seconds": seconds[0, 0]}
 
 
@@ -275,35 +280,36 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged = []
     first = config.slowdowns[0]
     last = config.slowdowns[-1]
-    for method, own in results.where(what=STABLE).by("method").items():
-        ratio = own.only(slowdown=last)["step_size"] / own.only(slowdown=first)["step_size"]
+    for method, rows in results.where(what=STABLE).by("method").items():
+        ratio = rows.only(slowdown=last)["step_size"] / rows.only(slowdown=first)["step_size"]
         text = f"quadratics, {method}: largest stable step size, {last:g} / {first:g} times slower"
         expected, holds = ("< 0.1", ratio < 0.1) if method == IA2 else ("1, within 5 %", abs(ratio - 1) <= 0.05)
         if last > first:
             judged.append(Claim.exact(text, expected, ratio, holds=holds))
+
     slowest = results.where(what=GAP, slowdown=config.trained[-1])
-    for contrast, own in slowest.by("contrast").items():
-        where = f"digits, contrast {contrast:g}, {config.trained[-1]:g} times slower: gap of"
-        plain = own.where(method=PLAIN)
-        closest = own.where(method=IA2)
-        steady = own.where(method=STEADY)
-        ratio = typical(plain["gap"] / own.where(method=RINGLEADER)["gap"])
-        judged += claim_each(f"{where} {{}} / {RINGLEADER}", ratio, above(1), plain["method"])
+    for contrast, rows in slowest.by("contrast").items():
+        prefix = f"digits, contrast {contrast:g}, {config.trained[-1]:g} times slower: gap of"
+        plain = rows.where(method=PLAIN)
+        closest = rows.where(method=IA2)
+        steady = rows.where(method=STEADY)
+        ratio = typical(plain["gap"] / rows.where(method=RINGLEADER)["gap"])
+        judged += claim_each(f"{prefix} {{}} / {RINGLEADER}", ratio, above(1), plain["method"])
         ratio = typical(steady["gap"] / closest["gap"])
-        judged += claim_each(f"{where} {{}} / {IA2}", ratio, above(1) if contrast == 1 else SIMILAR, steady["method"])
+        judged += claim_each(f"{prefix} {{}} / {IA2}", ratio, above(1) if contrast == 1 else SIMILAR, steady["method"])
         if len(config.trained) > 1:
-            for some, rule in ((closest, above(1)), (steady, SIMILAR)):
-                ratio = typical(some["first_gap"] / some["gap"])
-                text = f"{where} {{}} with the best α for {config.trained[0]:g} times slower / with its best"
-                judged += claim_each(text, ratio, rule, some["method"])
+            for group, rule in ((closest, above(1)), (steady, SIMILAR)):
+                ratio = typical(group["first_gap"] / group["gap"])
+                text = f"{prefix} {{}} with the best α for {config.trained[0]:g} times slower / with its best"
+                judged += claim_each(text, ratio, rule, group["method"])
     return judged
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the largest stable step sizes, and the gaps on digits."""
     stable = [
-        {"": method, **{f"{row['slowdown']:g} times slower": row["step_size"] for row in own}}
-        for method, own in results.where(what=STABLE).by("method").items()
+        {"": method, **{f"{row['slowdown']:g} times slower": row["step_size"] for row in rows}}
+        for method, rows in results.where(what=STABLE).by("method").items()
     ]
     lines = [
         {
@@ -317,10 +323,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             else typical(row["first_gap"]),
             "test error (%)": 100 * row["error"],
         }
-        for (contrast, slowdown), own in results.where(what=GAP).by("contrast", "slowdown").items()
-        for row in own
+        for (contrast, slowdown), rows in results.where(what=GAP).by("contrast", "slowdown").items()
+        for row in rows
     ]
-    caption = f"three workers with curvatures {', '.join(f'{own:g}' for own in config.curvatures)}"
+    caption = f"three workers with curvatures {', '.join(f'{curvature:g}' for curvature in config.curvatures)}"
     digits = f"at the best α, and at the one that is best if the slow worker is {config.trained[0]:g} times slower"
     return [
         tables.titled(stable, title="Largest stable step size on quadratics", caption=caption),
@@ -331,16 +337,21 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw the limits of stability, and gaps over time for the slowest worker: a panel for each contrast."""
     figure, axes = figures.panels(1, 1 + len(config.contrasts), height=3.2)
-    for number, own in enumerate(results.where(what=STABLE).by("method").values()):
-        look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number]}
-        axes[0, 0].plot(own["slowdown"], own["step_size"], **look)
+    for index, rows in enumerate(results.where(what=STABLE).by("method").values()):
+        axes[0, 0].plot(rows["slowdown"], rows["step_size"], color=figures.COLORS[index], marker=figures.MARKERS[index])
     panels.logarithmic(axes[0, 0], config.slowdowns, xlabel="slowdown (factor)", ylabel="largest stable step size")
     axes[0, 0].set_title("quadratics")
+
     for axis, contrast in zip(axes[0, 1:], config.contrasts, strict=True):
-        own = results.where(what=CURVE, slowdown=config.trained[-1], contrast=contrast)
-        for number, row in enumerate(own):
-            look = {"color": figures.COLORS[number], "label": row["method"]}
-            figures.draw(axis, row["rounds"][0], typical(row["gap"], bands.LEVEL), **look)
+        rows = results.where(what=CURVE, slowdown=config.trained[-1], contrast=contrast)
+        for index, row in enumerate(rows):
+            figures.draw(
+                axis,
+                row["rounds"][0],
+                typical(row["gap"], bands.LEVEL),
+                color=figures.COLORS[index],
+                label=row["method"],
+            )
         title = f"digits, contrast {contrast:g}, {config.trained[-1]:g} times slower"
         axis.set(yscale="log", xlabel="gradients of the slow worker", ylabel="f(x) − f*", title=title)
         figures.plain_decades(axis)

@@ -68,9 +68,9 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Measure ‖∇f‖² over the bits that a worker has sent."""
     with platforms.float64_on_cpu():
-        kept = record.kept(run_dir, "runs", partial(train, config))
+        norms_sq = record.kept(run_dir, "runs", partial(train, config))
     bits = 32 * config.num_kept * np.arange(config.num_steps + 1)
-    return Results([{"method": name, "bits": bits[None], "grad_norm_sq": kept[name]} for name in METHODS])
+    return Results([{"method": name, "bits": bits[None], "grad_norm_sq": norms_sq[name]} for name in METHODS])
 
 
 def train(config: Config) -> dict[str, np.ndarray]:
@@ -81,16 +81,18 @@ def train(config: Config) -> dict[str, np.ndarray]:
     problem = nonconvex_logistic.build(
         num_workers=n, dataset=examples, reg=config.reg, split="in_order", batch_size=None
     )
+
     dim = examples[0].shape[1]
     parts = [examples[0], *finite_sum.shard_features(problem.data)]
     share = arguments.integer("num_kept", config.num_kept, low=1, high=dim) / dim
-    whole, *own = (finite_sum.gram_eigenvalue(rows) / 4 + 2 * config.reg for rows in parts)
-    size = config.multiple / (
-        whole + np.mean(np.square(own)) ** 0.5 / ((1 - share) ** -0.5 - 1 if share < 1 else np.inf)
-    )
+    smoothness, *worker_smoothness = (finite_sum.gram_eigenvalue(rows) / 4 + 2 * config.reg for rows in parts)
+    compression_term = (1 - share) ** -0.5 - 1 if share < 1 else np.inf  # (1 - √q)/√q
+    step_size = config.multiple / (smoothness + np.mean(np.square(worker_smoothness)) ** 0.5 / compression_term)
 
     def descend(start: jax.Array, shards: Shards, *, method: str) -> jax.Array:
-        algorithm = METHODS[method](problem.oracle, num_workers=n, step_size=size, compressor=compressors.top_k(share))
+        algorithm = METHODS[method](
+            problem.oracle, num_workers=n, step_size=step_size, compressor=compressors.top_k(share)
+        )
         state = algorithm.init(key, start)
         if method == "EF21":  # the authors' first estimates are the uncompressed gradients
             state = state._replace(grad_estimates=algorithm.step(key, state, shards)[1].grads)
@@ -108,12 +110,12 @@ def train(config: Config) -> dict[str, np.ndarray]:
 
 def compared(results: Results, config: Config) -> list[tuple[str, float, np.ndarray]]:
     """Return (what, published or NaN, ours [S]); the bits of a run that does not reach `GOAL` are NaN."""
-    is_there = results.only(method="EF21")["grad_norm_sq"] < GOAL
-    late = results.only(method="EF")["grad_norm_sq"]
-    bits = np.where(is_there.any(axis=1), results["bits"][0, 0, is_there.argmax(axis=1)], np.nan)
-    floors = np.exp(np.log(late[:, 3 * late.shape[1] // 4 :]).mean(axis=1))
-    new, old = (regressions.points("ef21", config.dataset, name) for name in METHODS)
-    theirs = (new.x[-1], old.y[-1]) if len(new.x) else (np.nan, np.nan)
+    reached_goal = results.only(method="EF21")["grad_norm_sq"] < GOAL
+    classic_norms_sq = results.only(method="EF")["grad_norm_sq"]
+    bits = np.where(reached_goal.any(axis=1), results["bits"][0, 0, reached_goal.argmax(axis=1)], np.nan)
+    floors = np.exp(np.log(classic_norms_sq[:, 3 * classic_norms_sq.shape[1] // 4 :]).mean(axis=1))
+    ef21, classic = (regressions.points("ef21", config.dataset, name) for name in METHODS)
+    theirs = (ef21.x[-1], classic.y[-1]) if len(ef21.x) else (np.nan, np.nan)
     return [("bits of EF21 until ‖∇f‖² < 1e-7", theirs[0], bits), ("floor of ‖∇f‖², classic", theirs[1], floors)]
 
 
@@ -123,14 +125,16 @@ def claims(results: Results, config: Config) -> list[Claim]:
     for row, (start, choose, rule) in zip(results, (("worst", max, below), ("best", min, above)), strict=True):
         least = bands.Band(*np.full(3, choose(row["grad_norm_sq"].min(axis=1))))
         judged.append(claim(f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER))
-    known = [line for line in compared(results, config) if np.isfinite(line[1])]
-    return judged + [regressions.claim_spread(f"{what}: ours / published", own, y) for what, y, own in known]
+    for name, theirs, ours in compared(results, config):
+        if np.isfinite(theirs):
+            judged.append(regressions.claim_spread(f"{name}: ours / published", ours, theirs))
+    return judged
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the published values next to ours."""
     lines = zip(compared(results, config), (",.0f", ".2e"), strict=True)
-    cells = [{"": what, **regressions.cells(y, own, form)} for (what, y, own), form in lines]
+    cells = [{"": name, **regressions.cells(theirs, ours, form)} for (name, theirs, ours), form in lines]
     return [
         tables.titled(cells, title=Path(config.dataset).name, caption=f"geometric mean of {config.num_seeds} starts")
     ]
@@ -138,15 +142,13 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw ‖∇f‖² against the bits of a worker for each start, of EF21 and classic error feedback, and the published."""
-    figure, axes = figures.panels(1, 1, height=3.6)
+    figure, [[axis]] = figures.panels(1, 1, height=3.6)
     for number, (row, label) in enumerate(zip(results, ("EF21", "classic error feedback"), strict=True)):
-        lines = axes[0, 0].plot(
-            row["bits"][0], row["grad_norm_sq"].T, color=regressions.color(number), lw=0.6, alpha=0.4
-        )
+        lines = axis.plot(row["bits"][0], row["grad_norm_sq"].T, color=regressions.color(number), lw=0.6, alpha=0.4)
         lines[0].set(label=f"{label}, {config.num_seeds} starts", alpha=1)
-    regressions.draw(axes[0, 0], [regressions.points("ef21", config.dataset, name) for name in METHODS])
-    axes[0, 0].set(yscale="log", xlabel="bits sent per worker", ylabel="‖∇f‖²", title=Path(config.dataset).name)
-    figures.legend(figure, axes, columns=3)
+    regressions.draw(axis, [regressions.points("ef21", config.dataset, name) for name in METHODS])
+    axis.set(yscale="log", xlabel="bits sent per worker", ylabel="‖∇f‖²", title=Path(config.dataset).name)
+    figures.legend(figure, axis, columns=3)
     return figure
 
 

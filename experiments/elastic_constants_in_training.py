@@ -65,7 +65,7 @@ class Config:
     num_points: int = 30
     """Points of a curve; each covers separate steps."""
     rows: tuple[str, ...] = field(
-        default=(), metadata={CHOICES: lambda: [each.name for each in relaxations.relaxations()]}
+        default=(), metadata={CHOICES: lambda: [relaxation.name for relaxation in relaxations.relaxations()]}
     )
     """The relaxations to measure; none means all."""
     seed: int = 0
@@ -97,16 +97,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     problem = images.problem(num_workers=config.num_workers, batch_size=config.batch_size)
     reference = partial(record.kept, run_dir, SYNCHRONOUS, partial(train, config, problem, None, run_dir))
 
-    def one(relaxation: relaxations.Relaxation | None) -> Result:
+    def measure_relaxation(relaxation: Relaxation | None) -> Result:
         if relaxation is None:
             report(f"{SYNCHRONOUS}, for σ² and the loss")
             return {"relaxation": SYNCHRONOUS, "loss": curves.in_stretches(reference()["losses"], config.num_points)}
         report(relaxation.title)
-        kept = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
-        return result(config, problem, relaxation, kept, largest_mean(reference()["variances"]))
+        arrays = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
+        return result(config, problem, relaxation, arrays, largest_mean(reference()["variances"]))
 
-    chosen = [each for each in relaxations.relaxations() if not config.rows or each.name in config.rows]
-    return Results(jobs.each(one, [None, *chosen]))
+    chosen = [
+        relaxation for relaxation in relaxations.relaxations() if not config.rows or relaxation.name in config.rows
+    ]
+    return Results(jobs.each(measure_relaxation, [None, *chosen]))
 
 
 def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, run_dir: Path) -> dict[str, np.ndarray]:
@@ -119,7 +121,7 @@ def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, 
         algorithm = synchronous_sgd.build(problem.oracle, num_workers=config.num_workers, step_size=config.step_size)
     else:
         algorithm = relaxation.build(problem.oracle, num_workers=config.num_workers, step_size=config.step_size)
-    num_active = config.num_workers if relaxation is None or not relaxation.is_single_step else 1
+    num_active = 1 if relaxation and relaxation.is_single_step else config.num_workers
     measured = {
         "distances_sq": metrics.consistency_distance_sq(1),
         "second_moments": metrics.grad_second_moment(1),
@@ -151,14 +153,16 @@ def result(
     params = arrangements.param_shapes(problem)
     step_size = relaxation.step_size(config.step_size, config.num_workers)
 
-    def declared(second_moment: float) -> float:
+    def declared_bound(second_moment: float) -> float:
         bound = algorithm.consistency_bound(base.Constants(grad_second_moment=second_moment), params)
         return math.nan if bound is None else bound / step_size**2
 
     moments = kept["second_moments"].astype(np.float64)
-    of_others = np.array([declared(largest_mean(np.delete(moments, seed, 0))) for seed in range(len(moments))])
+    leave_one_out_bounds = np.array(
+        [declared_bound(largest_mean(np.delete(moments, seed, 0))) for seed in range(len(moments))]
+    )
     noise = base.Constants(grad_variance=variance)
-    bound = declared(largest_mean(moments))
+    bound = declared_bound(largest_mean(moments))
     by_variance = relaxation.bound_by_variance(noise, algorithm)
     squares = curves.in_stretches(kept["distances_sq"].mean(axis=2) / step_size**2, config.num_points)
     return {
@@ -169,7 +173,7 @@ def result(
         "paper": paper_constant(relaxation, params, largest_mean(moments)),
         "step": (np.arange(config.num_points) + 0.5)[None] * (config.num_steps // config.num_points),
         "B_sq": squares,
-        "ratio_sq": squares / of_others[:, None],
+        "ratio_sq": squares / leave_one_out_bounds[:, None],
         "M_sq": curves.in_stretches(moments.mean(axis=2), config.num_points),
         "loss": curves.in_stretches(kept["losses"], config.num_points),
     }
@@ -182,11 +186,11 @@ def largest_mean(values: np.ndarray) -> float:
 
 def paper_constant(relaxation: Relaxation, params: base.Params, second_moment: float) -> float | None:
     """Return B of the paper's table if the variant declares a smaller one: √d τ M, √((2 - γ) γ / (1 - γ)³) M."""
-    given = relaxation.arguments
-    if "reads" in given:
-        return math.sqrt(stacked.num_elements(params) * second_moment) * given["reads"].max_delay
-    if given.get("error_feedback"):
-        lost = compressors.residual_fraction(given["compressor"], params)
+    arguments = relaxation.arguments
+    if "reads" in arguments:
+        return math.sqrt(stacked.num_elements(params) * second_moment) * arguments["reads"].max_delay
+    if arguments.get("error_feedback"):
+        lost = compressors.residual_fraction(arguments["compressor"], params)
         if lost is not None:
             return math.sqrt((2 - lost) * lost / (1 - lost) ** 3 * second_moment)
     return None
@@ -194,9 +198,9 @@ def paper_constant(relaxation: Relaxation, params: base.Params, second_moment: f
 
 def quarters(row: Result) -> np.ndarray:
     """Return B² and M² (axis 1) in the second and the last quarter (axis 2): [S, 2, 2]."""
-    both = np.stack([row["B_sq"], row["M_sq"]], axis=2)
-    quarter = both.shape[1] // 4
-    return np.stack([both[:, quarter : 2 * quarter].mean(axis=1), curves.last_quarter(both)], axis=2)
+    squares = np.stack([row["B_sq"], row["M_sq"]], axis=2)
+    quarter = squares.shape[1] // 4
+    return np.stack([squares[:, quarter : 2 * quarter].mean(axis=1), curves.last_quarter(squares)], axis=2)
 
 
 def growth(means: np.ndarray) -> float:
@@ -226,8 +230,8 @@ def claims(results: Results, _: Config) -> list[Claim]:
         judged.append(claim(f"{name}: growth of B or of B / M, the smaller", band, rule))
         if row["declared"] is not None and not row["grows"]:
             ratio = bands.of_root_mean(row["ratio_sq"], level)
-            whose = OURS if name.startswith("drops sent again") else PAPER  # EC:E5' was derived here
-            judged.append(claim(f"{name}: largest B_t / declared", ratio, at_most(1, "low"), source=whose))
+            source = OURS if name.startswith("drops sent again") else PAPER  # EC:E5' was derived here
+            judged.append(claim(f"{name}: largest B_t / declared", ratio, at_most(1, "low"), source=source))
     return judged
 
 
@@ -261,12 +265,12 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw B_t over the declared bound and over B of the second quarter; below, the final loss of each relaxation."""
     synchronous, *relaxed = results
-    low = 0.4 + 0.17 * len(relaxed)
-    figure, axes = figures.panels(2, 2, height=2.9 + low, height_ratios=(2.4, low))
+    bottom_height = 0.4 + 0.17 * len(relaxed)
+    figure, axes = figures.panels(2, 2, height=2.9 + bottom_height, height_ratios=(2.4, bottom_height))
     below = figures.merged(figure, axes[-1])
-    for number, row in enumerate(relaxed):
-        color = figures.COLORS[number % len(figures.COLORS)]
-        style = "-" if number < len(figures.COLORS) else ":"
+    for index, row in enumerate(relaxed):
+        color = figures.COLORS[index % len(figures.COLORS)]
+        style = "-" if index < len(figures.COLORS) else ":"
         share = row["B_sq"] / quarters(row)[:, 0, 0].mean()
         for axis, squares, label in ((axes[0, 0], row["ratio_sq"], ""), (axes[0, 1], share, row["relaxation"])):
             if np.isfinite(squares).all():
@@ -277,9 +281,10 @@ def plot(results: Results, _: Config) -> Figure:
         axis.set(ylabel=title, xlabel="steps", yscale="log")
         figures.plain_decades(axis)
     figures.legend(figure, axes[:1], columns=4)
-    goal = bands.of_mean(curves.last_quarter(synchronous["loss"]))
-    below.axvspan(float(goal.low), float(goal.high), color="black", alpha=0.12, linewidth=0)
-    below.axvline(float(goal.middle), color="black", linestyle="--")
+
+    baseline = bands.of_mean(curves.last_quarter(synchronous["loss"]))
+    below.axvspan(float(baseline.low), float(baseline.high), color="black", alpha=0.12, linewidth=0)
+    below.axvline(float(baseline.middle), color="black", linestyle="--")
     losses = bands.of_mean(np.stack([curves.last_quarter(row["loss"]) for row in relaxed], axis=1))
     panels.bars(below, losses, [row["relaxation"] for row in relaxed])
     below.set_xlim(left=max(0.0, below.get_xlim()[0]))

@@ -157,13 +157,13 @@ def measure(config: Config, run_dir: Path) -> Results:
     costs, problem = build(config)
     control = runner(config, problem, KINDS[0], 1.0)
     tuning = build(config, config.num_validation)[1] if config.num_validation else problem
-    searched = runner(config, tuning, KINDS[0], 1.0) if config.num_validation else control
+    run_trial = runner(config, tuning, KINDS[0], 1.0) if config.num_validation else control
 
     def cost(step_size: float) -> float:
-        ends = searched(step_size, config.seed + 1, config.num_search_seeds)
+        trial = run_trial(step_size, config.seed + 1, config.num_search_seeds)
         if config.num_validation:
-            return 1 - float(runs.evaluated(tuning, ends.params)["test_accuracy"].mean())
-        return float(curves.last_quarter(ends.history["losses"][1]).mean())
+            return 1 - float(runs.evaluated(tuning, trial.params)["test_accuracy"].mean())
+        return float(curves.last_quarter(trial.history["losses"][1]).mean())
 
     @cache
     def step_size() -> float:
@@ -173,22 +173,22 @@ def measure(config: Config, run_dir: Path) -> Results:
         report(f"control: α = {best:g}, {len(costs.order)} layers")
         return best
 
-    def one(setting: tuple[str, float]) -> record.Arrays:
+    def measure_setting(setting: tuple[str, float]) -> record.Arrays:
         kind, share = setting
         report(f"{kind}, β = {share:g}")
-        own = control if share == 1 else runner(config, problem, kind, share)
+        run_seeds = control if share == 1 else runner(config, problem, kind, share)
         piece = record.kept(
-            run_dir, f"{kind.partition('-')[0]}_{share:g}", lambda: train(config, problem, own, step_size())
+            run_dir, f"{kind.partition('-')[0]}_{share:g}", lambda: train(config, problem, run_seeds, step_size())
         )
         if share == 1:
             baselines.warn_if_behind("the control", 100 * piece["accuracies"], config.published_accuracy)
         return piece
 
-    trained = baselines.each(one, settings(config), first=(KINDS[0], 1.0))
+    trained = baselines.each(measure_setting, settings(config), first=(KINDS[0], 1.0))
     dry_run.end()
     sizes = zip(range(len(costs.order)), costs.elements.tolist(), costs.operations.tolist(), strict=True)
     tables.save_csv(run_dir / "layers.csv", ("layer", "elements", "operations"), sizes)
-    rows = [result(config, costs, *setting, kept) for setting, kept in zip(settings(config), trained, strict=True)]
+    rows = [result(config, costs, *setting, arrays) for setting, arrays in zip(settings(config), trained, strict=True)]
     return Results([*rows, *others(config, costs)])
 
 
@@ -278,13 +278,13 @@ def runner(config: Config, problem: base.Problem, kind: str, share: float) -> ru
 def train(config: Config, problem: base.Problem, own: runs.Runs, step_size: float) -> dict[str, np.ndarray]:
     """Train all seeds of one setting; `awaited` is the number of layers that each worker waited for, int[S, T, n]."""
     result = own(step_size, config.seed + 2, config.num_seeds)
-    tests = runs.evaluated(problem, result.params)
+    scores = runs.evaluated(problem, result.params)
     mean_sq = step_size**2 * (3 / 8 if config.is_decayed else 1)  # of α_t over the run
     history = {name: values for name, (_, values) in result.history.items()}
     return {
         "losses": curves.in_stretches(history["losses"], config.num_points),
-        "test_losses": tests["test_loss"],
-        "accuracies": tests["test_accuracy"],
+        "test_losses": scores["test_loss"],
+        "accuracies": scores["test_accuracy"],
         "awaited": len(jax.tree.leaves(result.params)) - history["num_late"],
         "constant_sq": history["distances_sq"].astype(np.float64).mean(axis=(1, 2)) / mean_sq,
     }
@@ -292,22 +292,24 @@ def train(config: Config, problem: base.Problem, own: runs.Runs, step_size: floa
 
 def elastic(results: Results) -> tuple[Results, list[str], np.ndarray]:
     """Return the schedulers with β < 1, their names, and their test accuracy minus the control's: points [S, m]."""
-    own = Results([row for row in results if row["share"] < 1])
-    gains = 100 * (own["test_accuracy"] - results.where(kind=KINDS[0], share=1.0)["test_accuracy"])
-    return own, [f"{row['kind']}, β = {row['share']:g}" for row in own], gains
+    schedulers = Results([row for row in results if row["share"] < 1])
+    gains = 100 * (schedulers["test_accuracy"] - results.where(kind=KINDS[0], share=1.0)["test_accuracy"])
+    return schedulers, [f"{row['kind']}, β = {row['share']:g}" for row in schedulers], gains
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that each scheduler is as accurate as the control, and faster at the ρ that is closest to 1."""
-    own, names, gains = elastic(results)
+    schedulers, names, gains = elastic(results)
     rho = min(config.ratios, key=lambda ratio: abs(np.log(ratio)))
-    level = bands.simultaneous(len(own))
+    level = bands.simultaneous(len(schedulers))
     time = f"time_{rho:g}"
     text = "{}: test accuracy minus that of the control"
     judged = claim_each(text, bands.of_mean(gains, level), between(-POINT, POINT), names, source=PAPER)
     for kind, source in ((PLAIN, PAPER), (CROSSED, OURS)):
         text = f"{{}}: time of an iteration at ρ = {rho:g} / that of {kind}"
-        judged += claim_each(text, own[time] / results.only(kind=kind)[time], between(None, 1), names, source=source)
+        judged += claim_each(
+            text, schedulers[time] / results.only(kind=kind)[time], between(None, 1), names, source=source
+        )
     control = results.only(kind=KINDS[0], share=1.0)
     return [*judged, baselines.claim_learnt("control", 100 * control["test_accuracy"], config.published_accuracy)]
 
@@ -317,15 +319,20 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     control = results.only(kind=KINDS[0], share=1.0)
     lines = []
     for row in [*results.where(kind=tuple(OTHERS)), *results.where(kind=KINDS)]:
-        if row is not control:
-            trained = control if row["kind"] in OTHERS else row
-            line = {"": row["kind"], "β": row["share"], "layers awaited (%)": 100 * trained["awaited"].mean()}
-            line |= {f"time, ρ = {rho:g}": np.mean(row[f"time_{rho:g}"]) for rho in config.ratios}
-            line |= {
+        if row is control:
+            continue
+        trained = control if row["kind"] in OTHERS else row
+        lines.append(
+            {
+                "": row["kind"],
+                "β": row["share"],
+                "layers awaited (%)": 100 * trained["awaited"].mean(),
+                **{f"time, ρ = {rho:g}": np.mean(row[f"time_{rho:g}"]) for rho in config.ratios},
                 "training loss": trained["loss"],
                 "test accuracy (%)": bands.of_accuracy(100 * trained["test_accuracy"]),
+                "B": np.sqrt((trained["B"] ** 2).mean()),
             }
-            lines.append({**line, "B": np.sqrt((trained["B"] ** 2).mean())})
+        )
     caption = "time of an iteration in units of its compute time; ρ: time on the link in the same unit; 95 % bands"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
@@ -333,13 +340,19 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw the time that each scheduler saves over waiting for all layers, and the accuracy that it costs."""
     figure, [[left, right]] = figures.panels(1, 2, height=1.5 + 0.2 * len(settings(config)), sharey=True)
-    own, names, gains = elastic(results)
+    schedulers, names, gains = elastic(results)
     panels.differences(right, gains, names, "test accuracy minus synchronous SGD's (points)")
     for rho, color, marker in zip(config.ratios, figures.COLORS, figures.MARKERS, strict=False):
         plain, crossed = (results.only(kind=kind)[f"time_{rho:g}"] for kind in (PLAIN, CROSSED))
-        times = np.column_stack([own[f"time_{rho:g}"], np.full(len(gains), crossed)])
-        look: dict[str, Any] = {"color": color, "marker": marker, "label": f"link time / compute time ρ = {rho:g}"}
-        panels.bars(left, bands.of_mean(100 * (1 - times / plain)), [*names, CROSSED], **look)
+        times = np.column_stack([schedulers[f"time_{rho:g}"], np.full(len(gains), crossed)])
+        panels.bars(
+            left,
+            bands.of_mean(100 * (1 - times / plain)),
+            [*names, CROSSED],
+            color=color,
+            marker=marker,
+            label=f"link time / compute time ρ = {rho:g}",
+        )
     left.set_xlabel("simulated time saved over synchronous SGD (%)")
     figures.legend(figure, [left, right], columns=4)
     return figure

@@ -171,10 +171,10 @@ def cells_apart(results: Results) -> np.ndarray:
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that no result is more than one tried bandwidth from the published one."""
     judged = []
-    for (paper, method), own in results.by("paper", "method").items():
-        farthest = int(np.abs(cells_apart(own)).max())
-        text = f"{paper}: {method}, {len(own)} values, tried bandwidths between ours and the published one"
-        judged.append(Claim.of_band(text, "<= 1", (farthest,) * 3, holds=farthest <= 1, source=PAPER))
+    for (paper, method), rows in results.by("paper", "method").items():
+        farthest = int(np.abs(cells_apart(rows)).max())
+        text = f"{paper}: {method}, {len(rows)} values, tried bandwidths between ours and the published one"
+        judged.append(Claim.exact(text, "<= 1", farthest, holds=farthest <= 1, source=PAPER))
     return judged
 
 
@@ -184,9 +184,9 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
         {
             "model": model,
             "method": method,
-            **{f"{row['compute_share']:.0%}": f"{row['gbit_per_second']:.3g} ({row['published']:g})" for row in own},
+            **{f"{row['compute_share']:.0%}": f"{row['gbit_per_second']:.3g} ({row['published']:g})" for row in rows},
         }
-        for (_, model, method), own in results.by("paper", "model", "method").items()
+        for (_, model, method), rows in results.by("paper", "model", "method").items()
     ]
     caption = "Gbit/s with which workers compute for this share of the time; published values in brackets"
     return [tables.titled(lines, title="Smallest sufficient bandwidth", caption=caption)]
@@ -195,12 +195,12 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw the bandwidth that each method needs against the compute share; rings are published values."""
     figure, axes = figures.panels(1, 2, height=3.2, sharey=True)
-    shown = list(results.where(model="10B").by("method"))
+    methods = list(results.where(model="10B").by("method"))
     for axis, model in zip(axes.flat, ("10B", "Llama 3 405B"), strict=True):
-        for method, own in results.where(model=model).by("method").items():
-            color = figures.COLORS[shown.index(method)]
-            axis.plot(own["compute_share"], own["gbit_per_second"], color=color, label=method)
-            axis.plot(own["compute_share"], own["published"], "o", color=color, fillstyle="none")
+        for method, rows in results.where(model=model).by("method").items():
+            color = figures.COLORS[methods.index(method)]
+            axis.plot(rows["compute_share"], rows["gbit_per_second"], color=color, label=method)
+            axis.plot(rows["compute_share"], rows["published"], "o", color=color, fillstyle="none")
         axis.set(yscale="log", title=f"{model} parameters" if model == "10B" else model)
         figures.plain_decades(axis)
         axis.set(xlabel="fraction of the time spent computing")

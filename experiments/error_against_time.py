@@ -107,17 +107,14 @@ def measure(config: Config, run_dir: Folder) -> Results:
     """Train with all servers; `excess` is f(x) minus its minimum."""
     problem = cache(lambda: config.problem(data.load(config.dataset)))  # not needed if all pieces are kept
 
-    def compute(way: str) -> dict[str, np.ndarray]:
-        return train(config, problem(), way)
-
-    def one(way: str) -> Result:
+    def measure_server(way: str) -> Result:
         report(way)
-        path = Path(**record.kept(run_dir, way, partial(compute, way)))
+        path = Path(**record.kept(run_dir, way, lambda: train(config, problem(), way)))
         with dry_run.computing():  # when the search ends depends on its values
             minimum = float(record.kept(run_dir, "minimum", lambda: found_minimum(config, problem()))["minimum"])
         return {"way": way, "minimum": minimum, "excess": path.losses - minimum, **path.as_result()}
 
-    return Results(jobs.each(one, WAYS))
+    return Results(jobs.each(measure_server, WAYS))
 
 
 def awaited(config: Config, way: str) -> int:
@@ -137,8 +134,13 @@ def expected_seconds(config: Config, way: str) -> float:
 def build(config: Config, problem: base.Problem, way: str) -> base.Algorithm:
     """Build a server: synchronous SGD is K-sync with K = P, and asynchronous SGD is K-async with K = 1."""
     variant = {SYNC: "k_sync_sgd", K_BATCH: "k_batch_async_sgd"}.get(way, "k_async_sgd")
-    given = {"num_awaited": awaited(config, way), "step_size": config.step_size}
-    return config.server(variant, problem.oracle, seconds=config.mean_seconds, **given)
+    return config.server(
+        variant,
+        problem.oracle,
+        seconds=config.mean_seconds,
+        num_awaited=awaited(config, way),
+        step_size=config.step_size,
+    )
 
 
 def train(config: Config, problem: base.Problem, way: str) -> dict[str, np.ndarray]:
@@ -155,18 +157,19 @@ def found_minimum(config: Config, problem: base.Problem) -> dict[str, np.ndarray
     """
     start = problem.init(jax.random.key(config.seed))
     with platforms.float64_on_cpu():  # the bound for the intercepts needs a gradient below single precision
-        wide = jax.tree.map(platforms.in_float64, problem.data)
-        both = jax.jit(jax.value_and_grad(problem.objective))
+        data_float64 = jax.tree.map(platforms.in_float64, problem.data)
+        value_and_grad = jax.jit(jax.value_and_grad(problem.objective))
 
         def evaluate(flat: np.ndarray) -> tuple[float, np.ndarray]:
-            value, grad = both(jnp.asarray(flat.reshape(start.shape)), wide)
+            value, grad = value_and_grad(jnp.asarray(flat.reshape(start.shape)), data_float64)
             return float(value), np.asarray(grad).ravel()
 
         options = {"gtol": 1e-9, "ftol": 0.0, "maxiter": 1000}
         solution = optimize.minimize(evaluate, np.zeros(start.size), jac=True, method="L-BFGS-B", options=options)
         value, grad = evaluate(solution.x)
-    of_weights, of_intercepts = np.split(grad.reshape(start.shape), [-1])
-    gap = float(np.sum(of_weights**2)) / (2 * config.reg) + REACH * float(np.linalg.norm(of_intercepts))
+
+    weight_grad, intercept_grad = np.split(grad.reshape(start.shape), [-1])
+    gap = float(np.sum(weight_grad**2)) / (2 * config.reg) + REACH * float(np.linalg.norm(intercept_grad))
     if not gap <= GAP:
         raise ArithmeticError(f"the minimum was not found: it may be {gap:.3g} lower, which must be <= {GAP:g}")
     return {"minimum": np.asarray(value), "gap": np.asarray(gap)}
@@ -209,6 +212,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
         higher, lower = 100 * at(results, pair, "test_error", late).mean(axis=2)
         text = f"test error (%), mean over the end: {pair[0]} minus {pair[1]}"
         judged.append(claim(text, higher - lower, above(0)).unless_ended(is_short))
+
     judged += [time_claim(results, config, *pair) for pair in ((SYNC, ASYNC), (K_BATCH, ASYNC))]
     for pair in config.settled:
         text = f"seconds until the loss of {pair[1]} stays below that of {pair[0]}"
@@ -236,8 +240,8 @@ def time_claim(results: Results, config: Config, slower: str, faster: str) -> Cl
     has_ended = np.isinf(band.middle) and np.isfinite(excess).all()  # short of a goal, not diverged
     expected = expected_seconds(config, slower) / expected_seconds(config, faster)
     text = f"seconds to losses of {config.goals[0]:g} to {config.goals[-1]:g}: {slower} / {faster}"
-    whose = PAPER if (slower, faster) == (K_ASYNC, K_BATCH) else OURS
-    return claim(text, band, near(expected, TOLERANCE * expected), source=whose).unless_ended(has_ended)
+    source = PAPER if (slower, faster) == (K_ASYNC, K_BATCH) else OURS
+    return claim(text, band, near(expected, TOLERANCE * expected), source=source).unless_ended(has_ended)
 
 
 def overtaken(results: Results, pair: tuple[str, str]) -> Band:
@@ -249,12 +253,14 @@ def overtaken(results: Results, pair: tuple[str, str]) -> Band:
 
 def same_claim(results: Results) -> Claim:
     """Judge that K-async and K-batch-async have the same loss after equally many updates."""
-    one, other = (results.only(way=way) for way in (K_BATCH, K_ASYNC))
-    steps = one["updates"][0, 1:]
-    logs = np.log(steps[steps <= other["updates"][0, -1]])
-    both = [curves.at(np.log(row["updates"][:, 1:]), np.log(row["excess"][:, 1:]), logs) for row in (one, other)]
+    k_batch, k_async = (results.only(way=way) for way in (K_BATCH, K_ASYNC))
+    steps = k_batch["updates"][0, 1:]
+    log_steps = np.log(steps[steps <= k_async["updates"][0, -1]])
+    log_excess = [
+        curves.at(np.log(row["updates"][:, 1:]), np.log(row["excess"][:, 1:]), log_steps) for row in (k_batch, k_async)
+    ]
     text = f"f - f* after equally many updates: {K_BATCH} / {K_ASYNC}, geometric mean over updates"
-    return claim(text, bands.of_positive(_mean_ratio, np.exp(np.stack(both, axis=1))), near(1, SAME))
+    return claim(text, bands.of_positive(_mean_ratio, np.exp(np.stack(log_excess, axis=1))), near(1, SAME))
 
 
 def _mean_ratio(means: np.ndarray) -> float:
@@ -306,9 +312,9 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_log(axis: Axes, row: Result, config: Config, number: int) -> None:
     """Draw the logarithm of f on the axes of one of the paper's figures."""
     way = row["way"]
-    where = np.linspace(0, ENDS[number], 200)
-    logs = curves.at(row["seconds" if number == 8 else "updates"], np.log(row["loss"]), where)
-    figures.draw(axis, where, bands.of_mean(logs), label=way, color=COLORS[way])
+    positions = np.linspace(0, ENDS[number], 200)
+    logs = curves.at(row["seconds" if number == 8 else "updates"], np.log(row["loss"]), positions)
+    figures.draw(axis, positions, bands.of_mean(logs), label=way, color=COLORS[way])
     if config.dataset == "mnist":
         published.draw(axis, published.curve(number, way), color=COLORS[way])
 

@@ -137,30 +137,32 @@ EARLIER_PAPER = Config(
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all periods; each run gives a result for every ρ, with the corresponding seconds."""
 
-    def of_family(problem: str, family: str) -> list[Result]:
+    def measure_family(problem: str, family: str) -> list[Result]:
         report(f"{problem}, {family}")
         return jobs.concatenate(lambda way: run_one(config, problem, way, run_dir), ways(config, family))
 
-    def of_problem(problem: str) -> list[Result]:
+    def measure_problem(problem: str) -> list[Result]:
         if problem == "network" and config.model == VGG:
             return on_vgg(config, run_dir)
-        return jobs.concatenate(partial(of_family, problem), config.families)
+        return jobs.concatenate(partial(measure_family, problem), config.families)
 
-    return Results(jobs.concatenate(of_problem, PROBLEMS))
+    return Results(jobs.concatenate(measure_problem, PROBLEMS))
 
 
 def on_vgg(config: Config, run_dir: Path) -> list[Result]:
     """Train the runs of figures 5 and 6; 5c and 5d show those of 5a and 5b in simulated minutes, at the largest ρ."""
-    shown = {
+    runs_by_figure = {
         figure: [(way, step_size) for way in ways(config, "local")]
         for figure, step_size in (("5a", config.second_step_size), ("5b", config.network_step_size))
     }
-    both = (
+    figure_6_ways = (
         Way(family, period, zeta=zeta)
         for family, zeta in (("local", None), ("gossip", config.zeta))
         for period in config.zeta_periods
     )
-    rows = cooperative_figures.train(config, shown | {"6": [(way, config.network_step_size) for way in both]}, run_dir)
+    rows = cooperative_figures.train(
+        config, runs_by_figure | {"6": [(way, config.network_step_size) for way in figure_6_ways]}, run_dir
+    )
     timed: list[Result] = [
         {**row, "figure": figure, "minutes": (row["epoch"] + 1) * epoch_minutes(config, row["period"])}
         for by_epochs, figure in (("5a", "5c"), ("5b", "5d"))
@@ -176,7 +178,7 @@ def epoch_minutes(config: Config, period: int) -> float:
 
 
 def ways(config: Config, family: str) -> list[Way]:
-    """By their period."""
+    """Return the methods of a family, one for each period."""
     return [Way(family, period, "ring" if family == "gossip" else "") for period in config.periods]
 
 
@@ -190,14 +192,14 @@ def build_problem(config: Config, name: str) -> base.Problem:
 def run_one(config: Config, name: str, way: Way, run_dir: Path) -> list[Result]:
     """Measure the losses of one method, and compute the expected ones on the quadratic."""
     problem = build_problem(config, name)
-    kept = record.kept(run_dir, f"{name}_{way.name}", partial(losses, config, name, problem, way, run_dir))
+    measured = record.kept(run_dir, f"{name}_{way.name}", partial(losses, config, name, problem, way, run_dir))
     if name == "network":
-        return in_time(config, name, way, kept["losses"])
+        return in_time(config, name, way, measured["losses"])
     cycle = mixing_floors.constant(way.matrix(config.num_workers))
-    known = mixing_floors.of_quadratic(problem, cycle, period=way.period, step_size=config.step_size)
-    moments = mixing_floors.path(known, np.asarray(problem.init(jax.random.key(config.seed))), config.num_steps)
-    both = np.stack([moments.workers, moments.mean]) @ (known.curvatures[0] / 2)
-    return in_time(config, name, way, kept["losses"], averaging_time.over_blocks(both, config.block))
+    dynamics = mixing_floors.of_quadratic(problem, cycle, period=way.period, step_size=config.step_size)
+    moments = mixing_floors.path(dynamics, np.asarray(problem.init(jax.random.key(config.seed))), config.num_steps)
+    expected = np.stack([moments.workers, moments.mean]) @ (dynamics.curvatures[0] / 2)
+    return in_time(config, name, way, measured["losses"], averaging_time.over_blocks(expected, config.block))
 
 
 def in_time(
@@ -241,19 +243,20 @@ def losses(config: Config, name: str, problem: base.Problem, way: Way, run_dir: 
 
 def by_block(steps: np.ndarray, values: np.ndarray, block: int, num_steps: int) -> np.ndarray:
     """Average the measurements in each block of steps: [k], [S, k, ...] -> [S, m, ...]."""
-    number = np.asarray(steps) // block
+    block_indices = np.asarray(steps) // block
     return np.stack(
-        [values[:, number == index].mean(axis=1, dtype=np.float64) for index in range(num_steps // block)], axis=1
+        [values[:, block_indices == index].mean(axis=1, dtype=np.float64) for index in range(num_steps // block)],
+        axis=1,
     )
 
 
 def communication(config: Config, problem: str, family: str, rho: float) -> float:
     """Return the time of one averaging, in compute times of a step."""
     num_workers = config.num_network_workers if problem == "network" else config.num_workers
-    own = averaging_time.link(rho, config.latency_share, num_workers=num_workers)
+    link = averaging_time.link(rho, config.latency_share, num_workers=num_workers)
     if family == "gossip":
-        return averaging_time.exchange(own)
-    return averaging_time.all_reduce(own, num_workers=num_workers)
+        return averaging_time.exchange(link)
+    return averaging_time.all_reduce(link, num_workers=num_workers)
 
 
 def crossings(results: Results, config: Config) -> Results:
@@ -264,15 +267,17 @@ def crossings(results: Results, config: Config) -> Results:
     """
     level = bands.simultaneous(len(config.periods))
     rows = []
-    for (problem, family, rho), own in results.where(problem=PROBLEMS).by("problem", "family", "ρ").items():
-        pairs = list(pairwise(own)) + ([(own.rows[0], own.rows[-1])] if len(own) > 2 else [])
+    for (problem, family, rho), periods in results.where(problem=PROBLEMS).by("problem", "family", "ρ").items():
+        pairs = list(pairwise(periods))
+        if len(periods) > 2:
+            pairs.append((periods.rows[0], periods.rows[-1]))
         for place in PLACES:
             for shorter, longer in pairs:
-                both = (longer, shorter)
-                statistic = partial(crossing_of_means, times=[row["seconds"][0] for row in both])
+                pair = (longer, shorter)
+                statistic = partial(crossing_of_means, times=[row["seconds"][0] for row in pair])
                 expected = np.nan
                 if problem == "quadratic":
-                    expected = statistic(np.stack([row[f"expected_{place}"][0] for row in both]))
+                    expected = statistic(np.stack([row[f"expected_{place}"][0] for row in pair]))
                 rows.append(
                     {
                         "": f"{family}, τ = {longer['period']} and {shorter['period']}",
@@ -280,7 +285,7 @@ def crossings(results: Results, config: Config) -> Results:
                         "loss": PLACES[place],
                         "family": family,
                         "ρ": rho,
-                        "seconds": bands.of_time(statistic, np.stack([row[place] for row in both], axis=1), level),
+                        "seconds": bands.of_time(statistic, np.stack([row[place] for row in pair], axis=1), level),
                         "expected": expected,
                     }
                 )
@@ -289,7 +294,7 @@ def crossings(results: Results, config: Config) -> Results:
 
 def crossing_of_means(means: np.ndarray, *, times: Sequence[np.ndarray]) -> float:
     """Return when the second of two curves, [2, m], has overtaken the first."""
-    longer, shorter = (np.stack([own, losses]) for own, losses in zip(times, means, strict=True))
+    longer, shorter = map(np.stack, zip(times, means, strict=True))
     return averaging_time.crossing(longer, shorter)
 
 
@@ -341,18 +346,17 @@ def network_claims(own: Results) -> list[Claim]:
 
 def gain(means: np.ndarray, *, times: Sequence[np.ndarray]) -> float:
     """Return the time of the first curve, [p, m], to its half-way loss, divided by the shortest time of the others."""
-    own, *others = [np.stack([when, losses]) for when, losses in zip(times, means, strict=True)]
-    goal = own[1, own.shape[1] // 2]
-    least = min(averaging_time.time_to(other, goal) for other in others)
-    return averaging_time.time_to(own, goal) / least
+    first, *others = map(np.stack, zip(times, means, strict=True))
+    goal = first[1, first.shape[1] // 2]
+    shortest_time = min(averaging_time.time_to(other, goal) for other in others)
+    return averaging_time.time_to(first, goal) / shortest_time
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show when curves cross: a line for each pair of periods."""
-    names = ("", "problem", "loss")
     lines = [
-        {**dict(zip(names, labels, strict=True)), **{f"ρ = {row['ρ']:g}": in_words(row) for row in own}}
-        for labels, own in crossings(results, config).by(*names).items()
+        {"": pair, "problem": problem, "loss": loss, **{f"ρ = {row['ρ']:g}": in_words(row) for row in rows}}
+        for (pair, problem, loss), rows in crossings(results, config).by("", "problem", "loss").items()
     ]
     caption = "when the shorter period stays ahead, in compute times of a step; simultaneous bands; (expected)"
     compared = cooperative_figures.table(results.where(problem=VGG), config)
@@ -363,7 +367,12 @@ def in_words(row: Result) -> str:
     """Format the time after which the shorter period stays ahead, with the expected time in parentheses."""
     time = float(row["seconds"].middle)
     expected = row["expected"]
-    measured = "never" if time == np.inf else "always" if time == 0 else bands.as_text(row["seconds"])
+    if time == np.inf:
+        measured = "never"
+    elif time == 0:
+        measured = "always"
+    else:
+        measured = bands.as_text(row["seconds"])
     if np.isnan(expected):
         return measured
     return f"{measured} ({'never' if expected == np.inf else f'{expected:.3g}'})"
@@ -376,8 +385,8 @@ def plot(results: Results, config: Config) -> Figure:
     rho = max(config.ratios)
     figure, axes = figures.panels(len(PROBLEMS), len(config.families), height=5.2, sharey="row")
     groups = results.where(ρ=rho).by("problem", "family").items()
-    for axis, ((problem, family), own) in zip(axes.flat, groups, strict=True):
-        for row, color in zip(own, figures.COLORS, strict=False):
+    for axis, ((problem, family), rows) in zip(axes.flat, groups, strict=True):
+        for row, color in zip(rows, figures.COLORS, strict=False):
             times = row["seconds"][0]
             figures.draw(axis, times, bands.of_mean(row["workers"]), color=color, label=f"τ = {row['period']}")
             axis.plot(times, row["mean"].mean(axis=0), color=color, linestyle=":", linewidth=0.8)

@@ -117,37 +117,39 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     if jobs.options.get().only:
         run_dir.mkdir(parents=True, exist_ok=True)
         jobs.warn_of_weak_locks(run_dir)
-    at_start = jobs.answer_time(run_dir)
-    described = json.dumps({"size": size, **asdict(config)}, indent=2) + "\n"
+    previous_answer_time = jobs.answer_time(run_dir)
+    config_json = json.dumps({"size": size, **asdict(config)}, indent=2) + "\n"
     problem = problems.problem("cnn").build(num_workers=config.num_workers, batch_size=config.batch_size)
 
-    def train_and_tell(setting: tuple[str, ModuleType, dict[str, Any]]) -> Row:
+    def train_and_report(setting: tuple[str, ModuleType, dict[str, Any]]) -> Row:
         def compute() -> dict[str, Any]:
             row = train(config, problem, *setting, progress=size == "paper")
             return {name: value for name, value in row._asdict().items() if value is not None}
 
         # this folder may be used again with any other configuration
-        kept = record.kept(run_dir, f"{setting[0]}-{zlib.crc32(described.encode()):08x}", compute)
-        fields: dict[str, Any] = {name: value if value.ndim else value.item() for name, value in kept.items()}
+        arrays = record.kept(run_dir, f"{setting[0]}-{zlib.crc32(config_json.encode()):08x}", compute)
+        fields: dict[str, Any] = {name: value if value.ndim else value.item() for name, value in arrays.items()}
         row = Row(**{"bounds": None, **fields})
         console.print(f"{row.label}: {cells(row)[1]}")
         return row
 
     # Long runs keep all cores busy. Threads could neither skip pieces, nor keep the order in which processes meet.
     if size == "paper" or "*" not in jobs.options.get().only or jax.process_count() > 1:
-        rows = jobs.each(train_and_tell, settings(config))
+        rows = jobs.each(train_and_report, settings(config))
     else:
         with ThreadPoolExecutor(1) as thread:  # while the runs are compiled, which mostly takes one core
             thread.submit(supervised.compile_evaluation, problem, problem.init(jax.random.key(config.seed)))
             thread.submit(importlib.import_module, "matplotlib.pyplot")
-            rows = run.side_by_side(train_and_tell, settings(config))
+            rows = run.side_by_side(train_and_report, settings(config))
 
     title = f"{config.num_workers} workers, {config.num_seeds} seeds, {config.num_gradients} gradients each"
     caption = "B: E‖x − v‖² ≤ α²B², measured (largest over steps and workers) and declared; staleness in steps"
-    console.print(tables.as_table(HEADINGS, [cells(row) for row in rows], title=title, caption=caption))
-    table = tables.as_markdown(HEADINGS, [cells(row) for row in rows])
-    with jobs.result_folder(run_dir, at_start) as folder:
-        (folder / "config.json").write_text(described, encoding="utf-8")
+    lines = [cells(row) for row in rows]
+    console.print(tables.as_table(HEADINGS, lines, title=title, caption=caption))
+    table = tables.as_markdown(HEADINGS, lines)
+
+    with jobs.result_folder(run_dir, previous_answer_time) as folder:
+        (folder / "config.json").write_text(config_json, encoding="utf-8")
         (folder / "table.md").write_text(table, encoding="utf-8")
         save_metrics(rows, folder / "metrics.csv")
         plot(rows, config, folder / "figure.png", size)
@@ -205,18 +207,15 @@ def train(
         },
         progress=progress,
     )
+
     history = result.history
     steps, losses = history["objective"]
     distance_steps, distances_sq = history["distance_sq"]
     second_moment = float(np.mean(history["second_moment"][1], axis=0).max())
-    promised = algorithm.consistency_bound(base.Constants(grad_second_moment=second_moment), params)
+    declared = algorithm.consistency_bound(base.Constants(grad_second_moment=second_moment), params)
     bits = history["bits"][1].sum(-1, dtype=np.float64)
     bits_before = np.cumsum(bits, axis=1) - bits  # communication up to x_t, at which the loss of step t is measured
     params = jax.device_get(result.model_params)  # slicing JAX arrays would compile a program for each leaf
-    accuracies = [
-        float(problem.evaluate(jax.tree.map(lambda leaf, s=seed: leaf[s], params))["test_accuracy"])
-        for seed in range(config.num_seeds)
-    ]
     return Row(
         label=label,
         num_active=num_active,
@@ -227,8 +226,8 @@ def train(
         num_bits=float(bits.sum(axis=1).mean()),
         distance_steps=np.asarray(distance_steps),
         distances=np.sqrt(np.mean(distances_sq, axis=0).max(-1)),
-        bounds=None if promised is None else np.full(len(distance_steps), math.sqrt(promised)),
-        accuracies=np.asarray(accuracies),
+        bounds=None if declared is None else np.full(len(distance_steps), math.sqrt(declared)),
+        accuracies=runs.evaluated(problem, params)["test_accuracy"],
         staleness=float(np.mean(history["staleness"][1])),
         second_moment=second_moment,
     )
@@ -286,9 +285,9 @@ def save_metrics(rows: list[Row], path: Path) -> None:
     ]
     tables.save_csv(path, ("row", "seed", "step", "gradients", "bits", "objective"), points)
     distances = [
-        (row.label, int(step), float(distance), None if row.bounds is None else float(row.bounds[place]))
+        (row.label, int(step), float(distance), None if row.bounds is None else float(row.bounds[index]))
         for row in rows
-        for place, (step, distance) in enumerate(zip(row.distance_steps, row.distances, strict=True))
+        for index, (step, distance) in enumerate(zip(row.distance_steps, row.distances, strict=True))
     ]
     headings = ("row", "step", "root_mean_square_distance", "promised")
     tables.save_csv(path.with_name("distances.csv"), headings, distances)
@@ -305,18 +304,37 @@ def draw_folder(config: Config, run_dir: Path) -> Figure:
     curves, gaps = (_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
     for label, points in curves.items():
         _, steps, gradients, bits, losses = points.reshape(len(points), config.num_seeds, -1)
-        active = round(gradients.max() / max(1, steps.max()))
-        at, distances, bounds = gaps[label]
-        size = STEP_LENGTHS.get(label, config.step_size) * active / config.num_workers
-        known = None if np.isnan(bounds).all() else bounds
-        rows.append(Row(label, active, size, steps[0], losses, bits, 0, at, distances, known, np.empty(0), 0, 0))
+        num_active = round(gradients.max() / max(1, steps.max()))
+        distance_steps, distances, bounds = gaps[label]
+        step_size = STEP_LENGTHS.get(label, config.step_size) * num_active / config.num_workers
+        declared = None if np.isnan(bounds).all() else bounds
+        rows.append(
+            Row(
+                label=label,
+                num_active=num_active,
+                step_size=step_size,
+                steps=steps[0],
+                losses=losses,
+                bits=bits,
+                distance_steps=distance_steps,
+                distances=distances,
+                bounds=declared,
+                # the figure does not use these
+                num_bits=0,
+                accuracies=np.empty(0),
+                staleness=0,
+                second_moment=0,
+            )
+        )
     return draw(rows, config)
 
 
 def _by_label(path: Path) -> dict[str, np.ndarray]:
     _, *lines = csv.reader(path.read_text(encoding="utf-8").splitlines())
     groups = groupby(lines, itemgetter(0))
-    return {label: np.array([[cell or "nan" for cell in line[1:]] for line in own], float).T for label, own in groups}
+    return {
+        label: np.array([[cell or "nan" for cell in line[1:]] for line in group], float).T for label, group in groups
+    }
 
 
 def draw(rows: list[Row], config: Config) -> Figure:
@@ -327,18 +345,20 @@ def draw(rows: list[Row], config: Config) -> Figure:
     above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=heights).flat
     by_gradients, by_bits = above.subplots(1, 2, sharey=True)
     constants = below.subplots()
-    for place, row in enumerate(rows):
-        lap, number = divmod(place, len(figures.CURVES))
-        look = figures.CURVES[number] | {"marker": ("", *figures.MARKERS)[lap], "markevery": 8}
+
+    for index, row in enumerate(rows):
+        lap, number = divmod(index, len(figures.CURVES))
+        style = figures.CURVES[number] | {"marker": ("", *figures.MARKERS)[lap], "markevery": 8}
         sent = row.bits[0] / 1e6
-        for axis, points, shown in (
+        for axis, points, is_visible in (
             (by_gradients, row.steps * row.num_active, sent >= 0),
             (by_bits, sent, sent > 0),
         ):
-            low, high, mean = (function(row.losses[:, shown], axis=0) for function in (np.min, np.max, np.mean))
-            axis.plot(points[shown], mean, **look)
-            axis.fill_between(points[shown], low, high, color=look["color"], alpha=0.15, linewidth=0)
-        _draw_constant(constants, place, row, look)
+            low, high, mean = (function(row.losses[:, is_visible], axis=0) for function in (np.min, np.max, np.mean))
+            axis.plot(points[is_visible], mean, **style)
+            axis.fill_between(points[is_visible], low, high, color=style["color"], alpha=0.15, linewidth=0)
+        _draw_constant(constants, index, row, style)
+
     by_gradients.set(
         xlabel="gradients", ylabel="training loss f(x)", yscale="log", title="computation (the curves overlap)"
     )
@@ -346,21 +366,20 @@ def draw(rows: list[Row], config: Config) -> Figure:
     constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
     constants.set_xlabel("B, measured (●) and its bound (○), in units of the gradient")
     constants.set_yticks(range(len(rows)), [terms.spelled(row.label) for row in rows])
-    constants.tick_params(
-        axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"]
-    )  # room for the samples of the curves
+    # leave room for the samples of the curves
+    constants.tick_params(axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"])
     figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds")
     return figure
 
 
-def _draw_constant(axis: Axes, place: int, row: Row, look: dict[str, Any]) -> None:
+def _draw_constant(axis: Axes, index: int, row: Row, style: dict[str, Any]) -> None:
     """Draw B and its bound in one line, after a sample of the row's curves: these lines are the figure's legend."""
     across = axis.get_yaxis_transform()  # x as a fraction of the axis, y in rows
-    axis.plot([-0.11, -0.02], [place, place], transform=across, clip_on=False, **look)
+    axis.plot([-0.11, -0.02], [index, index], transform=across, clip_on=False, **style)
     if not row.constant > 0:
         text = "0: every view is x" if row.constant == 0 else "diverged"
-        axis.text(0.01, place, text, transform=across, va="center")
+        axis.text(0.01, index, text, transform=across, va="center")
         return
     if row.bound is not None:
-        axis.plot([row.constant, row.bound], [place, place], "o-", color=look["color"], markerfacecolor="white", ms=5)
-    axis.plot(row.constant, place, "o", color=look["color"], ms=5)
+        axis.plot([row.constant, row.bound], [index, index], "o-", color=style["color"], markerfacecolor="white", ms=5)
+    axis.plot(row.constant, index, "o", color=style["color"], ms=5)

@@ -78,11 +78,11 @@ def measure(config: Config, run_dir: Path) -> Results:
         problem = build(num_workers=config.num_workers)
         whole = build(num_workers=1)
 
-        def one(steps: int) -> Result:
+        def measure_local_steps(steps: int) -> Result:
             report(f"H = {steps}")
             return {"H": steps, **record.kept(run_dir, f"{steps}", partial(train, problem, whole, config, steps))}
 
-        return Results(jobs.each(one, config.local_steps))
+        return Results(jobs.each(measure_local_steps, config.local_steps))
 
 
 def train(problem: Problem, whole: Problem, config: Config, steps: int) -> dict[str, np.ndarray]:
@@ -109,44 +109,50 @@ def compared(results: Results, config: Config) -> list[tuple[int, int, float, np
     lines = []
     for row in results:
         theirs = published.at(points(config.dataset, f"H={row['H']}", until=config.num_updates), COMPARED)
-        found = regressions.ours(row["updates"][0], row["gap"], theirs).T
-        lines += [(int(x), row["H"], y, own) for x, y, own in zip(theirs.x, theirs.y, found, strict=True)]
+        readings = regressions.ours(row["updates"][0], row["gap"], theirs).T
+        lines += [(int(x), row["H"], y, ours) for x, y, ours in zip(theirs.x, theirs.y, readings, strict=True)]
     return sorted(lines, key=lambda line: line[:2])
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge each value against the published one, and that the largest H is ahead at first and behind at the end."""
     judged = [
-        claim(f"update {update}, H = {steps}: ours / published", own / y, regressions.within(0.05), source=PAPER)
-        for update, steps, y, own in compared(results, config)
+        claim(f"update {update}, H = {steps}: ours / published", ours / theirs, regressions.within(0.05), source=PAPER)
+        for update, steps, theirs, ours in compared(results, config)
     ]
     few, many = (results.only(H=choose(config.local_steps)) for choose in (min, max))
-    for when, place, first, second in (("early", few["gap"].shape[1] // 20, few, many), ("at the end", -1, many, few)):
+    for when, index, first, second in (("early", few["gap"].shape[1] // 20, few, many), ("at the end", -1, many, few)):
         text = f"f − f* {when}, H = {first['H']} / H = {second['H']}"
         ratio = first["gap"] / second["gap"]
-        judged.append(claim(text, bands.of_positive(np.mean, ratio[:, place]), above(1), source=PAPER))
+        judged.append(claim(text, bands.of_positive(np.mean, ratio[:, index]), above(1), source=PAPER))
     return judged
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the published values next to ours; without any, the last value of each H."""
     lines = [
-        {"update": update, "H": steps, "published": f"{y:.3e}", "ours": f"{own.mean():.3e}", "ratio": own / y}
-        for update, steps, y, own in compared(results, config)
+        {
+            "update": update,
+            "H": steps,
+            "published": f"{theirs:.3e}",
+            "ours": f"{ours.mean():.3e}",
+            "ratio": ours / theirs,
+        }
+        for update, steps, theirs, ours in compared(results, config)
     ] or [{"update": config.num_updates, "H": row["H"], "ours": row["gap"][:, -1]} for row in results]
     return [tables.titled(lines, title="f − f*", caption=f"means over {config.num_seeds} seeds with 95 % bands")]
 
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw f − f* against the updates of the server for each number of local steps, with the published points."""
-    figure, axes = figures.panels(1, 1, height=3.6)
+    figure, [[axis]] = figures.panels(1, 1, height=3.6)
     for number, row in enumerate(results):
         band = bands.of_mean(row["gap"])
         color = regressions.color(number)
-        figures.draw(axes[0, 0], row["updates"][0], band, color=color, label=f"H = {row['H']}")
-    regressions.draw(axes[0, 0], [points(config.dataset, f"H={h}", until=config.num_updates) for h in results["H"]])
-    axes[0, 0].set(yscale="log", xlabel="updates of the server", ylabel="f − f*", title=Path(config.dataset).name)
-    figures.legend(figure, axes, columns=5)
+        figures.draw(axis, row["updates"][0], band, color=color, label=f"H = {row['H']}")
+    regressions.draw(axis, [points(config.dataset, f"H={h}", until=config.num_updates) for h in results["H"]])
+    axis.set(yscale="log", xlabel="updates of the server", ylabel="f − f*", title=Path(config.dataset).name)
+    figures.legend(figure, axis, columns=5)
     return figure
 
 

@@ -54,7 +54,8 @@ def with_anchor(graph: topologies.Topology) -> topologies.Topology:
     zeta = topologies.zeta(graph)
     a = (1 + zeta) / (n + 1 + zeta)
     matrix = np.full((n + 1, n + 1), a)
-    matrix[:n, :n], matrix[n, n] = (1 - a) * graph.mixing_matrix, 1 - n * a
+    matrix[:n, :n] = (1 - a) * graph.mixing_matrix
+    matrix[n, n] = 1 - n * a
     return topologies.from_matrix(matrix)
 
 
@@ -67,15 +68,27 @@ def measure(config: Config, run_dir: Path) -> Results:
     ring = topologies.ring(n)
     methods = {ANCHORED: (with_anchor(ring), period), SAME_PERIOD: (ring, period), SAME_TRAFFIC: (ring, period // 2)}
 
-    def one(method: str) -> Result:
-        graph, own = methods[method]
-        given = {"mixing": mixings.constant(graph), "num_auxiliary": topologies.num_workers(graph) - n, "period": own}
-        found = config.measure(run_dir, method, "cooperative_sgd", is_baseline=method == SAME_TRAFFIC, **given)
-        labels = {"method": method, "period": own, "ζ": topologies.zeta(graph)}
-        labels["messages per step"] = topologies.degrees(graph).sum() / own
-        return {**labels, "step_size": found["step_size"], "accuracy": found["accuracy"]}
+    def measure_method(method: str) -> Result:
+        graph, method_period = methods[method]
+        trained = config.measure(
+            run_dir,
+            method,
+            "cooperative_sgd",
+            is_baseline=method == SAME_TRAFFIC,
+            mixing=mixings.constant(graph),
+            num_auxiliary=topologies.num_workers(graph) - n,
+            period=method_period,
+        )
+        return {
+            "method": method,
+            "period": method_period,
+            "ζ": topologies.zeta(graph),
+            "messages per step": topologies.degrees(graph).sum() / method_period,
+            "step_size": trained["step_size"],
+            "accuracy": trained["accuracy"],
+        }
 
-    return Results(baselines.each(one, methods, first=SAME_TRAFFIC))
+    return Results(baselines.each(measure_method, methods, first=SAME_TRAFFIC))
 
 
 def gains(results: Results) -> np.ndarray:
@@ -85,7 +98,7 @@ def gains(results: Results) -> np.ndarray:
 
 def claims(results: Results, config: Config | None) -> list[Claim]:
     """Judge that the anchor gains accuracy at the same period, as in the paper, and at the same traffic."""
-    period, traffic = (bands.of_mean(each, bands.simultaneous(2)) for each in gains(results).T)
+    period, traffic = (bands.of_mean(gain, bands.simultaneous(2)) for gain in gains(results).T)
     text = "accuracy with the anchor minus that without"
     is_better = between(0, None).simultaneous
     published = config.network.published_accuracy if config else None

@@ -133,14 +133,16 @@ def measure(config: Config, run_dir: Path) -> Results:
     trained = train(config, network, shards, run_dir)
     synchronous = trained[methods(config)[0]]
     zeta_sq = {}
-    for alpha, own in shards.items():
-        one = partial(_dissimilarity, network, synchronous[alpha][one_network.PARAMS], own)
-        zeta_sq[alpha] = record.kept_seeds(run_dir, f"dissimilarity_{alpha:g}", config.num_seeds, one)["squares"][:, 0]
+    for alpha, splits in shards.items():
+        compute = partial(_dissimilarity, network, synchronous[alpha][one_network.PARAMS], splits)
+        zeta_sq[alpha] = record.kept_seeds(run_dir, f"dissimilarity_{alpha:g}", config.num_seeds, compute)["squares"][
+            :, 0
+        ]
     return Results(
         [
             result(config, method, alpha, measured, zeta_sq[alpha], synchronous[alpha]["train_loss"])
-            for method, own in trained.items()
-            for alpha, measured in own.items()
+            for method, by_alpha in trained.items()
+            for alpha, measured in by_alpha.items()
         ]
     )
 
@@ -211,8 +213,8 @@ def build(config: Config, method: Method, oracle: base.Oracle) -> base.Algorithm
     }
     for kind in ("ring", "exponential"):
         ways[kind] = "gossip_sgd", size, {"mixing": ways_at_equal_bits.KINDS[kind](n), **period}
-    variant, own, others = ways[method.kind]
-    return algorithms.variant(variant).build(oracle, num_workers=n, step_size=own, **others)
+    variant, step_size, arguments = ways[method.kind]
+    return algorithms.variant(variant).build(oracle, num_workers=n, step_size=step_size, **arguments)
 
 
 def train(
@@ -225,14 +227,15 @@ def train(
     }
     compiled: dict[tuple[str, int], base.Algorithm] = {}
 
-    def one(method: Method) -> tuple[Method, dict[float, record.Arrays]]:
+    def train_method(method: Method) -> tuple[Method, dict[float, record.Arrays]]:
         report(f"{method.title}, {method.num_steps} steps")
         algorithm = build(config, method, network.problem.oracle)
         algorithm = compiled.setdefault((method.kind, method.period), algorithm)
-        given = {"num_steps": method.num_steps, "seed": config.seed}
-        return method, one_network.train_on_splits(network, algorithm, shards, measured, run_dir, method.name, **given)
+        return method, one_network.train_on_splits(
+            network, algorithm, shards, measured, run_dir, method.name, num_steps=method.num_steps, seed=config.seed
+        )
 
-    return dict(jobs.each(one, methods(config)))
+    return dict(jobs.each(train_method, methods(config)))
 
 
 def _dissimilarity(
@@ -251,13 +254,15 @@ def claims(results: Results, config: Config) -> list[Claim]:
     ratio = ratios.of_means(squares[:, :-1], squares[:, 1:], bands.simultaneous(len(pairs)))
     neighbours = [f"{one:g} / at α = {other:g}" for one, other in pairs]
     judged = [claim("ζ² at α = {}, smallest of adjacent pairs", ratio, above(1), neighbours)]
-    own = results.where(has_budget=True)
-    judged.append(claim("bits sent / budget, farthest from 1, of {}", own["copies"], near(1, EQUAL), own["method"]))
+    budgeted = results.where(has_budget=True)
+    judged.append(
+        claim("bits sent / budget, farthest from 1, of {}", budgeted["copies"], near(1, EQUAL), budgeted["method"])
+    )
 
     # methods that mix in every step are too close to synchronous SGD for ten splits to separate them
-    seldom = Results([row for row in results if row["period"] > 1])
-    unlike = seldom.where(alpha=low)
-    alike = seldom.where(alpha=high)
+    periodic = Results([row for row in results if row["period"] > 1])
+    unlike = periodic.where(alpha=low)
+    alike = periodic.where(alpha=high)
     names = unlike["method"]
     text = f"{{}}: loss above synchronous SGD, at α = {low:g} minus at α = {high:g}"
     judged += claim_each(text, unlike["above"] - alike["above"], above(0), names)
@@ -268,7 +273,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
         text = f"α = {low:g}: loss of {local[-1]['method']} minus {local[0]['method']}"
         judged.append(claim(text, local[-1]["loss"] - local[0]["loss"], above(0)))
 
-    judged += budget_claims(own.where(alpha=low), own.where(alpha=high))
+    judged += budget_claims(budgeted.where(alpha=low), budgeted.where(alpha=high))
     text = f"α = {low:g}: test accuracy of x minus that of the best worker, smallest for {{}}"
     return [*judged, claim(text, unlike["accuracy"] - unlike["best"], above(0), names)]
 
@@ -278,16 +283,16 @@ def budget_claims(unlike: Results, alike: Results) -> list[Claim]:
     judged = []
     local = unlike.where(kind="local")
     rivals = Results([row for row in unlike if row["kind"] not in ("synchronous", "local")])
-    if len(local) and len(rivals):
-        more = rivals["loss"] - local["loss"]
+    if local and rivals:
+        excess = rivals["loss"] - local["loss"]
         text = f"α = {unlike['alpha'][0]:g}, equal bits: loss above {local['method'][0]}, smallest for {{}}"
-        judged.append(claim(text, more, at_least(0, "high"), rivals["method"]))
-    for own in (unlike, alike):
-        few = own.rows[0]
-        others = Results(own.rows[1:])
-        more = few["loss"][:, None] - others["loss"]
-        text = f"α = {few['alpha']:g}, equal bits: loss of {few['num_steps']} synchronous steps above {{}}, smallest"
-        judged.append(claim(text, more, above(0), others["method"]))
+        judged.append(claim(text, excess, at_least(0, "high"), rivals["method"]))
+    for split in (unlike, alike):
+        sync = split.rows[0]
+        others = Results(split.rows[1:])
+        excess = sync["loss"][:, None] - others["loss"]
+        text = f"α = {sync['alpha']:g}, equal bits: loss of {sync['num_steps']} synchronous steps above {{}}, smallest"
+        judged.append(claim(text, excess, above(0), others["method"]))
     return judged
 
 
@@ -317,19 +322,19 @@ def plot(results: Results, _: Config) -> Figure:
     """Draw loss and accuracy within the budget, loss at other bits, and accuracy of workers, against ζ²."""
     budgeted = Results([row for row in results.where(has_budget=True) if row["kind"] != "synchronous"])
     reference, *others = results.where(has_budget=False).by("method").values()
-    other_bits = Results([row for own in others for row in own]) if others else budgeted
+    other_bits = Results([row for rows in others for row in rows]) if others else budgeted
     figure, axes = figures.panels(2, 2, height=4.8)
-    for axis, shown, value, label, title in (
+    for axis, panel_rows, value, label, title in (
         (axes[0, 0], budgeted, "above", "training loss above synchronous", "equal bits"),
         (axes[0, 1], other_bits, "above", "training loss above synchronous", "equal steps, other bits"),
         (axes[1, 0], Results([*reference, *budgeted]), "accuracy", "test accuracy of x", "equal bits, and synchronous"),
         (axes[1, 1], budgeted, "workers", "test accuracy of workers", "equal bits, before communicating"),
     ):
-        for (kind, period, method), own in shown.by("kind", "period", "method").items():
+        for (kind, period, method), rows in panel_rows.by("kind", "period", "method").items():
             color = figures.COLORS[("synchronous", *KINDS).index(kind)]
             marker = figures.MARKERS[list(results.where(kind=kind).by("period")).index(period)]
-            zeta_sq = own["zeta_sq"].mean(axis=0)
-            band = bands.of_mean(own[value]) if value == "above" else bands.of_accuracy(own[value])
+            zeta_sq = rows["zeta_sq"].mean(axis=0)
+            band = bands.of_mean(rows[value]) if value == "above" else bands.of_accuracy(rows[value])
             figures.draw(axis, zeta_sq, band, color=color, marker=marker, label=method)
         axis.set(xscale="log", xlabel="heterogeneity ζ²", ylabel=label, title=title)
     figures.legend(figure, axes, columns=4)

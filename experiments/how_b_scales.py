@@ -69,7 +69,7 @@ class Config:
     num_values: int = 4
     """Number of values in each sweep, from the first on."""
     sweeps: tuple[str, ...] = field(
-        default=(), metadata={CHOICES: lambda: [each.name for each in scaling_laws.sweeps()]}
+        default=(), metadata={CHOICES: lambda: [sweep.name for sweep in scaling_laws.sweeps()]}
     )
     """The sweeps to run; none means all."""
     step_sizes: tuple[float, ...] = (0.1, 0.05, 0.025, 0.0125)
@@ -87,13 +87,13 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all sweeps on all problems; then some on the logistic one with several step sizes, `STEP_SIZE`."""
 
-    def at_values(sweep: Sweep) -> list[Result]:
+    def measure_sweep(sweep: Sweep) -> list[Result]:
         report(f"{sweep.title}, {sweep.symbol}: B = {sweep.law}")
         return jobs.concatenate(lambda value: at(config, sweep, value, run_dir), sweep.values[: config.num_values])
 
     return Results(
         jobs.join(
-            lambda: jobs.concatenate(at_values, chosen(config)),
+            lambda: jobs.concatenate(measure_sweep, chosen(config)),
             lambda: jobs.concatenate(lambda sweep: at_step_sizes(config, sweep, run_dir), chosen(config)),
         )
     )
@@ -102,32 +102,42 @@ def measure(config: Config, run_dir: Path) -> Results:
 def build_problem(config: Config, name: str, num_workers: int) -> base.Problem:
     """Build one of `PROBLEMS`."""
     if name == "logistic":
-        one = nonconvex_logistic.build(
+        single_worker = nonconvex_logistic.build(
             num_workers=1, dim=config.dim, batch_size=config.batch_size, num_examples=config.num_examples
         )
-        return identical_workers.shared(one, num_workers=num_workers)
+        return identical_workers.shared(single_worker, num_workers=num_workers)
     return identical_workers.linear(num_workers=num_workers, dim=config.dim, noise=float(name == "noise"))
 
 
 def at(config: Config, sweep: Sweep, value: float, run_dir: Path) -> list[Result]:
     """Measure B² / M² of the worker with the largest mean distance, on each problem; constants are over M, too."""
     num_workers = sweep.num_workers(value, config.num_workers)
-    built = {name: build_problem(config, name, num_workers) for name in PROBLEMS}
+    problems = {name: build_problem(config, name, num_workers) for name in PROBLEMS}
 
-    def one(together: dict[str, base.Problem]) -> record.Arrays:
-        piece = f"{sweep.name}_{value:g}_{'_'.join(together)}".replace(" ", "_")
-        compute = partial(distances, config, sweep, together, value, config.step_size, config.num_steps)
+    def measure_group(group: dict[str, base.Problem]) -> record.Arrays:
+        piece = f"{sweep.name}_{value:g}_{'_'.join(group)}".replace(" ", "_")
+        compute = partial(distances, config, sweep, group, value, config.step_size, config.num_steps)
         return record.kept(run_dir, piece, compute)
 
-    kept = ChainMap(*jobs.each(one, [{name: built[name]} for name in PROBLEMS] if sweep.looks else [built]))
+    # Problems share a run, unless the schedule depends on their norms.
+    groups = [{name: problems[name]} for name in PROBLEMS] if sweep.looks else [problems]
+    distances_sq = ChainMap(*jobs.each(measure_group, groups))
+
     rows: list[Result] = []
-    for name, problem in built.items():
+    for name, problem in problems.items():
         unit = config.step_size**2 * (problem.constants.grad_second_moment or 1.0)
-        labels = {"relaxation": sweep.name, "problem": name, "parameter": sweep.symbol, "value": value}
-        declared = math.sqrt(kept[f"{name} declared"] / unit)
-        paper = math.nan if sweep.paper is None else sweep.paper(value, config.dim)
-        known = {"workers": num_workers, "declared": declared, "paper": paper}
-        rows.append({**labels, **known, "B_over_M_sq": kept[name] / unit})
+        rows.append(
+            {
+                "relaxation": sweep.name,
+                "problem": name,
+                "parameter": sweep.symbol,
+                "value": value,
+                "workers": num_workers,
+                "declared": math.sqrt(distances_sq[f"{name} declared"] / unit),
+                "paper": math.nan if sweep.paper is None else sweep.paper(value, config.dim),
+                "B_over_M_sq": distances_sq[name] / unit,
+            }
+        )
     return rows
 
 
@@ -140,13 +150,13 @@ def distances(
     params = problem.init(jax.random.key(config.seed))
     measured = {"distances_sq": metrics.metric(distances_of_each, 1)}
     result = runs.of_seeds(algorithm, problem, config, num_steps=num_steps, metrics=measured, **runs.CHEAP)
-    found = {}
+    point = {}
     for name, values in result.history["distances_sq"][1].items():
         means = values.astype(np.float64)[:, num_steps // 2 :].mean(axis=1)
         declared = algorithm.consistency_bound(built[name].constants, params[name])
-        found[name] = means[:, means.mean(axis=0).argmax()]
-        found[f"{name} declared"] = np.asarray(math.nan if declared is None else declared)
-    return found
+        point[name] = means[:, means.mean(axis=0).argmax()]
+        point[f"{name} declared"] = np.asarray(math.nan if declared is None else declared)
+    return point
 
 
 def distances_of_each(moment: metrics.Moment) -> dict[str, Array]:
@@ -158,16 +168,21 @@ def at_step_sizes(config: Config, sweep: Sweep, run_dir: Path) -> list[Result]:
     """Measure ‖x - v‖² on the logistic problem, at the second value of a sweep."""
     if sweep.name not in STEP_SIZE_SWEEPS:
         return []
-    built = {"logistic": build_problem(config, "logistic", config.num_workers)}
+    problems = {"logistic": build_problem(config, "logistic", config.num_workers)}
 
-    def one(step_size: float) -> Result:
+    def measure_step_size(step_size: float) -> Result:
         num_steps = round(config.num_steps * config.step_sizes[0] / step_size)
-        compute = partial(distances, config, sweep, built, sweep.values[1], step_size, num_steps)
-        kept = record.kept(run_dir, f"{sweep.name}_alpha_{step_size:g}", compute)
-        labels = {"relaxation": sweep.name, "problem": "logistic", "parameter": STEP_SIZE, "value": step_size}
-        return {**labels, "distance_sq": kept["logistic"]}
+        compute = partial(distances, config, sweep, problems, sweep.values[1], step_size, num_steps)
+        distances_sq = record.kept(run_dir, f"{sweep.name}_alpha_{step_size:g}", compute)
+        return {
+            "relaxation": sweep.name,
+            "problem": "logistic",
+            "parameter": STEP_SIZE,
+            "value": step_size,
+            "distance_sq": distances_sq["logistic"],
+        }
 
-    return jobs.each(one, config.step_sizes)
+    return jobs.each(measure_step_size, config.step_sizes)
 
 
 def chosen(config: Config) -> list[Sweep]:
@@ -180,21 +195,21 @@ def claims(results: Results, _: Config) -> list[Claim]:
     sweeps = {sweep.name: sweep for sweep in scaling_laws.sweeps()}
     level = bands.simultaneous(sum(row["workers"] for row in results if row.get("declared", 0) > 0))
     judged = []
-    for (relaxation, problem), own in of_sweeps(results).by("relaxation", "problem").items():
+    for (relaxation, problem), rows in of_sweeps(results).by("relaxation", "problem").items():
         name = f"{sweeps[relaxation].title}, {problem}"
-        known = Results([row for row in own if row["declared"] > 0])
-        if len(known):
+        bounded = Results([row for row in rows if row["declared"] > 0])
+        if len(bounded):
             text = f"{name}: largest B measured / declared"
-            whose = OURS if relaxation in scaling_laws.OURS else PAPER
-            judged.append(claim(text, ratio(known, level), at_most(1 + ROUNDING, "low"), source=whose))
+            source = OURS if relaxation in scaling_laws.OURS else PAPER
+            judged.append(claim(text, ratio(bounded, level), at_most(1 + ROUNDING, "low"), source=source))
         expected = {"equal gradients": 1.0, "noise": 0.5}.get(problem)
-        band = exponent(own)
+        band = exponent(rows)
         if sweeps[relaxation].is_linear and expected is not None and band is not None:
             text = f"{name}: exponent of B in {sweeps[relaxation].law}"
             judged.append(claim(text, band, near_by_share(expected, 0.05)))
-    for relaxation, own in results.where(parameter=STEP_SIZE).by("relaxation").items():
+    for relaxation, rows in results.where(parameter=STEP_SIZE).by("relaxation").items():
         text = f"{relaxation.replace('_', ' ')}, logistic: exponent of E‖x − v‖² in α"
-        judged.append(claim(text, bands.of_slope(own["value"], own["distance_sq"]), near_by_share(2.0, 0.05)))
+        judged.append(claim(text, bands.of_slope(rows["value"], rows["distance_sq"]), near_by_share(2.0, 0.05)))
     return judged
 
 
@@ -221,17 +236,17 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each sweep."""
     lines = []
     for sweep in chosen(config):
-        own = of_sweeps(results).where(relaxation=sweep.name).by("problem")
-        known = {name: Results([row for row in some if row["declared"] > 0]) for name, some in own.items()}
+        by_problem = of_sweeps(results).where(relaxation=sweep.name).by("problem")
+        bounded = {name: Results([row for row in rows if row["declared"] > 0]) for name, rows in by_problem.items()}
         lines.append(
             {
                 "": sweep.title,
                 "B declared": sweep.law,
                 "in": sweep.symbol,
-                **{f"exponent, {name}": exponent(some) for name, some in own.items()},
+                **{f"exponent, {name}": exponent(rows) for name, rows in by_problem.items()},
                 **{
-                    f"B/declared, {name}": ratio(some).middle.max() if len(some) else None
-                    for name, some in known.items()
+                    f"B/declared, {name}": ratio(rows).middle.max() if len(rows) else None
+                    for name, rows in bounded.items()
                 },
             }
         )
@@ -242,12 +257,14 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw measured and declared B / M for late messages, shared memory and error feedback, and E‖x - v‖² against α."""
     figure, axes = figures.panels(2, 2, height=5.4)
-    *shown, last = axes.flat
-    for sweep, axis in zip([own for own in chosen(config) if own.name in STEP_SIZE_SWEEPS], shown, strict=False):
+    *sweep_axes, step_size_axis = axes.flat
+    for sweep, axis in zip(
+        [sweep for sweep in chosen(config) if sweep.name in STEP_SIZE_SWEEPS], sweep_axes, strict=False
+    ):
         draw_sweep(axis, sweep, of_sweeps(results).where(relaxation=sweep.name))
     figures.legend(figure, axes, columns=5)
-    draw_step_sizes(last, results.where(parameter=STEP_SIZE))
-    for axis in shown:
+    draw_step_sizes(step_size_axis, results.where(parameter=STEP_SIZE))
+    for axis in sweep_axes:
         axis.set_visible(axis.has_data())
     return figure
 
@@ -255,15 +272,15 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
     """Draw B measured and declared on each problem."""
     first = results.where(problem=PROBLEMS[0])
-    for number, (problem, own) in enumerate(results.by("problem").items()):
-        if not (own["declared"] > 0).any():
+    for index, (problem, rows) in enumerate(results.by("problem").items()):
+        if not (rows["declared"] > 0).any():
             continue
-        look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number], "label": problem}
-        figures.draw(axis, own["value"], bands.of_root_mean(own["B_over_M_sq"]), **look)
-        is_same = np.allclose(own["declared"], first["declared"])
-        if number == 0 or not is_same:
-            color, label = ("black", "declared bound") if is_same else (look["color"], None)
-            axis.plot(own["value"], own["declared"], color=color, linestyle="--", label=label)
+        style = {"color": figures.COLORS[index], "marker": figures.MARKERS[index], "label": problem}
+        figures.draw(axis, rows["value"], bands.of_root_mean(rows["B_over_M_sq"]), **style)
+        is_same = np.allclose(rows["declared"], first["declared"])
+        if index == 0 or not is_same:
+            color, label = ("black", "declared bound") if is_same else (style["color"], None)
+            axis.plot(rows["value"], rows["declared"], color=color, linestyle="--", label=label)
     if sweep.paper is not None:
         axis.plot(first["value"], first["paper"], color=figures.GREY, linestyle=":", label="paper as recalled")
     panels.logarithmic(axis, first["value"], xlabel=AXES[sweep.symbol], ylabel="B / M", title=sweep.title)
@@ -272,9 +289,15 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
 def draw_step_sizes(axis: Axes, results: Results) -> None:
     """Draw E‖x - v‖² against α on the logistic problem."""
     titles = {sweep.name: sweep.title for sweep in scaling_laws.sweeps()}
-    for number, (name, own) in enumerate(results.by("relaxation").items(), start=len(PROBLEMS)):
-        look = {"color": figures.COLORS[number], "marker": figures.MARKERS[number], "label": titles[name]}
-        figures.draw(axis, own["value"], bands.of_mean(own["distance_sq"]), **look)
+    for index, (name, rows) in enumerate(results.by("relaxation").items(), start=len(PROBLEMS)):
+        figures.draw(
+            axis,
+            rows["value"],
+            bands.of_mean(rows["distance_sq"]),
+            color=figures.COLORS[index],
+            marker=figures.MARKERS[index],
+            label=titles[name],
+        )
     panels.logarithmic(axis, results["value"], xlabel="step size α", ylabel="E‖x − v‖²", title="logistic regression")
     axis.legend(loc="upper left")
 

@@ -137,21 +137,21 @@ def measure(config: Config, run_dir: Path) -> Results:
     single, workers = build_problems(config)
     pretraining = single, synchronous_sgd.build(single.oracle, num_workers=1, optimizer=adam(config))
 
-    def one(setting: Setting) -> Result:
+    def measure_setting(setting: Setting) -> Result:
         problem = build_problem(config, setting.changed) if setting.changed in COMPARED else workers
         stages = pretraining, (problem, build(config, problem, setting))
         name = f"{setting.changed or 'usual'}_{setting.value:g}".replace(" ", "_")
-        kept = record.kept_seeds(run_dir, name, config.num_seeds, partial(train, config, stages, setting, run_dir))
-        report(f"{setting.title}: perplexity {np.exp(kept['loss'].mean()):.4g}")
-        return {**setting._asdict(), **kept}
+        seeds = record.kept_seeds(run_dir, name, config.num_seeds, partial(train, config, stages, setting, run_dir))
+        report(f"{setting.title}: perplexity {np.exp(seeds['loss'].mean()):.4g}")
+        return {**setting._asdict(), **seeds}
 
-    return Results(jobs.each(one, settings(config)))
+    return Results(jobs.each(measure_setting, settings(config)))
 
 
 def settings(config: Config) -> list[Setting]:
     """Return the unchanged setting, then the comparisons, then all changes."""
     changed = {PRUNED: config.pruned, LOST: config.lost, PRETRAINED: config.pretrained}
-    varied = [Setting(what, value) for what, values in changed.items() for value in values]
+    varied = [Setting(change, value) for change, values in changed.items() for value in values]
     return [Setting(), *map(Setting, config.compared), *varied]
 
 
@@ -196,17 +196,17 @@ def build(config: Config, problem: base.Problem, setting: Setting) -> base.Algor
     if setting.changed in (ALONE, PARALLEL):
         return synchronous_sgd.build(problem.oracle, num_workers=1, optimizer=optimizer)
     nesterov = optax.sgd(config.outer_rate, momentum=0.9, nesterov=True)
-    ways = {PRUNED: compressors.top_k(1 - setting.value), LOST: losing(setting.value)}
+    channels = {PRUNED: compressors.top_k(1 - setting.value), LOST: losing(setting.value)}
     diloco = outer_optimizer_sgd.build(
         problem.oracle,
         num_workers=config.num_workers,
         optimizer=optimizer,
         outer_optimizer=optax.sgd(1.0) if setting.changed == AVERAGING else nesterov,
         period=config.period,
-        compressor=ways.get(setting.changed),
+        compressor=channels.get(setting.changed),
     )
     if setting.changed == LOST and config.lost_keeps_params:
-        return keep_params_if_lost(diloco, ways[LOST])
+        return keep_params_if_lost(diloco, channels[LOST])
     return diloco
 
 
@@ -218,9 +218,9 @@ def keep_params_if_lost(diloco: base.Algorithm, channel: compressors.Compressor)
         # With the keys of the outer gradients, the channel loses the messages of the same workers.
         keys = stacked.worker_keys(base.split_key(key).messages, info.workers)
         has_arrived = compressors.compress_rows(channel, keys, jnp.ones(len(keys))) > 0
-        own = stacked.add(info.views, info.updates)  # within a round, these are `local_params` already
-        local_params = stacked.where_rows(has_arrived, state.local_params, own)
-        shift = stacked.worker_mean(stacked.subtract(local_params, own))
+        unsynced_params = stacked.add(info.views, info.updates)  # within a round, these are `local_params` already
+        local_params = stacked.where_rows(has_arrived, state.local_params, unsynced_params)
+        shift = stacked.worker_mean(stacked.subtract(local_params, unsynced_params))
         return state._replace(local_params=local_params), info._replace(shift=shift)
 
     return diloco._replace(step=step)
@@ -284,11 +284,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
     changed = changes(results)[1:]
     band = perplexities(results, bands.simultaneous(len(changed)))
     judged = []
-    for place, setting in enumerate(changed, start=1):
+    for index, setting in enumerate(changed, start=1):
         published = f" (published: {PUBLISHED[setting]:.3f})" if setting in PUBLISHED else ""
         text = f"{setting.title} / unchanged: perplexity{published}"
         rule, source = expectation(config, setting)
-        judged.append(claim(text, pick(band, place), rule.simultaneous, source=source))
+        judged.append(claim(text, pick(band, index), rule.simultaneous, source=source))
     return judged
 
 
@@ -325,21 +325,20 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for setting, row, *ends in zip(changes(results), results, *perplexities(results), strict=True)
     ]
     caption = "held-out text; ratios to the unchanged run, with 95 % bands"
-    return [tables.titled(lines, title=f"{config.num_seeds} seeds", caption=caption)]
+    return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw the perplexity of each setting relative to the unchanged run; crosses are published values."""
     changed = changes(results)[1:]
     band = Band(*(end[1:] for end in perplexities(results)))
-    figure, axes = figures.panels(1, 1, height=3.0)
-    axis = axes[0, 0]
-    panels.bars(axis, band, [each.title for each in changed], color=figures.COLORS[0], label="ours")
-    published = [PUBLISHED.get(each, np.nan) for each in changed]
+    figure, [[axis]] = figures.panels(1, 1, height=3.0)
+    panels.bars(axis, band, [setting.title for setting in changed], color=figures.COLORS[0], label="ours")
+    published = [PUBLISHED.get(setting, np.nan) for setting in changed]
     axis.plot(published, range(len(changed)), "x", color="black", label="published")
     axis.axvline(1, color=figures.GREY, linewidth=0.8)
     axis.set_xlabel(f"perplexity / that of unchanged DiLoCo with {config.num_workers} workers")
-    figures.legend(figure, axes, columns=2)
+    figures.legend(figure, axis, columns=2)
     return figure
 
 

@@ -60,12 +60,12 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Measure f - f* over the rounds, for each data set and H."""
-    periods = [arguments.positive_integer("periods", each) for each in config.periods]
+    periods = [arguments.positive_integer("periods", period) for period in config.periods]
     every = math.lcm(32, *periods)  # f is measured right after averagings
     steps = np.arange(every, arguments.integer("num_steps", config.num_steps, low=every) + 1, every)
     loaded = [regressions.examples(name) for name in config.datasets]  # report a missing one at once
 
-    def one(number: int) -> list[Result]:
+    def measure_dataset(number: int) -> list[Result]:
         name = config.datasets[number]
         page().print(f"{name}: {steps[-1]:,} steps")
         with platforms.float64_on_cpu():
@@ -75,7 +75,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             for period, gap in zip(periods, gaps, strict=True)
         ]
 
-    return Results(jobs.concatenate(one, range(len(loaded))))
+    return Results(jobs.concatenate(measure_dataset, range(len(loaded))))
 
 
 def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.ndarray) -> dict[str, np.ndarray]:
@@ -88,17 +88,17 @@ def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.n
     sparse = sparse_gradients.of(problem, reg=reg)
     build = partial(local_sgd.build, sparse.oracle, num_workers=n, step_size=1 / smoothness, first_exchange=1)
 
-    def start(period: jax.Array) -> PyTree:  # a traced first averaging is set in the state
+    def init_run(period: jax.Array) -> PyTree:  # a traced first averaging is set in the state
         return period, build(period=lambda _: period).init(key, problem.init(key))._replace(next_averaging=period)
 
-    def advance(run: PyTree, given: tuple[sparse_gradients.Blocks, Shards]) -> tuple[PyTree, jax.Array]:
+    def advance(run: PyTree, data: tuple[sparse_gradients.Blocks, Shards]) -> tuple[PyTree, jax.Array]:
         period, state = run
-        blocks, shards = given
+        blocks, shards = data
         algorithm = build(period=lambda _: period)
         state = jax.lax.fori_loop(0, int(steps[0]), lambda _, old: algorithm.step(key, old, blocks)[0], state)
         return (period, state), problem.objective(algorithm.global_params(state), shards)
 
-    runs = jax.vmap(start)(jax.numpy.array(config.periods, np.int32))
+    runs = jax.vmap(init_run)(jax.numpy.array(config.periods, np.int32))
     _, values = regressions.repeat(advance, runs, (sparse.data, problem.data), length=len(steps))
     return {"gaps": regressions.positive(values - problem.constants.optimal_value)}
 
@@ -111,9 +111,9 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
         rounds = row["rounds"][0]
         theirs = regressions.points(SOURCE, row["dataset"], f"H={row['H']}")
         if row["H"] == 1:
-            theirs = published.at(theirs, [each for each in ROUNDS if each <= rounds[-1]])
-            found = zip(theirs.x, theirs.y, regressions.ours(rounds, row["gap"], theirs)[0], strict=True)
-            lines += [(f"{name}, round {x:.0f}", y, own) for x, y, own in found]
+            theirs = published.at(theirs, [number for number in ROUNDS if number <= rounds[-1]])
+            points = zip(theirs.x, theirs.y, regressions.ours(rounds, row["gap"], theirs)[0], strict=True)
+            lines += [(f"{name}, round {x:.0f}", y, ours) for x, y, ours in points]
         elif len(theirs.y):
             lines.append((f"{name}, floor", theirs.y[-1], row["gap"][0, -1]))
     return lines
@@ -121,9 +121,12 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
 
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that floors grow with H, and that each value is within 2 % of the published one."""
-    ratios = [(f"{where}: ours / published", own / y, regressions.within(0.02)) for where, y, own in compared(results)]
-    for name, own in results.by("dataset").items():
-        floors = np.array([row["gap"][0, -1] for row in sorted(own, key=lambda row: row["H"]) if row["H"] > 1])
+    ratios = [
+        (f"{where}: ours / published", ours / theirs, regressions.within(0.02))
+        for where, theirs, ours in compared(results)
+    ]
+    for name, rows in results.by("dataset").items():
+        floors = np.array([row["gap"][0, -1] for row in sorted(rows, key=lambda row: row["H"]) if row["H"] > 1])
         if len(floors) > 1:
             ratios.append(
                 (f"{name}: floor / that of the next smaller H, least", min(floors[1:] / floors[:-1]), above(1))
@@ -134,8 +137,8 @@ def claims(results: Results, _: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the published values next to ours; without any, the last value of each run."""
     lines = [
-        {"": where, "published": f"{y:.3e}", "ours": f"{own:.3e}", "ours / published": f"{own / y:.3f}"}
-        for where, y, own in compared(results)
+        {"": where, "published": f"{theirs:.3e}", "ours": f"{ours:.3e}", "ours / published": f"{ours / theirs:.3f}"}
+        for where, theirs, ours in compared(results)
     ] or [{"": f"{row['dataset']}, H = {row['H']}, at the end", "ours": f"{row['gap'][0, -1]:.3e}"} for row in results]
     return [tables.titled(lines, title="f − f*", caption=f"{config.num_workers} workers")]
 
@@ -143,10 +146,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw f − f* against the rounds for each period, with the published points: a panel per data set."""
     figure, axes = figures.panels(1, len(results.by("dataset")), height=3.6, sharey=True)
-    for axis, (name, own) in zip(axes[0], results.by("dataset").items(), strict=True):
-        for number, row in enumerate(own):
+    for axis, (name, rows) in zip(axes[0], results.by("dataset").items(), strict=True):
+        for number, row in enumerate(rows):
             axis.plot(row["rounds"][0], row["gap"][0], color=regressions.color(number), label=f"H = {row['H']}")
-        regressions.draw(axis, [regressions.points(SOURCE, name, f"H={period}") for period in own["H"]])
+        regressions.draw(axis, [regressions.points(SOURCE, name, f"H={period}") for period in rows["H"]])
         axis.set(xscale="log", yscale="log", xlabel="rounds", title=Path(name).name)
     axes[0, 0].set(ylabel="f − f*", ylim=(max(1e-8, results["gap"].min() / 2), None))
     figures.legend(figure, axes, columns=7)

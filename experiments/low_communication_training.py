@@ -121,24 +121,28 @@ def measure(config: Config, run_dir: Path) -> Results:
     trainer = Trainer(config, partial(server, config), seed=config.seed)
     rates = cache(partial(best_rates, config, trainer, run_dir=run_dir))
 
-    def one(key: Key) -> tuple[Key, Trained]:
-        own, split = key
-        kept = record.kept_seeds(
+    def train_setting(key: Key) -> tuple[Key, Trained]:
+        run_setting, split = key
+        seeds = record.kept_seeds(
             run_dir,
-            piece(own, split),
+            piece(run_setting, split),
             config.num_seeds,
-            lambda number: train(trainer, own, rates(own.way), split, number),
+            lambda number: train(trainer, run_setting, rates(run_setting.way), split, number),
         )
-        report(f"{piece(own, split)}: perplexity {np.exp(kept['losses'][:, -1].mean()):.4g}")
-        return key, Trained(**kept)
+        report(f"{piece(run_setting, split)}: perplexity {np.exp(seeds['losses'][:, -1].mean()):.4g}")
+        return key, Trained(**seeds)
 
-    trained = jobs.each(one, keys(config))
+    trained = jobs.each(train_setting, keys(config))
     dry_run.end()  # the clocks of thousands of steps run on the host
     rows = []
-    for (own, split), runs in trained:
-        declared = trainer.declared(own) if split == ALIKE else None
-        labels = {"inner_rate": rates(own.way).inner, "outer_rate": rates(own.way).outer, "declared": declared}
-        rows.append({**result(config, own, split, runs), **labels})
+    for (run_setting, split), runs in trained:
+        declared = trainer.declared(run_setting) if split == ALIKE else None
+        labels = {
+            "inner_rate": rates(run_setting.way).inner,
+            "outer_rate": rates(run_setting.way).outer,
+            "declared": declared,
+        }
+        rows.append({**result(config, run_setting, split, runs), **labels})
     return Results(rows)
 
 
@@ -148,7 +152,7 @@ def result(config: Config, own: Setting, split: str, runs: Trained) -> Result:
     `spread` is B in parameter units over the whole training, `update` the root mean square norm of an update.
     """
     spent: dict[Budget, np.ndarray] = {TOKENS: np.cumsum(runs.gradients, axis=1), BITS: np.cumsum(runs.copies, axis=1)}
-    spent = spent | timed(config, own, runs)
+    spent |= timed(config, own, runs)
     steps = runs.steps[0]
     return {
         "way": own.way,
@@ -170,9 +174,9 @@ def of(results: Results, config: Config, way: str, budget: Budget = TOKENS) -> R
 
 def of_key(results: Results, key: Key) -> Result:
     """Select the runs of a setting."""
-    own, split = key
-    network = in_words(own.server) if own.server[0] else ""
-    return results.only(way=own.way, workers=own.num_workers, period=own.period, network=network, split=split)
+    wanted, split = key
+    network = in_words(wanted.server) if wanted.server[0] else ""
+    return results.only(way=wanted.way, workers=wanted.num_workers, period=wanted.period, network=network, split=split)
 
 
 def losses(results: Results, config: Config, way: str, budget: Budget, within: tuple[str, ...] = ()) -> np.ndarray:
@@ -182,7 +186,7 @@ def losses(results: Results, config: Config, way: str, budget: Budget, within: t
     """
     row = of(results, config, way, budget)
     name = in_words(budget)
-    limits = np.min([of(results, config, each, budget)[name][:, -1] for each in (DILOCO, *within)], axis=0)
+    limits = np.min([of(results, config, method, budget)[name][:, -1] for method in (DILOCO, *within)], axis=0)
     return np.array([language_training.at(*seed) for seed in zip(row[name], row["loss"], limits, strict=True)])
 
 
@@ -205,24 +209,26 @@ def server(config: Config, own: Setting) -> Server:
 
 def setting(config: Config, way: str, budget: Budget = TOKENS) -> Setting:
     """Return the setting for a budget; it is the same for all budgets, unless times decide which worker comes next."""
-    own = Setting(way, config.num_workers, config.period)
+    default = Setting(way, config.num_workers, config.period)
     if WAYS[way].meets != "server":
-        return own
-    return own._replace(server=budget if isinstance(budget, tuple) else (config.laws[0], config.bandwidths[0]))
+        return default
+    return default._replace(server=budget if isinstance(budget, tuple) else (config.laws[0], config.bandwidths[0]))
 
 
 def keys(config: Config) -> list[Key]:
     """Return all runs: every method for every budget, and the settings of DiLoCo's tables."""
-    own = [(setting(config, way, budget), ALIKE) for way in config.ways for budget in config.budgets]
+    budget_keys = [(setting(config, way, budget), ALIKE) for way in config.ways for budget in config.budgets]
     compared = [key for pair in published(config).values() for key in pair[:2] if key[0].way in config.ways]
-    return list(dict.fromkeys(own + compared))
+    return list(dict.fromkeys(budget_keys + compared))
 
 
 def published(config: Config) -> dict[str, tuple[Key, Key, float, Rule]]:
     """Return {comparison: (two settings, the published ratio of their perplexities, the rule for our ratio)}."""
     diloco = setting(config, DILOCO)
     parallel = setting(config, DATA_PARALLEL)
-    (low, few), (high, many) = ((number, diloco._replace(num_workers=number)) for number in config.other_workers)
+    low, high = config.other_workers
+    few = diloco._replace(num_workers=low)
+    many = diloco._replace(num_workers=high)
     longer = diloco._replace(period=config.other_period)
     alone = parallel._replace(num_workers=1)
     n = config.num_workers
@@ -249,12 +255,12 @@ def train(trainer: Trainer, own: Setting, rates: Rates, split: str, number: int)
 
 def best_rates(config: Config, trainer: Trainer, way: str, run_dir: Path) -> Rates:
     """Search for the inner rate at the published outer rate, then for the outer rate, if there is one."""
-    own = setting(config, way)
+    run_setting = setting(config, way)
     start = Rates(config.inner_rate, WAYS[way].outer_rate)
     for name in ("inner", "outer") if start.outer is not None else ("inner",):
 
         def cost(rate: float, name: str = name, start: Rates = start) -> float:
-            trained = trainer.train(own, start._replace(**{name: rate}), config.num_seeds, half=1)
+            trained = trainer.train(run_setting, start._replace(**{name: rate}), config.num_seeds, half=1)
             return float(trained.losses[-1])
 
         file = "_".join(f"rate {name} {way}".replace(",", "").split())
@@ -291,17 +297,20 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged = []
     compared = published(config)
     for title, (first, second, theirs, rule) in compared.items():
-        less = of_key(results, first)["loss"][:, -1] - of_key(results, second)["loss"][:, -1]
+        log_ratio = of_key(results, first)["loss"][:, -1] - of_key(results, second)["loss"][:, -1]
         text = f"{title}: perplexity (published: {theirs:.3f})"
-        band = ratios.geometric(less, bands.simultaneous(len(compared)))
+        band = ratios.geometric(log_ratio, bands.simultaneous(len(compared)))
         judged.append(claim(text, band, rule.simultaneous, source=PAPER))
     for way in config.ways:
-        judged += budget_claims(results, config, way) if way != DATA_PARALLEL else []
+        if way != DATA_PARALLEL:
+            judged += budget_claims(results, config, way)
     if {ASYNCHRONOUS, DELAYED} <= set(config.ways):
         for budget in config.budgets[2:]:
             text = f"{DELAYED} / {ASYNCHRONOUS}: perplexity in equal time, {in_words(budget)}"
             judged.append(claim(text, perplexity(results, config, (DELAYED, ASYNCHRONOUS), budget), below(1)))
-    return judged + (spread_claims(results, config) if len(config.ways) > 3 else [])
+    if len(config.ways) > 3:
+        judged += spread_claims(results, config)
+    return judged
 
 
 def perplexity(results: Results, config: Config, ways: tuple[str, str], budget: Budget) -> Band:
@@ -313,14 +322,14 @@ def perplexity(results: Results, config: Config, ways: tuple[str, str], budget: 
 def budget_claims(results: Results, config: Config, way: str) -> list[Claim]:
     """Judge that a method that sends less loses little at equal tokens, and wins at equal bits and in equal time."""
     band = {budget: perplexity(results, config, (way, DATA_PARALLEL), budget) for budget in config.budgets}
-    seconds = [budget for budget in config.budgets if isinstance(budget, tuple)]
-    worst = max(seconds, key=lambda budget: float(band[budget].high))
-    number = sum(float(band[budget].high) < 1 for budget in seconds)
-    start = f"{way} / {DATA_PARALLEL}: perplexity"
-    text = f"{start} in equal time, worst ({in_words(worst)}); below 1 in {number} of {len(seconds)}"
+    time_budgets = [budget for budget in config.budgets if isinstance(budget, tuple)]
+    worst = max(time_budgets, key=lambda budget: float(band[budget].high))
+    num_wins = sum(float(band[budget].high) < 1 for budget in time_budgets)
+    prefix = f"{way} / {DATA_PARALLEL}: perplexity"
+    text = f"{prefix} in equal time, worst ({in_words(worst)}); below 1 in {num_wins} of {len(time_budgets)}"
     return [
-        claim(f"{start} at equal tokens", band[TOKENS], at_most(ALLOWED)),
-        claim(f"{start} at equal bits", band[BITS], below(1)),
+        claim(f"{prefix} at equal tokens", band[TOKENS], at_most(ALLOWED)),
+        claim(f"{prefix} at equal bits", band[BITS], below(1)),
         claim(text, band[worst], below(1)),
     ]
 
@@ -329,13 +338,13 @@ def spread_claims(results: Results, config: Config) -> list[Claim]:
     """Judge the rank correlation over methods of the loss at equal tokens with each constant."""
     from scipy import stats  # slow to import
 
-    own = Results([of(results, config, way) for way in config.ways])
+    rows = Results([of(results, config, way) for way in config.ways])
     at_tokens = np.stack([losses(results, config, way, TOKENS, config.ways) for way in config.ways], axis=1)
-    declared = np.array([np.inf if bound is None else bound for bound in own["declared"]])
+    declared = np.array([np.inf if bound is None else bound for bound in rows["declared"]])
     judged = []
     for title, values in {
-        "B": own["spread"],
-        "B in norms of an update": own["spread"] / own["update"],
+        "B": rows["spread"],
+        "B in norms of an update": rows["spread"] / rows["update"],
         "what is declared": np.broadcast_to(declared, at_tokens.shape),
     }.items():
         correlations = [float(stats.spearmanr(*seed).statistic) for seed in zip(values, at_tokens, strict=True)]
@@ -359,13 +368,20 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         row = of(results, config, way)
         reached = {"at its end": np.exp(row["loss"][:, -1].mean())}
         for budget in config.budgets:
-            spent, limits = (of(results, config, each, budget)[in_words(budget)] for each in (way, DILOCO))
+            spent, limits = (of(results, config, method, budget)[in_words(budget)] for method in (way, DILOCO))
             value = np.exp(losses(results, config, way, budget).mean())
             reached[in_words(budget)] = tables.unless_ended(value, curves.ends_before(spent, limits[:, -1:]))
         measured = np.round((row["spread"] / row["update"]).mean(), 3)  # the mean of equal rows is rounded
-        constants = {"B": measured, "declared": row["declared"]}
-        rates = {"inner rate": row["inner_rate"], "outer rate": row["outer_rate"]}
-        lines.append({"": way, **reached, **constants, **rates})
+        lines.append(
+            {
+                "": way,
+                **reached,
+                "B": measured,
+                "declared": row["declared"],
+                "inner rate": row["inner_rate"],
+                "outer rate": row["outer_rate"],
+            }
+        )
     caption = "held-out perplexity at the budget that DiLoCo needs for its full run; B in norms of an update"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
@@ -388,12 +404,12 @@ def draw(axis: Axes, results: Results, config: Config, budget: Budget) -> None:
     """Draw means over seeds, up to the budget that DiLoCo needs."""
     name = in_words(budget)
     limit = float(of(results, config, DILOCO, budget)[name][:, -1].mean())
-    for way, look in zip(config.ways, figures.CURVES, strict=False):
+    for way, style in zip(config.ways, figures.CURVES, strict=False):
         row = of(results, config, way, budget)
         spent = row[name].mean(axis=0)
-        is_in = (spent > 0) & (spent <= 1.5 * limit)
-        is_in[:-1] &= spent[1:] > spent[:-1]  # of several losses at the same cost, the last
-        figures.draw(axis, spent[is_in], ratios.geometric(row["loss"][:, is_in]), label=way, **look)
+        is_visible = (spent > 0) & (spent <= 1.5 * limit)
+        is_visible[:-1] &= spent[1:] > spent[:-1]  # of several losses at the same cost, the last
+        figures.draw(axis, spent[is_visible], ratios.geometric(row["loss"][:, is_visible]), label=way, **style)
     axis.axvline(limit, color=figures.GREY, linewidth=0.7, label="budget: what DiLoCo spends")
     panels.logarithmic(axis, title={TOKENS: "computation", BITS: "communication"}.get(name, name))
 

@@ -87,32 +87,32 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Search for the outer learning rates, then train all methods on both splits."""
     trainer = Trainer(config, seed=config.seed, ways=ways(config))
 
-    def one(split: str, name: str) -> Result:
+    def measure_method(split: str, name: str) -> Result:
         outer, memory = name.split(", ")
-        own = Setting(name, config.num_workers, config.period)
-        cost = partial(tuning_cost, config, trainer, own, split)
+        setting = Setting(name, config.num_workers, config.period)
+        cost = partial(tuning_cost, config, trainer, setting, split)
 
-        def rate() -> float:
+        def best_rate() -> float:
             return sweeps.best(sweeps.kept_search(run_dir, f"rate_{split}_{piece(name)}", cost, STARTS[outer][memory]))
 
-        kept = record.kept_seeds(
+        seeds = record.kept_seeds(
             run_dir,
             f"{split}_{piece(name)}",
             config.num_seeds,
-            lambda number: train(config, trainer, own, split, rate(), number),
+            lambda number: train(config, trainer, setting, split, best_rate(), number),
         )
-        report(f"{split}, {name}, rate {rate():g}: perplexity {np.exp(kept['loss'][:, -1].mean()):.4g}")
-        return {"split": split, "outer": outer, "memory": memory, "rate": rate(), **kept}
+        report(f"{split}, {name}, rate {best_rate():g}: perplexity {np.exp(seeds['loss'][:, -1].mean()):.4g}")
+        return {"split": split, "outer": outer, "memory": memory, "rate": best_rate(), **seeds}
 
-    return Results(jobs.each(one, (ALIKE, DIFFERENT), trainer.ways))
+    return Results(jobs.each(measure_method, (ALIKE, DIFFERENT), trainer.ways))
 
 
 def ways(config: Config) -> dict[str, Way]:
     """Return every outer optimiser with uncompressed messages, and with each memory."""
-    sent = compressors.top_k(config.fraction, scope="chunk", values=compressors.four_means())
+    compressor = compressors.top_k(config.fraction, scope="chunk", values=compressors.four_means())
     parts: dict[str, dict[str, Any]] = {FULL: {}} | {
-        name: {"compressor": sent, "error_feedback": each, "mean_over": config.mean_over}
-        for name, each in MEMORIES.items()
+        name: {"compressor": compressor, "error_feedback": feedback, "mean_over": config.mean_over}
+        for name, feedback in MEMORIES.items()
     }
     return {
         f"{outer}, {name}": Way(partial(language_training.diloco, momentum=momentum, **part))
@@ -143,8 +143,9 @@ def effect(
     results: Results, split: str, outer: str, memory: str, *, reference: str = NONE, level: float = bands.LEVEL
 ) -> Band:
     """Return the last perplexity relative to that of `reference` with the same outer optimiser, seeds paired."""
-    own = results.where(split=split, outer=outer)
-    return ratios.geometric(np.subtract(*(own.only(memory=each)["loss"][:, -1] for each in (memory, reference))), level)
+    rows = results.where(split=split, outer=outer)
+    loss, reference_loss = (rows.only(memory=name)["loss"][:, -1] for name in (memory, reference))
+    return ratios.geometric(loss - reference_loss, level)
 
 
 def saved(row: Result, full: Result) -> Band | str:
@@ -181,8 +182,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a table for each split."""
-    found = []
-    for split, own in results.by("split").items():
+    split_tables = []
+    for split, rows in results.by("split").items():
         lines = [
             {
                 "outer steps": row["outer"],
@@ -190,34 +191,47 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
                 "rate": row["rate"],
                 "bits a parameter": row["bits"][:, -1].mean(),
                 "perplexity": np.exp(row["loss"][:, -1].mean()),
-                "saves": None if row["memory"] == FULL else saved(row, own.only(outer=PLAIN, memory=FULL)),
+                "saves": None if row["memory"] == FULL else saved(row, rows.only(outer=PLAIN, memory=FULL)),
                 "ratio": None if row["memory"] == NONE else effect(results, split, row["outer"], row["memory"]),
             }
-            for row in own
+            for row in rows
         ]
         caption = (
             f"{config.num_seeds} seeds, 95 % bands; saves: how many times as many bits plain outer steps need for this "
             "perplexity in 32 bits; ratio: to the perplexity without memory"
         )
-        found.append(tables.titled(lines, title=titles(config)[split], caption=caption))
-    return found
+        split_tables.append(tables.titled(lines, title=titles(config)[split], caption=caption))
+    return split_tables
 
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw the perplexity against the bits sent, and the effect of a memory with and without outer momentum."""
     figure, axes = figures.panels(1, 3, height=2.8, width_ratios=(1, 1, 0.9))
     *curves, effects = axes[0]
-    for number, (axis, (split, own)) in enumerate(zip(curves, results.by("split").items(), strict=True)):
-        for place, row in enumerate(own.where(outer=PLAIN)):
+    for panel, (axis, (split, rows)) in enumerate(zip(curves, results.by("split").items(), strict=True)):
+        for index, row in enumerate(rows.where(outer=PLAIN)):
             is_sent = row["bits"][0] > 0
-            look = {"color": figures.COLORS[place], "marker": figures.MARKERS[place], "label": row["memory"]}
-            figures.draw(axis, row["bits"][0, is_sent], ratios.geometric(row["loss"][:, is_sent]), **look)
+            figures.draw(
+                axis,
+                row["bits"][0, is_sent],
+                ratios.geometric(row["loss"][:, is_sent]),
+                color=figures.COLORS[index],
+                marker=figures.MARKERS[index],
+                label=row["memory"],
+            )
         panels.logarithmic(axis, xlabel="bits sent for each parameter")
         axis.set_title(titles(config)[split])
-        found = [effect(results, split, outer, memory) for outer, memory in EFFECTS]
+
+        estimates = [effect(results, split, outer, memory) for outer, memory in EFFECTS]
         names = [f"{memory}, {outer}" for outer, memory in EFFECTS]
-        look = {"color": figures.COLORS[4 + number], "shift": 0.3 * number - 0.15, "label": titles(config)[split]}
-        panels.bars(effects, Band(*map(np.array, zip(*found, strict=True))), names, **look)
+        panels.bars(
+            effects,
+            Band(*map(np.array, zip(*estimates, strict=True))),
+            names,
+            color=figures.COLORS[4 + panel],
+            shift=0.3 * panel - 0.15,
+            label=titles(config)[split],
+        )
     effects.axvline(1, color=figures.GREY, linewidth=0.8)
     effects.set(xlabel="perplexity with / without\nerror feedback")
     curves[0].set_ylabel("perplexity on held-out text")

@@ -116,7 +116,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Search for the learning rates of each method, then train all settings on all splits."""
     trainer = Trainer(config, config.alphas, num_seeds=config.num_seeds + config.num_tuning_seeds, seed=config.seed)
 
-    def one(alpha: float, setting: Setting) -> Result:
+    def measure_setting(alpha: float, setting: Setting) -> Result:
         rates = partial(
             best_rates,
             config,
@@ -125,13 +125,13 @@ def measure(config: Config, run_dir: Path) -> Results:
             partial(kept_search, run_dir, alpha),
         )
         name = f"{alpha:g}_{setting.name}"
-        kept = record.read_undivided(run_dir, name) or record.kept_seeds(
+        seeds = record.read_undivided(run_dir, name) or record.kept_seeds(
             run_dir, name, config.num_seeds, lambda number: train(config, trainer, alpha, setting, rates(), number)
         )
-        report(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {kept['last'].mean():.4f}")
-        return result(config, alpha, setting, rates(), kept)
+        report(f"{split(alpha)}, {setting.title}, H = {setting.period}: loss {seeds['last'].mean():.4f}")
+        return result(config, alpha, setting, rates(), seeds)
 
-    return Results(jobs.each(one, config.alphas, settings(config)))
+    return Results(jobs.each(measure_setting, config.alphas, settings(config)))
 
 
 def result(config: Config, alpha: float, setting: Setting, rates: Rates, kept: Mapping[str, np.ndarray]) -> Result:
@@ -186,10 +186,10 @@ def with_best(
 ) -> Rates:
     """Replace one of the learning rates by the best one."""
 
-    def of(rate: float) -> float:
+    def cost_at_rate(rate: float) -> float:
         return cost(setting, rates._replace(**{name: rate}))
 
-    return rates._replace(**{name: search(f"{setting.method}_{name}", of, getattr(rates, name))})
+    return rates._replace(**{name: search(f"{setting.method}_{name}", cost_at_rate, getattr(rates, name))})
 
 
 def kept_search(run_dir: Path, alpha: float, name: str, cost: Callable[[float], float], start: float) -> float:
@@ -233,11 +233,11 @@ def closed(own: Results, row: Result, config: Config) -> Band:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that there is a gap, that it grows with H, that momentum closes it, and that sending less costs little."""
     judged = []
-    for alpha, own in results.by("alpha").items():
+    for alpha, rows in results.by("alpha").items():
         where = split(alpha)
-        plain = own.where(variant="")
+        plain = rows.where(variant="")
         text = f"{where}: loss of averaging with H = {config.period} minus that of synchronous training, the gap"
-        judged.append(claim(text, gap(own, config), above(0)))
+        judged.append(claim(text, gap(rows, config), above(0)))
         longest = max(config.periods)
         shortest = min(config.periods)
         ends = [plain.only(method=AVERAGING, period=period)["loss"] for period in (longest, shortest)]
@@ -245,15 +245,17 @@ def claims(results: Results, config: Config) -> list[Claim]:
         judged.append(claim(text, ends[0] - ends[1], above(0)))
         averaging = plain.only(method=AVERAGING, period=config.period)["loss"]
         for method in config.outer:
-            less = averaging - plain.only(method=method, period=config.period)["loss"]
+            gain = averaging - plain.only(method=method, period=config.period)["loss"]
             text = f"{where}, {method}: loss of averaging minus its own"
-            whose = PAPER if method == NESTEROV else OURS
-            band = bands.of_mean(less, bands.simultaneous(len(config.outer)))
-            judged.append(claim(text, band, above(0).simultaneous, source=whose))
-        rest = own.only(method=SYNCHRONOUS)["loss"] - plain.only(method=NESTEROV, period=config.period)["loss"]
+            source = PAPER if method == NESTEROV else OURS
+            band = bands.of_mean(gain, bands.simultaneous(len(config.outer)))
+            judged.append(claim(text, band, above(0).simultaneous, source=source))
+        remaining_gap = (
+            rows.only(method=SYNCHRONOUS)["loss"] - plain.only(method=NESTEROV, period=config.period)["loss"]
+        )
         text = f"{where}, {NESTEROV}: loss of synchronous training minus its own, the whole gap"
-        judged.append(claim(text, rest, at_least(0, "high")))
-        judged += streaming_claims(own.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
+        judged.append(claim(text, remaining_gap, at_least(0, "high")))
+        judged += streaming_claims(rows.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
     return judged
 
 
@@ -264,9 +266,9 @@ def streaming_claims(own: Results, where: str, averaging: float, config: Config)
     change = streamed["loss"] - whole["loss"][:, None]
     text = f"{where}, {{}}: loss minus that without fragments"
     judged = claim_each(text, change, at_most(ALLOWED * averaging, "middle"), streamed["variant"])
-    split_up, four_bits = (own.only(variant=variant) for variant in (FRAGMENTS, FOUR_BITS))
-    total = split_up["copies"] / whole["copies"]
-    peak = split_up["peak"] / whole["peak"]
+    fragmented, four_bits = (own.only(variant=variant) for variant in (FRAGMENTS, FOUR_BITS))
+    total = fragmented["copies"] / whole["copies"]
+    peak = fragmented["peak"] / whole["peak"]
     text = f"{where}, {FRAGMENTS}: largest message / that without fragments, at equal total bits"
     holds = abs(total - 1) < EXACT and 1 / config.num_fragments <= peak < 1
     judged.append(Claim.exact(text, f"from 1/{config.num_fragments} to 1", peak, holds=holds))
@@ -288,13 +290,13 @@ def title(row: Result) -> str:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show synchronous training, and all methods with H = `period`."""
     lines = []
-    for alpha, own in results.by("alpha").items():
-        is_seen = bands.of_mean(gap(own, config)).low > 0
-        for row in at_period(own, config):
-            share: Band | str | None = closed(own, row, config)
+    for alpha, rows in results.by("alpha").items():
+        has_gap = bands.of_mean(gap(rows, config)).low > 0
+        for row in at_period(rows, config):
+            share: Band | str | None = closed(rows, row, config)
             if title(row) in (SYNCHRONOUS, AVERAGING):
                 share = None
-            elif not is_seen:
+            elif not has_gap:
                 share = "no gap"
             lines.append(
                 {
@@ -315,10 +317,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw the loss against H and the share of the gap that is closed: a row for each split."""
     figure, axes = figures.panels(len(config.alphas), 2, height=2.6 * len(config.alphas) + 0.5)
-    for row, (alpha, own) in zip(axes, results.by("alpha").items(), strict=True):
-        draw_periods(row[0], own, config)
+    for row, (alpha, split_results) in zip(axes, results.by("alpha").items(), strict=True):
+        draw_periods(row[0], split_results, config)
         row[0].set_title(f"{split(alpha)}: loss after {config.num_steps} steps")
-        draw_closed(row[1], own, config)
+        draw_closed(row[1], split_results, config)
     for axis, label in zip(axes[-1], ("period H (steps)", "share of the gap closed"), strict=True):
         axis.set_xlabel(label)
     figures.legend(figure, axes, columns=5)

@@ -56,7 +56,8 @@ STAGES = "stages"
 Delay = int | str
 """τ of all layers, or `STAGES`."""
 PREDICTIONS = (0.0, 1.0)
-FROM_FRESH, OWN = "from τ = 0", "its own"
+FROM_FRESH = "from τ = 0"
+OWN = "its own"
 """Learning rates."""
 
 
@@ -82,13 +83,13 @@ def matrices(params: base.Params) -> PyTree:
     """Return the axes of each hidden matrix; None for embeddings and norms."""
     shapes = {"in": MuonDimensionNumbers(0, (2, 3)), "out": MuonDimensionNumbers((0, 1), 2)}
 
-    def of_leaf(path: Any, leaf: Array) -> MuonDimensionNumbers | None:
+    def matrix_axes(path: Any, leaf: Array) -> MuonDimensionNumbers | None:
         names = jax.tree_util.keystr(path, simple=True, separator="/").split("/")
         if names[-1] != "kernel":
             return None
         return MuonDimensionNumbers() if leaf.ndim == 2 else shapes[names[-2]]
 
-    return jax.tree_util.tree_map_with_path(of_leaf, params)
+    return jax.tree_util.tree_map_with_path(matrix_axes, params)
 
 
 OPTIMIZERS: Mapping[str, Optimizer] = {
@@ -162,7 +163,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         compute = partial(train_seed, config, problem, held_out, programs(name, delay), point)
         return record.kept_seeds(run_dir, f"{name}_{delay}_at_{rate:g}_{prediction:g}", config.num_seeds, compute)
 
-    def one(name: str, delay: Delay) -> list[Result]:
+    def measure_delay(name: str, delay: Delay) -> list[Result]:
         report(f"{name}, {in_words(delay)}")
         train = partial(trained, partial(train_seeds, name))
         fresh = partial(record.kept, run_dir, f"{name}_0", partial(searched, config, train, OPTIMIZERS[name].start))
@@ -173,13 +174,13 @@ def measure(config: Config, run_dir: Path) -> Results:
             run_dir, f"{name}_{delay}", lambda: train(fresh()["rates"][chosen(fresh())] / divisors, delay)
         )
         rows = []
-        for place, prediction in enumerate(PREDICTIONS):
-            own = {key: value if key == "rates" else value[:, place] for key, value in runs.items()}
-            rows.append(result(name, delay, prediction, FROM_FRESH, own, 0))
-            rows.append(result(name, delay, prediction, OWN, own, chosen(own)))
+        for index, prediction in enumerate(PREDICTIONS):
+            selected = {key: value if key == "rates" else value[:, index] for key, value in runs.items()}
+            rows.append(result(name, delay, prediction, FROM_FRESH, selected, 0))
+            rows.append(result(name, delay, prediction, OWN, selected, chosen(selected)))
         return rows
 
-    rows = jobs.concatenate(one, config.optimizers, (0, *config.delays))
+    rows = jobs.concatenate(measure_delay, config.optimizers, (0, *config.delays))
     return Results([{**row, "frequencies": frequencies} for row in rows])
 
 
@@ -247,7 +248,7 @@ def train_seed(
 ) -> record.Arrays:
     """Return the losses of one run on both halves of the held-out windows, float[2], and its last training losses."""
     key = run.seed_key(jax.random.key(config.seed), number)
-    end = program.run(
+    trained_run = program.run(
         point,
         problem.init(key),
         problem.data,
@@ -257,10 +258,10 @@ def train_seed(
         metrics=METRICS,
         **jobs.run_options(),
     )
-    losses = [float(language_training.mean_loss(problem.objective, half, end.params)) for half in held_out]
-    last = end.history["losses"][1][-max(config.num_steps // 10, 1) :]
+    losses = [float(language_training.mean_loss(problem.objective, half, trained_run.params)) for half in held_out]
+    last_losses = trained_run.history["losses"][1][-max(config.num_steps // 10, 1) :]
     worst = np.log(config.num_subwords)  # of a model that has learnt nothing
-    return {"losses": np.fmin(losses, worst), "training_losses": np.fmin(last.mean(), worst)}
+    return {"losses": np.fmin(losses, worst), "training_losses": np.fmin(last_losses.mean(), worst)}
 
 
 def build(config: Config, problem: Problem, name: str, delay: Delay, *, rate: Any, prediction: Any) -> base.Algorithm:
@@ -306,11 +307,15 @@ def claims(results: Results, config: Config) -> list[Claim]:
             published = None if fresh is None else (late - better) / (late - fresh)
             text = f"{name}, {in_words(delay)}: part of what delay costs that prediction recovers"
             judged.append(_positive(text, ratios.signed(lost - predicted, lost), published))
+
     first, *others = config.optimizers
     for other in others:
         for delay in config.delays:
-            both = [PUBLISHED[name, delay] for name in (other, first) if (name, delay) in PUBLISHED]
-            published = both[0][1] - both[0][0] - both[1][1] + both[1][0] if len(both) == 2 else None
+            their_losses = [PUBLISHED[name, delay] for name in (other, first) if (name, delay) in PUBLISHED]
+            published = None
+            if len(their_losses) == 2:
+                (other_fresh, other_late, _), (first_fresh, first_late, _) = their_losses
+                published = other_late - other_fresh - first_late + first_fresh
             text = f"{in_words(delay)}: what {other} loses minus what {first} loses"
             judged.append(_positive(text, of(results, other, delay) - of(results, first, delay), published))
     return judged
@@ -360,21 +365,22 @@ def plot(results: Results, config: Config) -> Figure:
 
 def draw(axis: Axes, results: Results, config: Config, name: str) -> None:
     """Draw one optimiser; the delays of stages have a place of their own to the right of the others."""
-    numbers = [delay for delay in config.delays if isinstance(delay, int)]
-    places: dict[Delay, float] = {delay: float(delay) for delay in (0, *numbers)} | {
-        STAGES: 1.3 * max(numbers, default=1)
-    }
+    uniform_delays = [delay for delay in config.delays if isinstance(delay, int)]
+    positions: dict[Delay, float] = {delay: float(delay) for delay in (0, *uniform_delays)}
+    positions[STAGES] = 1.3 * max(uniform_delays, default=1)
     for rate, linestyle in ((FROM_FRESH, "-"), (OWN, ":")):
         for prediction, color, label in zip(PREDICTIONS, figures.COLORS, ("late", "late, predicted"), strict=False):
-            lost = np.stack([of(results, name, delay, prediction, rate) for delay in numbers], axis=1)
+            lost = np.stack([of(results, name, delay, prediction, rate) for delay in uniform_delays], axis=1)
             lost = np.pad(lost, ((0, 0), (1, 0)))
-            label = label if rate == FROM_FRESH else f"{label}, own learning rate"
+            if rate == OWN:
+                label += ", own learning rate"
             figures.draw(
-                axis, np.array([0, *numbers]), bands.of_mean(lost), color=color, label=label, linestyle=linestyle
+                axis, np.array([0, *uniform_delays]), bands.of_mean(lost), color=color, label=label, linestyle=linestyle
             )
             if STAGES in config.delays:
                 marker = "o" if rate == FROM_FRESH else "."
-                axis.plot(places[STAGES], of(results, name, STAGES, prediction, rate).mean(), marker, color=color)
+                axis.plot(positions[STAGES], of(results, name, STAGES, prediction, rate).mean(), marker, color=color)
+
     without_delay = results.only(optimiser=name, delay="0")
     frequencies = without_delay["frequencies"] - without_delay["loss"].mean()
     axis.axhline(frequencies, color="black", linestyle="--", linewidth=0.7, label="only token frequencies learnt")
@@ -382,8 +388,10 @@ def draw(axis: Axes, results: Results, config: Config, name: str) -> None:
         if optimizer == name and delay in config.delays:
             for loss, color in zip(losses, figures.COLORS, strict=False):
                 label = "published" if color == figures.COLORS[0] else ""
-                axis.plot(places[delay], loss - fresh, "D", color=color, markerfacecolor="none", label=label)
-    axis.set(title=name, xlabel="steps of delay", xticks=list(places.values()), xticklabels=list(map(str, places)))
+                axis.plot(positions[delay], loss - fresh, "D", color=color, markerfacecolor="none", label=label)
+    axis.set(
+        title=name, xlabel="steps of delay", xticks=list(positions.values()), xticklabels=list(map(str, positions))
+    )
 
 
 main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)

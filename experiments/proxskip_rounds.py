@@ -66,9 +66,9 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Measure f - f* after each averaging."""
     with platforms.float64_on_cpu():
-        kept = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))
-    gap = kept.pop("gap")
-    return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:], **kept}])
+        arrays = record.kept(run_dir, "runs", partial(train, config, regressions.examples(config.dataset)))
+    gap = arrays.pop("gap")
+    return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:], **arrays}])
 
 
 def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
@@ -82,27 +82,30 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
     problem = logistic.build(num_workers=n, dataset=dataset, reg=reg, split="in_order", batch_size=None)
     sparse = sparse_gradients.of(problem, reg=reg)
     sgd = scaffnew_sgd.build(sparse.oracle, num_workers=n, step_size=1 / smoothness, mean_period=config.mean_period)
+
     num_steps = arguments.positive_integer("num_steps", config.num_steps)
-    most = int(num_steps / config.mean_period) + 1
-    seeds = arguments.integer("num_seeds", config.num_seeds, low=2)
-    keys = regressions.coins(key, mean_period=config.mean_period, num_steps=num_steps, num_seeds=seeds)
+    max_rounds = int(num_steps / config.mean_period) + 1
+    num_seeds = arguments.integer("num_seeds", config.num_seeds, low=2)
+    keys = regressions.coins(key, mean_period=config.mean_period, num_steps=num_steps, num_seeds=num_seeds)
 
-    def start(number: jax.Array) -> PyTree:
-        return number, sgd.init(key, problem.init(key)), jnp.int32(0), jnp.tile(problem.init(key), (most + 1, 1))
+    def init_run(number: jax.Array) -> PyTree:
+        return number, sgd.init(key, problem.init(key)), jnp.int32(0), jnp.tile(problem.init(key), (max_rounds + 1, 1))
 
-    def advance(run: PyTree, given: tuple[jax.Array, sparse_gradients.Blocks]) -> tuple[PyTree, None]:
+    def advance(run: PyTree, inputs: tuple[jax.Array, sparse_gradients.Blocks]) -> tuple[PyTree, None]:
         number, state, rounds, averages = run
-        keys, blocks = given
+        keys, blocks = inputs
         state, info = sgd.step(keys[number, state.num_steps], state, blocks)
         is_round = info.bits_sent.sum() > 0
         rounds += is_round.astype(jnp.int32)
-        place = jnp.where(is_round, rounds, most + 1)  # beyond the end, nothing is written
-        return (number, state, rounds, averages.at[place].set(state.local_params[0], mode="drop")), None
+        slot = jnp.where(is_round, rounds, max_rounds + 1)  # beyond the end, nothing is written
+        return (number, state, rounds, averages.at[slot].set(state.local_params[0], mode="drop")), None
 
-    runs = jax.vmap(start)(jnp.arange(len(keys)))
+    runs = jax.vmap(init_run)(jnp.arange(len(keys)))
     (*_, rounds, averages), _ = regressions.repeat(advance, runs, (keys, sparse.data), length=num_steps)
     objective = jax.jit(jax.vmap(problem.objective, (0, None)))
-    values = np.stack([objective(averages[:, r], problem.data) for r in range(min(most, int(rounds.min())) + 1)], 1)
+    values = np.stack(
+        [objective(averages[:, r], problem.data) for r in range(min(max_rounds, int(rounds.min())) + 1)], 1
+    )
 
     def descend(x: jax.Array, data: PyTree) -> tuple[jax.Array, jax.Array]:
         value, grad = jax.value_and_grad(problem.objective)(x, data)
@@ -115,10 +118,12 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
 
 def compared(results: Results, config: Config) -> list[tuple[int, float, float, np.ndarray]]:
     """Return (round, published, ours with their coins, ours with our coins [S])."""
-    same = results.only()["their_coins"][0]
+    their_coins = results.only()["their_coins"][0]
     gap = results.only()["gap"]
-    theirs = published.at(regressions.points("proxskip", config.dataset, "Scaffnew", until=len(same) - 1), COMPARED)
-    return [(x, y, same[x], gap[:, x]) for x, y in zip(map(int, theirs.x), theirs.y, strict=True)]
+    theirs = published.at(
+        regressions.points("proxskip", config.dataset, "Scaffnew", until=len(their_coins) - 1), COMPARED
+    )
+    return [(x, y, their_coins[x], gap[:, x]) for x, y in zip(map(int, theirs.x), theirs.y, strict=True)]
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
@@ -128,10 +133,13 @@ def claims(results: Results, config: Config) -> list[Claim]:
     rule = regressions.within(0.11)
     fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
     judged = [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)]
-    for x, y, same, _ in lines:
-        ratio = bands.Band(*np.full(3, same / y))
+    for x, y, their_coins, _ in lines:
+        ratio = bands.Band(*np.full(3, their_coins / y))
         judged.append(claim(f"round {x}, their coins: ours / published", ratio, rule, source=PAPER))
-    return judged + [regressions.claim_spread(f"round {x}, our coins: ours / published", z, y) for x, y, _, z in lines]
+    return judged + [
+        regressions.claim_spread(f"round {x}, our coins: ours / published", our_coins, y)
+        for x, y, _, our_coins in lines
+    ]
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
@@ -139,25 +147,25 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     row = results.only()
     lines = compared(results, config) or [(row["rounds"].max(), np.nan, row["their_coins"][0, -1], row["gap"][:, -1])]
     cells = []
-    for x, y, same, own in lines:
-        theirs, *others = regressions.cells(y, own, ".2e").values()
+    for x, y, their_coins, our_coins in lines:
+        theirs, *others = regressions.cells(y, our_coins, ".2e").values()
         headings = "round", "published", "ours, their coins", "ours, our coins", "least", "most"
-        cells.append(dict(zip(headings, (x, theirs, f"{same:.2e}", *others), strict=True)))
+        cells.append(dict(zip(headings, (x, theirs, f"{their_coins:.2e}", *others), strict=True)))
     return [tables.titled(cells, title="f − f*", caption=f"our coins: geometric mean of {config.num_seeds} runs")]
 
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw f − f* against the rounds, with their seed and with ours, and the published points."""
-    figure, axes = figures.panels(1, 1, height=3.6)
+    figure, [[axis]] = figures.panels(1, 1, height=3.6)
     row = results.only()
-    rounds = results.only()["rounds"][0]
-    axes[0, 0].plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="ProxSkip, our seeds")
-    axes[0, 0].plot(rounds, row["their_coins"][0], color=regressions.color(0), label="ProxSkip, their seed")
+    rounds = row["rounds"][0]
+    axis.plot(rounds, row["gap"].T, color=figures.GREY, lw=0.5)[0].set(label="ProxSkip, our seeds")
+    axis.plot(rounds, row["their_coins"][0], color=regressions.color(0), label="ProxSkip, their seed")
     for gaps in row.get("gradient_descent", ()):  # missing in older folders
-        axes[0, 0].plot(rounds, gaps, "--", color=regressions.color(1), label="gradient descent")
-    regressions.draw(axes[0, 0], [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
-    axes[0, 0].set(yscale="log", xlabel="communication rounds", ylabel="f − f*", title=Path(config.dataset).name)
-    figures.legend(figure, axes, columns=4)
+        axis.plot(rounds, gaps, "--", color=regressions.color(1), label="gradient descent")
+    regressions.draw(axis, [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
+    axis.set(yscale="log", xlabel="communication rounds", ylabel="f − f*", title=Path(config.dataset).name)
+    figures.legend(figure, axis, columns=4)
     return figure
 
 

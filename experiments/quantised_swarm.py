@@ -116,17 +116,17 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Train with all kinds of messages."""
     problem = swarm_training.build_problem(config.network, num_workers=config.num_workers, seed=config.seed)
 
-    def one(kind: str) -> Result:
+    def measure_kind(kind: str) -> Result:
         compute = partial(train, config, problem, build(config, problem, kind))
         name = "_".join(kind.replace(",", "").split())
         row = result(config, kind, record.kept_seeds(run_dir, name, config.num_seeds, compute))
-        mean, node = (row[place].mean() for place in ("accuracy", "accuracy_of_node"))
+        mean, node = (row[column].mean() for column in ("accuracy", "accuracy_of_node"))
         report(f"{kind}: {mean:.2f} %, one node {node:.2f} %")
         if kind == EXACT:
             baselines.warn_if_behind(kind, row["accuracy"], config.network.published_accuracy)
         return row
 
-    return Results(jobs.each(one, config.kinds))
+    return Results(jobs.each(measure_kind, config.kinds))
 
 
 def result(config: Config, kind: str, kept: Mapping[str, np.ndarray]) -> Result:
@@ -148,10 +148,14 @@ def result(config: Config, kind: str, kept: Mapping[str, np.ndarray]) -> Result:
 
 def build(config: Config, problem: base.Problem, kind: str) -> Program:
     """Build the swarm with one kind of messages."""
-    others = {"local_steps": config.local_steps, "parallel": True, "quantizer": KINDS[kind].quantizer}
-    others["resend"] = config.resend
+    arguments = {
+        "local_steps": config.local_steps,
+        "parallel": True,
+        "quantizer": KINDS[kind].quantizer,
+        "resend": config.resend,
+    }
     return swarm_training.build(
-        config.network, problem, "swarm_sgd", others, epochs=config.epochs, local_steps=config.local_steps
+        config.network, problem, "swarm_sgd", arguments, epochs=config.epochs, local_steps=config.local_steps
     )
 
 
@@ -160,7 +164,7 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
     run = swarm_training.train(problem, program, seed=config.seed, number=number)
     times = clocked(config, run["bits"])
     num_meetings = int(meetings(run["bits"])[-1])
-    num_numbers = swarm_training.bits_of_copy(problem) / WHOLE
+    num_params = swarm_training.bits_of_copy(problem) / WHOLE
     return {
         "losses": swarm_training.over_blocks(run["losses"], config.num_points),
         "times": swarm_training.over_blocks(times, config.num_points),
@@ -169,7 +173,7 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
         "test_losses": run["test_losses"],
         "num_failures": run["num_failures"],
         "num_messages": np.asarray(num_meetings * problem.num_workers),
-        "num_bits": run["bits"][-1] / num_meetings / num_numbers,
+        "num_bits": run["bits"][-1] / num_meetings / num_params,
         "sent": run["bits"][-1],
     }
 
@@ -189,32 +193,35 @@ def clocked(config: Config, bits: np.ndarray) -> np.ndarray:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that a lattice costs nothing, decodes correctly and saves seconds, and that QSGD loses."""
     exact, *quantised = results
-    near = [row for row in quantised if KINDS[row["kind"]].is_near]
-    level = bands.simultaneous(len(near))
-    level_of_lost = bands.simultaneous(len(quantised) - len(near))
+    lattices = [row for row in quantised if KINDS[row["kind"]].is_near]
+    level = bands.simultaneous(len(lattices))
+    qsgd_level = bands.simultaneous(len(quantised) - len(lattices))
     judged = [baselines.claim_learnt(EXACT, exact["accuracy"], config.network.published_accuracy)]
-    for row in near:
+    for row in lattices:
         kind = row["kind"]
         failures = row["failures"]
         for name, place in zip(("accuracy", "accuracy_of_node"), PLACES, strict=True):
             band = bands.of_mean(row[name] - exact[name], level)
             text = f"{kind}: accuracy of {place} minus that of {place} with exact messages"
-            whose = PAPER if kind == "8 bits" else OURS
-            judged.append(claim(text, band, at_least(-ALLOWED).simultaneous, source=whose))
+            source = PAPER if kind == "8 bits" else OURS
+            judged.append(claim(text, band, at_least(-ALLOWED).simultaneous, source=source))
         text = f"{kind}: messages decoded wrongly, of {row['messages'].sum():.0f}"
         ends = failures.sum(), failures.min(), failures.max()
         if failures.any() or not config.resend:  # otherwise the claim could not fail; resent messages show in the bits
             judged.append(Claim.of_band(text, "0", ends, holds=not failures.any()))
         text = f"{kind}: seconds to the loss that exact messages reach half-way / seconds with exact messages"
         judged.append(claim(text, time_band(row, exact, level), below(1).simultaneous))
+
     for row in quantised:
-        wanted = KINDS[row["kind"]].num_bits
-        share = float(row["bits_of_number"].mean())
+        nominal_bits = KINDS[row["kind"]].num_bits
+        actual_bits = float(row["bits_of_number"].mean())
         text = f"{row['kind']}: bits of a message for each of its numbers"
-        expected = f"{wanted}, and at most {100 * BESIDE:g} % more"
-        judged.append(Claim.exact(text, expected, share, holds=wanted <= share <= wanted * (1 + BESIDE)))
+        expected = f"{nominal_bits}, and at most {100 * BESIDE:g} % more"
+        judged.append(
+            Claim.exact(text, expected, actual_bits, holds=nominal_bits <= actual_bits <= nominal_bits * (1 + BESIDE))
+        )
         if not KINDS[row["kind"]].is_near:
-            band = bands.of_mean(row["accuracy"] - exact["accuracy"], level_of_lost)
+            band = bands.of_mean(row["accuracy"] - exact["accuracy"], qsgd_level)
             text = f"{row['kind']}: accuracy of x minus that of x with exact messages"
             judged.append(claim(text, band, below(-ALLOWED).simultaneous))
     return judged
@@ -229,7 +236,7 @@ def time_band(row: Result, exact: Result, level: float) -> Band:
 
 def time_ratio(means: np.ndarray, *, times: tuple[np.ndarray, np.ndarray]) -> float:
     """Return the time of the second curve to the half-way loss of the first, over that of the first: [2, m] -> []."""
-    first, second = (np.stack([own, losses]) for own, losses in zip(times, means, strict=True))
+    first, second = map(np.stack, zip(times, means, strict=True))
     goal = first[1, first.shape[1] // 2]
     return averaging_time.time_to(second, goal) / averaging_time.time_to(first, goal)
 
@@ -262,7 +269,7 @@ def plot(results: Results, _: Config) -> Figure:
     colors = figures.COLORS[: len(results)]
     for row, style in zip(results, figures.CURVES, strict=False):
         mean, low, high = bands.of_mean(row["loss"])
-        band = bands.Band(mean, np.where(low > 0, low, np.nan), high)  # no interval while a run diverges
+        band = Band(mean, np.where(low > 0, low, np.nan), high)  # no interval while a run diverges
         for axis, name in ((axes[0], "epochs"), (axes[1], "seconds")):
             figures.draw(axis, row[name].mean(axis=0), band, label=row["kind"], **style)
     for axis, name in zip(axes, ("epochs", "simulated seconds"), strict=False):

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -65,7 +64,7 @@ def their_minutes(step_size: float, period: int) -> float:
 def fit() -> tuple[float, float]:
     """Return the seconds of a step's computing and the bits per second with which the `FITTED` runs take their time."""
     counts = [(NUM_STEPS, NUM_STEPS // period) for _, period in FITTED]
-    computing, all_reduce = np.linalg.solve(counts, [60 * their_minutes(*each) for each in FITTED])
+    computing, all_reduce = np.linalg.solve(counts, [60 * their_minutes(*setting) for setting in FITTED])
     return float(computing), float(2 * (NUM_WORKERS - 1) / NUM_WORKERS * BITS / all_reduce)
 
 
@@ -74,26 +73,35 @@ def simulate(config: Config, period: int) -> dict[str, np.ndarray]:
     n = arguments.positive_integer("num_workers", config.num_workers)
     computing, bandwidth = fit()
     algorithm = local_sgd.build(oracles.from_loss(lambda x, _: jnp.sum(x**2)), num_workers=n, period=period)
-    times: dict[str, Any] = {"clock": clocks.constant(computing), "link": links.link(bandwidth=bandwidth * 32 / BITS)}
-    given: dict[str, Any] = {"num_steps": config.num_steps, "key": jax.random.key(0)}
-    measured = {"seconds": metrics.total_seconds(config.num_steps, **times)}
-    result = run.run(algorithm, jnp.zeros(1, jnp.float32), jnp.zeros((n, 1)), metrics=measured, **given)
+    total_seconds = metrics.total_seconds(
+        config.num_steps, clock=clocks.constant(computing), link=links.link(bandwidth=bandwidth * 32 / BITS)
+    )
+    result = run.run(
+        algorithm,
+        jnp.zeros(1, jnp.float32),
+        jnp.zeros((n, 1)),
+        metrics={"seconds": total_seconds},
+        num_steps=config.num_steps,
+        key=jax.random.key(0),
+    )
     return {"minutes": np.asarray(result.history["seconds"][1][-1] / 60)}
 
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Simulate each period; a period of the paper has a result for each of its runs."""
 
-    def one(period: int) -> list[Result]:
+    def measure_period(period: int) -> list[Result]:
         ours = float(record.kept(run_dir, f"period_{period}", partial(simulate, config, period))["minutes"])
         row = {"τ": period, "simulated": ours}
+        if period not in PERIODS:
+            return [row]
         rows: list[Result] = []
-        for step_size in FIGURES if period in PERIODS else ():
+        for step_size in FIGURES:
             use = "fitted" if (step_size, period) in FITTED else "predicted"
             rows.append({**row, "published": their_minutes(step_size, period), "step size": step_size, "run": use})
-        return rows or [row]
+        return rows
 
-    return Results(jobs.concatenate(one, config.periods))
+    return Results(jobs.concatenate(measure_period, config.periods))
 
 
 def claims(results: Results, _: Config) -> list[Claim]:
@@ -120,16 +128,22 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw simulated and published minutes against the period."""
-    figure, axes = figures.panels(1, 1, height=2.8)
-    axis = axes[0, 0]
+    figure, [[axis]] = figures.panels(1, 1, height=2.8)
     axis.plot(results["τ"], results["simulated"], ".-", color=figures.GREY, label="simulated")
     for step_size, marker, color in zip(FIGURES, "o+", figures.COLORS, strict=False):
-        look: dict[str, Any] = {"color": color, "markersize": 8, "markerfacecolor": "none"}
         minutes = [their_minutes(step_size, period) for period in PERIODS]
-        axis.plot(PERIODS, minutes, marker, label=f"published, step size {step_size:g}", **look)
+        axis.plot(
+            PERIODS,
+            minutes,
+            marker,
+            label=f"published, step size {step_size:g}",
+            color=color,
+            markersize=8,
+            markerfacecolor="none",
+        )
     panels.logarithmic(axis, sorted({*results["τ"], *PERIODS}), xlabel="period τ", ylabel="minutes for the run")
     axis.set_title("VGG-16 on 8 machines; fitted to the first and the last circle")
-    figures.legend(figure, axes, columns=3)
+    figures.legend(figure, axis, columns=3)
     return figure
 
 

@@ -130,35 +130,43 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Record the seconds of all schedules for each `x`, P in figure 5 and K in figure 6; then compute the bounds."""
 
-    def of_clock(times: str) -> list[Result]:
-        def of_workers(n: int) -> Result:
-            kept = record.kept(
+    def measure_clock(times: str) -> list[Result]:
+        def measure_speed_up(n: int) -> Result:
+            measured = record.kept(
                 run_dir, f"speed_up_{TIMES.index(times)}_{n}", partial(speed_up_seconds, config, times, n)
             )
-            return speed_up(times, n, kept["seconds"])
+            return speed_up(times, n, measured["seconds"])
 
-        def of_awaited(k: int) -> list[Result]:
-            kept = record.kept(run_dir, f"total_{TIMES.index(times)}_{k}", partial(total_seconds, config, times, k))
-            return totals(config, times, k, kept["seconds"])
+        def measure_totals(k: int) -> list[Result]:
+            measured = record.kept(run_dir, f"total_{TIMES.index(times)}_{k}", partial(total_seconds, config, times, k))
+            return totals(config, times, k, measured["seconds"])
 
         report(times)
         return jobs.join(
-            lambda: jobs.each(of_workers, config.num_workers), lambda: jobs.concatenate(of_awaited, config.awaited)
+            lambda: jobs.each(measure_speed_up, config.num_workers),
+            lambda: jobs.concatenate(measure_totals, config.awaited),
         )
 
-    return Results(jobs.concatenate(of_clock, TIMES) + bounds(config))
+    return Results(jobs.concatenate(measure_clock, TIMES) + bounds(config))
 
 
 def speed_up(times: str, num_workers: int, seconds: np.ndarray) -> Result:
     """Return figure 5: seconds of an update [S, 2], of synchronous and of asynchronous SGD."""
-    labels = {"figure": 5, "times": times, "line": "sync / async", "x": num_workers}
-    return {**labels, "expected": expected_speed_up(times, num_workers), SYNC: seconds[:, 0], ASYNC: seconds[:, 1]}
+    return {
+        "figure": 5,
+        "times": times,
+        "line": "sync / async",
+        "x": num_workers,
+        "expected": expected_speed_up(times, num_workers),
+        SYNC: seconds[:, 0],
+        ASYNC: seconds[:, 1],
+    }
 
 
 def expected_speed_up(times: str, num_workers: int) -> float:
     """Return P E X_{P:P}/E X."""
-    own = clock(times)
-    return num_workers * clocks.mean_of_kth(own, num_workers, num_workers) / float(own.means(1)[0])
+    distribution = clock(times)
+    return num_workers * clocks.mean_of_kth(distribution, num_workers, num_workers) / float(distribution.means(1)[0])
 
 
 def totals(config: Config, times: str, k: int, seconds: np.ndarray) -> list[Result]:
@@ -170,14 +178,14 @@ def totals(config: Config, times: str, k: int, seconds: np.ndarray) -> list[Resu
             "line": way,
             "x": k,
             "expected": expected_total(config, times, way, k),
-            "seconds": own,
+            "seconds": total,
         }
-        for way, own in zip(WAYS, seconds.T, strict=True)
+        for way, total in zip(WAYS, seconds.T, strict=True)
     ]
 
 
 def clock(times: str) -> Clock:
-    """One of `TIMES`."""
+    """Build the clock of one of `TIMES`."""
     return {
         EXPONENTIAL: clocks.exponential(1.0),
         SHIFTED: clocks.shifted_exponential(1.0, 1.0),
@@ -188,7 +196,7 @@ def clock(times: str) -> Clock:
 def elapsed(schedule: Schedule, seed_keys: Array, num_rounds: int) -> np.ndarray:
     """Return the seconds between two updates, as `schedules.record` does, for all seeds at once: float64[S, T]."""
 
-    def one(key: Array) -> Array:
+    def run_seed(key: Array) -> Array:
         def advance(state: Any, t: Array) -> tuple[Any, Array]:
             state, done = schedule.next_round(jax.random.fold_in(key, t + 1), state, t, 0.0)
             return state, done.elapsed
@@ -196,7 +204,7 @@ def elapsed(schedule: Schedule, seed_keys: Array, num_rounds: int) -> np.ndarray
         start = schedule.init(jax.random.fold_in(key, 0), 0.0)
         return lax.scan(advance, start, jnp.arange(num_rounds, dtype=jnp.int32))[1]
 
-    return np.asarray(jax.jit(jax.vmap(one))(keys.unrolled(seed_keys)), np.float64)
+    return np.asarray(jax.jit(jax.vmap(run_seed))(keys.unrolled(seed_keys)), np.float64)
 
 
 def seed_keys(config: Config, *numbers: int) -> Array:
@@ -209,13 +217,13 @@ def seed_keys(config: Config, *numbers: int) -> Array:
 
 def speed_up_seconds(config: Config, times: str, num_workers: int) -> dict[str, np.ndarray]:
     """Return {seconds: [S, 2]} per update of synchronous and asynchronous SGD."""
-    own = clock(times)
+    distribution = clock(times)
     number = TIMES.index(times)
-    waiting = schedules.k_sync(num_workers, num_workers, clock=own)
-    sync = elapsed(waiting, seed_keys(config, 0, number, num_workers), config.rounds)
-    going_on = schedules.k_batch_async(num_workers, 1, clock=own)  # K = 1 is asynchronous SGD
+    sync_schedule = schedules.k_sync(num_workers, num_workers, clock=distribution)
+    sync = elapsed(sync_schedule, seed_keys(config, 0, number, num_workers), config.rounds)
+    async_schedule = schedules.k_batch_async(num_workers, 1, clock=distribution)  # K = 1 is asynchronous SGD
     num_rounds = num_workers * (config.warm_up + config.gradients)
-    async_ = elapsed(going_on, seed_keys(config, 1, number, num_workers), num_rounds)
+    async_ = elapsed(async_schedule, seed_keys(config, 1, number, num_workers), num_rounds)
     return {"seconds": np.stack([sync.mean(axis=1), async_[:, num_workers * config.warm_up :].mean(axis=1)], axis=1)}
 
 
@@ -225,18 +233,18 @@ def total_seconds(config: Config, times: str, k: int) -> dict[str, np.ndarray]:
     totals = []
     for number, make in enumerate(makers):
         schedule = make(config.pool, k, clock=clock(times))
-        own = seed_keys(config, 2 + number, TIMES.index(times), k)
-        totals.append(elapsed(schedule, own, config.num_updates).sum(axis=1))
+        run_keys = seed_keys(config, 2 + number, TIMES.index(times), k)
+        totals.append(elapsed(schedule, run_keys, config.num_updates).sum(axis=1))
     return {"seconds": np.stack(totals, axis=1)}
 
 
 def expected_total(config: Config, times: str, way: str, k: int) -> float:
     """Return the expected seconds of all updates for long runs; NaN if unknown."""
-    own = clock(times)
+    distribution = clock(times)
     if way == K_BATCH:
-        return config.num_updates * k * float(own.means(1)[0]) / config.pool
+        return config.num_updates * k * float(distribution.means(1)[0]) / config.pool
     if way == K_SYNC or times == EXPONENTIAL or k == config.pool:
-        return config.num_updates * clocks.mean_of_kth(own, k, config.pool)
+        return config.num_updates * clocks.mean_of_kth(distribution, k, config.pool)
     return float("nan")
 
 
@@ -247,17 +255,25 @@ def bounds(config: Config) -> list[Result]:
         ValueError: if the step size is larger than the theorem's proof allows.
     """
     n = config.bound_workers
-    own = clock(EXPONENTIAL)
+    distribution = clock(EXPONENTIAL)
     seconds = np.linspace(0.0, config.horizon, 2001)
     fresh = 1 - config.staleness + 1 / (2 * n)  # p_0 = 1/P for exponential times
     rows: list[Result] = []
     for line, k, share, update in (
-        (SYNC, n, 1.0, clocks.mean_of_kth(own, n, n)),
-        (ASYNC, 1, fresh, float(own.means(n)[0]) / n),
+        (SYNC, n, 1.0, clocks.mean_of_kth(distribution, n, n)),
+        (ASYNC, 1, fresh, float(distribution.means(n)[0]) / n),
     ):
-        promised, floor = bound(config, seconds, k=k, fresh=share, update=update)
-        labels = {"figure": 7, "times": EXPONENTIAL, "line": line, "floor": floor}
-        rows.append({**labels, "when": seconds[None], "bound": promised[None]})
+        values, floor = bound(config, seconds, k=k, fresh=share, update=update)
+        rows.append(
+            {
+                "figure": 7,
+                "times": EXPONENTIAL,
+                "line": line,
+                "floor": floor,
+                "when": seconds[None],
+                "bound": values[None],
+            }
+        )
     return rows
 
 
@@ -269,34 +285,36 @@ def bound(config: Config, seconds: np.ndarray, *, k: int, fresh: float, update: 
     floor = (
         config.step_size * config.smoothness * config.variance / (2 * config.convexity * fresh * k * config.batch_size)
     )
-    left = (1 - config.step_size * config.convexity * fresh) ** (seconds / update)
-    return floor + left * (config.start - floor), floor
+    decay = (1 - config.step_size * config.convexity * fresh) ** (seconds / update)
+    return floor + decay * (config.start - floor), floor
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that times match their closed forms, that gains grow with P, and that waiting for less is not slower."""
     speed_ups = results.where(figure=5).by("times")
-    waited = results.where(figure=6)
-    judged = [speed_up_claim(times, own) for times, own in speed_ups.items()]
+    total_times = results.where(figure=6)
+    judged = [speed_up_claim(times, rows) for times, rows in speed_ups.items()]
     if len(config.num_workers) > 2:
-        judged += [growth_claim(times, own) for times, own in speed_ups.items()]
+        judged += [growth_claim(times, rows) for times, rows in speed_ups.items()]
         judged += [
             most_claim(speed_ups[more].rows[-1], speed_ups[less].rows[-1])
             for more, less in ((PARETO, EXPONENTIAL), (EXPONENTIAL, SHIFTED))
         ]
-    for times, ways in waited.by("times").items():
-        for way, own in ways.by("line").items():
-            if not np.isnan(own["expected"][0]):
+
+    for times, ways in total_times.by("times").items():
+        for way, rows in ways.by("line").items():
+            if not np.isnan(rows["expected"][0]):
                 text = f"{times}: {way}, seconds / expected, farthest from 1"
-                judged.append(claim(text, own["seconds"] / own["expected"], near(1, TOLERANCE)))
+                judged.append(claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE)))
         judged += [order_claim(times, ways, config, *pair) for pair in pairs(times)]
+
     if is_papers(config):
-        for times, own in speed_ups.items():
+        for times, rows in speed_ups.items():
             text = f"figure 5, {times}: ln (sync / async), ours minus published"
-            judged.append(published_claim(text, own["x"], own[SYNC] / own[ASYNC], published.curve(5, times)))
-        for (times, way), own in waited.where(times=(SHIFTED, PARETO)).by("times", "line").items():
+            judged.append(published_claim(text, rows["x"], rows[SYNC] / rows[ASYNC], published.curve(5, times)))
+        for (times, way), rows in total_times.where(times=(SHIFTED, PARETO)).by("times", "line").items():
             text = f"figure 6, {times}, {way}: ln seconds, ours minus published"
-            judged.append(published_claim(text, own["x"], own["seconds"], published.curve(6, f"{times}, {way}")))
+            judged.append(published_claim(text, rows["x"], rows["seconds"], published.curve(6, f"{times}, {way}")))
     return judged + bound_claims(results.where(figure=7), config)
 
 
@@ -322,14 +340,14 @@ def growth_claim(times: str, own: Results) -> Claim:
     """Judge that the gain grows faster than P."""
     many = Results([row for row in own if row["x"] > 1])
     positions = many["x"].astype(float)
-    both = np.stack([many[SYNC], many[ASYNC]], axis=2)
-    known = float(bands.slope(positions, many["expected"]))
+    seconds = np.stack([many[SYNC], many[ASYNC]], axis=2)
+    expected = float(bands.slope(positions, many["expected"]))
 
     def slope(means: np.ndarray) -> float:
         return float(bands.slope(positions, means[:, 0] / means[:, 1]))
 
     text = f"{times}: slope of log(sync / async) in log P, P from {positions[0]:g}"
-    return claim(text, bands.of_any(slope, both), faster(f"{known:.3f}"), source=PAPER)
+    return claim(text, bands.of_any(slope, seconds), faster(f"{expected:.3f}"), source=PAPER)
 
 
 def faster(known: str) -> Rule:
@@ -340,11 +358,11 @@ def faster(known: str) -> Rule:
 
 def most_claim(more: Result, less: Result) -> Claim:
     """Judge that with the most workers one distribution gains more than the other."""
-    ends = np.stack([more[SYNC], more[ASYNC], less[SYNC], less[ASYNC]], axis=1)
-    known = more["expected"] / less["expected"]
+    seconds = np.stack([more[SYNC], more[ASYNC], less[SYNC], less[ASYNC]], axis=1)
+    expected = more["expected"] / less["expected"]
     text = f"sync / async with {more['x']} workers: {more['times']} / {less['times']}"
-    band = bands.of_positive(lambda means: means[0] / means[1] / (means[2] / means[3]), ends)
-    return claim(text, band, faster(f"{known:.3g}"), source=PAPER)
+    band = bands.of_positive(lambda means: means[0] / means[1] / (means[2] / means[3]), seconds)
+    return claim(text, band, faster(f"{expected:.3g}"), source=PAPER)
 
 
 def pairs(times: str) -> list[tuple[str, str]]:
@@ -358,8 +376,8 @@ def pairs(times: str) -> list[tuple[str, str]]:
 
 def order_claim(times: str, ways: Results, config: Config, slower: str, faster: str) -> Claim:
     """Judge that one takes longer than the other for each K at which they differ."""
-    same = config.pool if (slower, faster) == (K_SYNC, K_ASYNC) else 1
-    chosen = ways.where(x=tuple(k for k in config.awaited if k != same))
+    tied_k = config.pool if (slower, faster) == (K_SYNC, K_ASYNC) else 1
+    chosen = ways.where(x=tuple(k for k in config.awaited if k != tied_k))
     slow, fast = (chosen.where(line=line) for line in (slower, faster))
     ratio = ratios.of_means(slow["seconds"], fast["seconds"], bands.simultaneous(len(slow)))
     text = f"{times}: seconds of {slower} / {faster}, smallest (K = {{}})"
@@ -371,14 +389,14 @@ def bound_claims(bounds: Results, config: Config) -> list[Claim]:
     sync, asynchronous = bounds
     when = crossing(sync, asynchronous)
     ratio = asynchronous["floor"] / sync["floor"]
-    known = config.bound_workers / (1 - config.staleness + 1 / (2 * config.bound_workers))
+    expected = config.bound_workers / (1 - config.staleness + 1 / (2 * config.bound_workers))
     is_crossed = 0 < when < config.horizon and asynchronous["bound"][0, 1] < sync["bound"][0, 1]
-    until = "figure 7: seconds until the bound of sync stays lower"
-    between = "figure 7: floors, async / sync"
-    is_known = abs(ratio / known - 1) <= ROUNDING
+    crossing_text = "figure 7: seconds until the bound of sync stays lower"
+    floors_text = "figure 7: floors, async / sync"
+    is_expected = abs(ratio / expected - 1) <= ROUNDING
     return [
-        Claim.exact(until, f"> 0 and < {config.horizon:g}", when, holds=is_crossed, source=PAPER),
-        Claim.exact(between, f"P / γ' = {known:.4g}", ratio, holds=is_known, source=PAPER),
+        Claim.exact(crossing_text, f"> 0 and < {config.horizon:g}", when, holds=is_crossed, source=PAPER),
+        Claim.exact(floors_text, f"P / γ' = {expected:.4g}", ratio, holds=is_expected, source=PAPER),
     ]
 
 
@@ -389,21 +407,21 @@ def crossing(sync: Result, asynchronous: Result) -> float:
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show figure 5, and figure 6 for some K."""
-    places = np.unique(np.linspace(0, len(config.awaited) - 1, 5).round().astype(int))
-    some = tuple(config.awaited[place] for place in places)
+    indices = np.unique(np.linspace(0, len(config.awaited) - 1, 5).round().astype(int))
+    selected_ks = tuple(config.awaited[index] for index in indices)
     speed_ups = [
-        {"": times, **{f"P = {row['x']}": cell(ratios.of_means(row[SYNC], row[ASYNC]), row) for row in own}}
-        for times, own in results.where(figure=5).by("times").items()
+        {"": times, **{f"P = {row['x']}": cell(ratios.of_means(row[SYNC], row[ASYNC]), row) for row in rows}}
+        for times, rows in results.where(figure=5).by("times").items()
     ]
-    waited = [
-        {"": times, "way": way, **{f"K = {row['x']}": cell(bands.of_mean(row["seconds"]), row) for row in own}}
-        for (times, way), own in results.where(figure=6, x=some).by("times", "line").items()
+    total_times = [
+        {"": times, "way": way, **{f"K = {row['x']}": cell(bands.of_mean(row["seconds"]), row) for row in rows}}
+        for (times, way), rows in results.where(figure=6, x=selected_ks).by("times", "line").items()
     ]
     caption = "95 % bands; in parentheses closed forms, which hold for long runs"
     title = f"seconds of {config.num_updates} updates with {config.pool} workers"
     return [
         tables.titled(speed_ups, title="time per update, sync / async", caption=caption),
-        tables.titled(waited, title=title, caption=caption),
+        tables.titled(total_times, title=title, caption=caption),
     ]
 
 
@@ -433,25 +451,26 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_speed_ups(axis: Axes, results: Results, config: Config) -> None:
     """Draw figure 5; lines are closed forms, marks are measured."""
     positions = np.arange(min(config.num_workers), max(config.num_workers) + 1)
-    for number, (times, own) in enumerate(results.by("times").items()):
+    for number, (times, rows) in enumerate(results.by("times").items()):
         color = figures.COLORS[number]
         axis.plot(positions, [expected_speed_up(times, int(n)) for n in positions], color=color)
-        marks(axis, own["x"], ratios.of_means(own[SYNC], own[ASYNC]), number, times)
+        marks(axis, rows["x"], ratios.of_means(rows[SYNC], rows[ASYNC]), number, times)
         published.draw(axis, published.curve(5, times), color=color)
-    labels = {"xlabel": "workers P", "ylabel": "time per update, sync / async", "title": "figure 5"}
-    panels.logarithmic(axis, config.num_workers, **labels)
+    panels.logarithmic(
+        axis, config.num_workers, xlabel="workers P", ylabel="time per update, sync / async", title="figure 5"
+    )
     axis.legend(loc="upper left")
 
 
 def draw_total(axis: Axes, results: Results, config: Config) -> None:
     """Draw figure 6 of one distribution."""
     positions = np.arange(1, config.pool + 1)
-    for number, (way, own) in enumerate(results.by("line").items(), start=3):
-        times = own["times"][0]
+    for number, (way, rows) in enumerate(results.by("line").items(), start=3):
+        times = rows["times"][0]
         color = figures.COLORS[number]
-        known = [expected_total(config, times, way, int(k)) for k in positions]
-        axis.plot(positions, known, color=color, linestyle="--" if way == K_ASYNC else "-")
-        marks(axis, own["x"], bands.of_mean(own["seconds"]), number, way)
+        expected = [expected_total(config, times, way, int(k)) for k in positions]
+        axis.plot(positions, expected, color=color, linestyle="--" if way == K_ASYNC else "-")
+        marks(axis, rows["x"], bands.of_mean(rows["seconds"]), number, way)
         if is_papers(config):
             published.draw(axis, published.curve(6, f"{times}, {way}"), color=color)
     axis.set(xlabel="gradients awaited, K", ylim=(0, None))

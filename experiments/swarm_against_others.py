@@ -157,32 +157,32 @@ def measure(config: Config, run_dir: Path) -> Results:
     candidates = cache(lambda way, n: step_sizes(config, problems(n), Setting(way, n), run_dir))
 
     def best_run(setting: Setting) -> tuple[int, Result]:
-        """Return the place of the best step size among the candidates, and its result."""
+        """Return the index of the best step size among the candidates, and its result."""
         way, n, multiplier = setting
         sizes = partial(candidates, way, n)
-        places = [0]
+        indices = [0]
         if config.is_searched and not config.num_validation:  # otherwise there is only one
-            places = list(range(len(sizes()))) if multiplier == 1 else [best_run(Setting(way, n))[0]]
-        measured = [(place, run_all(config, problems(n), setting, sizes, place, run_dir)) for place in places]
+            indices = list(range(len(sizes()))) if multiplier == 1 else [best_run(Setting(way, n))[0]]
+        measured = [(index, run_all(config, problems(n), setting, sizes, index, run_dir)) for index in indices]
         return max(measured, key=lambda pair: reached(pair[1]))
 
-    def one(setting: Setting) -> Result:
+    def measure_setting(setting: Setting) -> Result:
         _, row = best_run(setting)
-        mean, node = (row[place].mean() for place in ("accuracy", "accuracy_of_node"))
+        mean, node = (row[column].mean() for column in ("accuracy", "accuracy_of_node"))
         title = f"{setting.way}, n = {setting.num_workers}, epochs × {setting.multiplier:g}"
         report(f"{title}: {mean:.2f} %, one node {node:.2f} %")
         if setting.way == LARGE_BATCH:
             baselines.warn_if_behind(title, row["accuracy"], config.network.published_accuracy)
         return row
 
-    return Results(jobs.each(one, [setting for n in config.num_workers for setting in settings(config, n)]))
+    return Results(jobs.each(measure_setting, [setting for n in config.num_workers for setting in settings(config, n)]))
 
 
 def settings(config: Config, num_workers: int) -> list[Setting]:
     """Return all methods at equal epochs, then the swarm with more."""
-    equal = [Setting(way, num_workers) for way in config.ways]
-    more = config.multipliers if SWARM in config.ways else ()
-    return equal + [Setting(SWARM, num_workers, multiplier) for multiplier in more if multiplier != 1]
+    equal_epochs = [Setting(way, num_workers) for way in config.ways]
+    multipliers = config.multipliers if SWARM in config.ways else ()
+    return equal_epochs + [Setting(SWARM, num_workers, multiplier) for multiplier in multipliers if multiplier != 1]
 
 
 def build(config: Config, problem: base.Problem, setting: Setting, highest: float | None = None) -> Program:
@@ -203,10 +203,12 @@ def step_sizes(config: Config, problem: base.Problem, setting: Setting, run_dir:
     """Return the step sizes to measure, best first; only a search without a validation split gives several."""
     if not config.is_searched:
         return [swarm_training.highest_step_size(config.network, setting.num_workers)]
-    if held := config.num_validation:
-        problem = swarm_training.build_problem(config.network, held, num_workers=setting.num_workers, seed=config.seed)
+    if num_held_out := config.num_validation:
+        problem = swarm_training.build_problem(
+            config.network, num_held_out, num_workers=setting.num_workers, seed=config.seed
+        )
     losses = swarm_training.search(config, problem, partial(build, config, setting=setting), run_dir, setting.name)
-    if held:
+    if num_held_out:
         return [sweeps.best(losses)]
     return [size for size in sorted(losses, key=losses.__getitem__) if losses[size] <= ALIKE * min(losses.values())]
 
@@ -217,8 +219,8 @@ def run_all(
     """Train all seeds with the step size `sizes()[place]`, which is in the names of files unless it is the first."""
     program = cache(lambda: build(config, problem, setting, sizes()[place]))
     name = f"{setting.name}_{sizes()[place]:g}" if place else setting.name
-    kept = record.kept_seeds(run_dir, name, config.num_seeds, lambda number: train(config, problem, program(), number))
-    return result(config, setting, sizes()[place], kept)
+    seeds = record.kept_seeds(run_dir, name, config.num_seeds, lambda number: train(config, problem, program(), number))
+    return result(config, setting, sizes()[place], seeds)
 
 
 def result(config: Config, setting: Setting, step_size: float, kept: Mapping[str, np.ndarray]) -> Result:
@@ -256,17 +258,17 @@ def claims(results: Results, config: Config) -> list[Claim]:
     level = bands.simultaneous(len(config.num_workers))
     judged = []
     no_worse = between(-ALLOWED, None).simultaneous
-    for n, own in results.by("n").items():
-        large, swarm = (own.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
+    for n, rows in results.by("n").items():
+        large, swarm = (rows.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         published = config.network.published_accuracy
         judged.append(baselines.claim_learnt(f"n = {n}, {LARGE_BATCH}", large["accuracy"], published, level))
-        others = Results([row for row in own if not row["way"].startswith(SWARM)])
-        joint = bands.simultaneous(len(config.num_workers) * len(others))
+        others = Results([row for row in rows if not row["way"].startswith(SWARM)])
+        joint_level = bands.simultaneous(len(config.num_workers) * len(others))
         for row in others:
             text = f"n = {n}, equal epochs: accuracy of x, swarm minus {row['way']}"
-            band = bands.of_mean(swarm["accuracy"] - row["accuracy"], joint)
+            band = bands.of_mean(swarm["accuracy"] - row["accuracy"], joint_level)
             judged.append(claim(text, band, no_worse, source=OURS if row is large else PAPER))
-        judged.append(claim_needed_epochs(own.where(way=SWARM), large, config))
+        judged.append(claim_needed_epochs(rows.where(way=SWARM), large, config))
         band = bands.of_mean(swarm["accuracy_of_node"] - swarm["accuracy"], level)
         judged.append(claim(f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse))
     return judged
@@ -281,7 +283,9 @@ def claim_needed_epochs(swarms: Results, large: Result, config: Config) -> Claim
     gains = bands.of_mean(swarms["accuracy"] - large["accuracy"][:, None], level)
     text = f"n = {large['n']}, epochs of the swarm × {{:g}}: accuracy of x, swarm minus large batch"
     judged = claim_each(text, gains, between(-ALLOWED, None), swarms["multiplier"], source=PAPER)
-    return next((each for each in judged if each.verdict == HOLDS), judged[-1].unless_ended(has_ended=True))
+    return next(
+        (candidate for candidate in judged if candidate.verdict == HOLDS), judged[-1].unless_ended(has_ended=True)
+    )
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
@@ -312,18 +316,18 @@ def plot(results: Results, config: Config) -> Figure:
         sharex=True,
         sharey=True,
     )
-    for axis, (n, own) in zip(axes.flat, results.by("n").items(), strict=True):
-        others = Results([row for row in own if row["way"] != SWARM])
-        swarms = own.where(way=SWARM)
-        for place, row in enumerate(swarms):
+    for axis, (n, rows) in zip(axes.flat, results.by("n").items(), strict=True):
+        others = Results([row for row in rows if row["way"] != SWARM])
+        swarms = rows.where(way=SWARM)
+        for index, row in enumerate(swarms):
             panels.differences(
                 axis,
                 row["accuracy"][:, None] - others["accuracy"],
                 others["way"],
                 "test accuracy, SwarmSGD\nminus the other (points)",
-                color=figures.COLORS[place],
-                marker=figures.MARKERS[place],
-                shift=0.2 * (place - (len(swarms) - 1) / 2),
+                color=figures.COLORS[index],
+                marker=figures.MARKERS[index],
+                shift=0.2 * (index - (len(swarms) - 1) / 2),
                 label=f"SwarmSGD with {row['multiplier']:g} × the epochs",
             )
         axis.set_title(f"{n} workers")

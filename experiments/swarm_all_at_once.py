@@ -69,19 +69,19 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Find the error floors and train the network; the first result is large-batch SGD."""
 
-    def baseline() -> list[Result]:
+    def measure_baseline() -> list[Result]:
         trained = config.measure(run_dir, LARGE_BATCH, "synchronous_sgd", is_baseline=True)
         return [{"method": LARGE_BATCH, "graph": "", **trained}]
 
-    def one(graph: str, method: str) -> Result:
-        given = {"topology": GRAPHS[graph], "local_steps": config.local_steps, **METHODS[method]}
-        found, trained = jobs.join(
-            lambda: [record.kept(run_dir, f"floors_{graph}_{method[:3]}", partial(floors, config, given))],
-            lambda: [config.measure(run_dir, f"{graph} {method}", "swarm_sgd", **given)],
+    def measure_swarm(graph: str, method: str) -> Result:
+        arguments = {"topology": GRAPHS[graph], "local_steps": config.local_steps, **METHODS[method]}
+        error_floors, trained = jobs.join(
+            lambda: [record.kept(run_dir, f"floors_{graph}_{method[:3]}", partial(floors, config, arguments))],
+            lambda: [config.measure(run_dir, f"{graph} {method}", "swarm_sgd", **arguments)],
         )
-        return {"method": method, "graph": graph, **trained, "alpha": np.array([config.step_sizes]), **found}
+        return {"method": method, "graph": graph, **trained, "alpha": np.array([config.step_sizes]), **error_floors}
 
-    return Results(jobs.join(baseline, lambda: jobs.each(one, config.graphs, METHODS)))
+    return Results(jobs.join(measure_baseline, lambda: jobs.each(measure_swarm, config.graphs, METHODS)))
 
 
 def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray]:
@@ -90,11 +90,13 @@ def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray
     scaled = sweeps.sweepable(problem)
     swarm = swarm_sgd.build(scaled.oracle, num_workers=config.num_workers, step_size=1.0, **arguments)
     measured = {"f": metrics.objective(scaled, 20)}
-    own = runs.at_step_sizes(swarm, problem, config, num_steps=config.num_steps, metrics=measured, **runs.CHEAP)
+    run_seeds = runs.at_step_sizes(swarm, problem, config, num_steps=config.num_steps, metrics=measured, **runs.CHEAP)
     num_seeds = NUM_REPEATS * config.num_seeds
-    values = np.stack([own(size, config.seed + 2, num_seeds).history["f"][1] for size in config.step_sizes], 1)
-    late = values[..., values.shape[2] // 2 :].mean(axis=2, dtype=np.float64)
-    return {"floor": late.reshape(config.num_seeds, NUM_REPEATS, -1).mean(axis=1) - problem.constants.optimal_value}
+    values = np.stack([run_seeds(size, config.seed + 2, num_seeds).history["f"][1] for size in config.step_sizes], 1)
+    second_half = values[..., values.shape[2] // 2 :].mean(axis=2, dtype=np.float64)
+    return {
+        "floor": second_half.reshape(config.num_seeds, NUM_REPEATS, -1).mean(axis=1) - problem.constants.optimal_value
+    }
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
@@ -119,8 +121,8 @@ def plot(results: Results, config: Config) -> Figure:
     figure, [[left, right]] = figures.panels(1, 2, height=2.6)
     swarms = results.where(method=tuple(METHODS))
     names = [f"{row['graph']}: {row['method']}" for row in swarms]
-    for row, name, look, marker in zip(swarms, names, figures.CURVES, figures.MARKERS, strict=False):
-        figures.draw(left, row["alpha"][0], bands.of_mean(row["floor"]), label=name, marker=marker, **look)
+    for row, name, style, marker in zip(swarms, names, figures.CURVES, figures.MARKERS, strict=False):
+        figures.draw(left, row["alpha"][0], bands.of_mean(row["floor"]), label=name, marker=marker, **style)
     panels.logarithmic(left, config.step_sizes, xlabel="step size α", ylabel="error floor f − f*", title="quadratic")
     gains = swarms["accuracy"] - results.only(method=LARGE_BATCH)["accuracy"][:, None]
     text = "test accuracy minus that of large batch (points)"

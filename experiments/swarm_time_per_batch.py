@@ -145,26 +145,34 @@ class Setting(NamedTuple):
 def measure(config: Config, run_dir: Path) -> Results:
     """Simulate all methods in all settings; the last result, `LIBRARY`, compares the simulation with the library."""
 
-    def of_library() -> list[Result]:
-        known = record.kept(run_dir, "library", partial(library, config))
+    def compare_with_library() -> list[Result]:
+        comparison = record.kept(run_dir, "library", partial(library, config))
         dry_run.end()  # the simulation runs on the host
-        return [{"method": LIBRARY, **known}]
+        return [{"method": LIBRARY, **comparison}]
 
-    def one(setting: Setting, n: int) -> list[Result]:
+    def measure_setting(setting: Setting, n: int) -> list[Result]:
         report(f"{setting.name}, n = {n}")
         piece = f"{setting.bandwidth:g}_{setting.randomness:g}_{n}"
-        kept = record.kept(run_dir, piece, partial(seconds, config, setting, n))
-        return [result(config, setting, method, n, kept[method.name]) for method in methods(config)]
+        times = record.kept(run_dir, piece, partial(seconds, config, setting, n))
+        return [result(config, setting, method, n, times[method.name]) for method in methods(config)]
 
-    known, *rows = jobs.join(of_library, lambda: jobs.concatenate(one, settings(config), config.num_workers))
-    return Results([*rows, known])
+    comparison, *rows = jobs.join(
+        compare_with_library, lambda: jobs.concatenate(measure_setting, settings(config), config.num_workers)
+    )
+    return Results([*rows, comparison])
 
 
 def result(config: Config, setting: Setting, method: Method, num_workers: int, seconds: np.ndarray) -> Result:
     """Return the seconds per batch, with the expected value if it is known."""
-    labels = {"setting": setting.name, **setting._asdict(), "method": method.family, "bits": method.bits}
-    known = expected(config, setting, method, num_workers)
-    return {**labels, "workers": num_workers, "expected": known, "seconds": seconds}
+    return {
+        "setting": setting.name,
+        **setting._asdict(),
+        "method": method.family,
+        "bits": method.bits,
+        "workers": num_workers,
+        "expected": expected(config, setting, method, num_workers),
+        "seconds": seconds,
+    }
 
 
 def settings(config: Config) -> list[Setting]:
@@ -190,8 +198,8 @@ def measured(config: Config, num_workers: int) -> Span:
 
 def link(config: Config, setting: Setting, method: Method) -> Link:
     """Return the latency, and the transfer time of one message of the method."""
-    given = links.link(config.latency, setting.bandwidth)
-    return Link(given.latency, float(given.seconds(message_bits(config, method.bits), num_messages=0)))
+    connection = links.link(config.latency, setting.bandwidth)
+    return Link(connection.latency, float(connection.seconds(message_bits(config, method.bits), num_messages=0)))
 
 
 def exchange(config: Config, setting: Setting, method: Method) -> float:
@@ -210,8 +218,8 @@ def seconds(config: Config, setting: Setting, num_workers: int) -> dict[str, np.
     """Simulate all methods, each with its own random numbers: {method: float[S]}."""
     times = {}
     for number, method in enumerate(methods(config)):
-        of_this = (config.seed, settings(config).index(setting), num_workers, number)
-        times[method.name] = simulate(config, setting, method, num_workers, np.random.SeedSequence(of_this))
+        entropy = (config.seed, settings(config).index(setting), num_workers, number)
+        times[method.name] = simulate(config, setting, method, num_workers, np.random.SeedSequence(entropy))
     return times
 
 
@@ -219,18 +227,24 @@ def simulate(
     config: Config, setting: Setting, method: Method, num_workers: int, entropy: np.random.SeedSequence
 ) -> np.ndarray:
     """Return the seconds per batch of one method: float[S]."""
-    own = compute(config, setting)
-    sent = link(config, setting, method)
+    compute_time = compute(config, setting)
+    method_link = link(config, setting, method)
     span = measured(config, num_workers)
     if method.family in (AD_PSGD, *SWARMS):
-        turn: Callable[..., Timed] = {
+        simulator: Callable[..., Timed] = {
             AD_PSGD: partial(meeting_times.asking, num_steps=1),
             BLOCKING: partial(meeting_times.waiting, num_steps=config.local_steps),
             NON_BLOCKING: partial(meeting_times.asking, num_steps=2 * config.local_steps),
         }[method.family]
-        sources = [np.random.default_rng(source) for source in entropy.spawn(config.num_seeds)]
-        takes = meeting_times.message(sent)
-        return np.array([turn(random, own, takes, num_workers=num_workers, span=span).seconds for random in sources])
+        generators = [np.random.default_rng(source) for source in entropy.spawn(config.num_seeds)]
+        exchange_seconds = meeting_times.message(method_link)
+        return np.array(
+            [
+                simulator(random, compute_time, exchange_seconds, num_workers=num_workers, span=span).seconds
+                for random in generators
+            ]
+        )
+
     in_rounds: dict[str, Callable[..., np.ndarray]] = {
         ALL_REDUCE: partial(meeting_times.together, period=1),
         LOCAL: partial(meeting_times.together, period=config.local_steps),
@@ -238,8 +252,14 @@ def simulate(
         ONE_PEER: meeting_times.with_one_peer,
         SGP: meeting_times.pushing,
     }
-    given = {"num_workers": num_workers, "span": span, "seeds": config.num_seeds}
-    return in_rounds[method.family](np.random.default_rng(entropy), own, sent, **given)
+    return in_rounds[method.family](
+        np.random.default_rng(entropy),
+        compute_time,
+        method_link,
+        num_workers=num_workers,
+        span=span,
+        seeds=config.num_seeds,
+    )
 
 
 def library(config: Config) -> dict[str, np.ndarray]:
@@ -249,31 +269,36 @@ def library(config: Config) -> dict[str, np.ndarray]:
     batch of AD-PSGD}.
     """
     n = config.reference
-    own = Compute(config.compute_seconds, 1.0)
+    compute_time = Compute(config.compute_seconds, 1.0)
     problem = quadratic.build(num_workers=n, dim=2)
-    build = {name: algorithms.variant(name).build for name in ("swarm_sgd", "asynchronous_gossip_sgd")}
-    swarm = build["swarm_sgd"](problem.oracle, num_workers=n, local_steps=config.local_steps, mode="non_blocking")
+    swarm = algorithms.variant("swarm_sgd").build(
+        problem.oracle, num_workers=n, local_steps=config.local_steps, mode="non_blocking"
+    )
     clock = clocks.exponential(config.compute_seconds)
-    gossip = build["asynchronous_gossip_sgd"](problem.oracle, num_workers=n, clock=clock)
+    gossip = algorithms.variant("asynchronous_gossip_sgd").build(problem.oracle, num_workers=n, clock=clock)
+
     span = measured(config, n)
     sources = np.random.SeedSequence((config.seed, n)).spawn(config.num_seeds)
-    turns: tuple[tuple[Callable[..., Timed], int], ...] = (
+    simulators: tuple[tuple[Callable[..., Timed], int], ...] = (
         (meeting_times.asking, 2 * config.local_steps),
         (meeting_times.waiting, config.local_steps),
         (meeting_times.asking, 1),
     )
-    asked, waited, gossiped = (
-        [turn(np.random.default_rng(one), own, 0.0, num_workers=n, num_steps=steps, span=span) for one in sources]
-        for turn, steps in turns
+    non_blocking, blocking, ad_psgd = (
+        [
+            simulator(np.random.default_rng(source), compute_time, 0.0, num_workers=n, num_steps=steps, span=span)
+            for source in sources
+        ]
+        for simulator, steps in simulators
     )
     # a batch is n gradients: n/2 steps of two workers, or n of one; a meeting is 2/n of parallel time
     half = n // 2
     return {
         "meetings_library": elapsed(swarm, problem, config, span.batches * half) * half / span.batches,
-        "meetings_blocking": np.array([timed.meetings for timed in waited]),
-        "meetings_non_blocking": np.array([timed.meetings for timed in asked]),
+        "meetings_blocking": np.array([timed.meetings for timed in blocking]),
+        "meetings_non_blocking": np.array([timed.meetings for timed in non_blocking]),
         "seconds_library": elapsed(gossip, problem, config, span.batches * n) / span.batches,
-        "seconds": np.array([timed.seconds for timed in gossiped]),
+        "seconds": np.array([timed.seconds for timed in ad_psgd]),
     }
 
 
@@ -306,34 +331,38 @@ def expected(config: Config, setting: Setting, method: Method, num_workers: int)
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge how times grow with the workers, the order of methods, and what quantisation saves."""
-    most = max(config.num_workers)
+    max_workers = max(config.num_workers)
     judged = []
     for family in (ALL_REDUCE, LOCAL):
-        own = results.where(method=family)
-        ratio = own["seconds"] / own["expected"]
+        rows = results.where(method=family)
+        ratio = rows["seconds"] / rows["expected"]
         judged.append(claim(f"{family}: seconds / expected, farthest from 1", ratio, near(1, TOLERANCE)))
     for family in (AD_PSGD, *SWARMS):
-        own = results.where(method=family, workers=most)
-        names = [f"{row['bits']} bits, {row['setting']}" for row in own]
-        text = f"{family}: seconds with {most} workers / with {config.reference}, largest ({{}})"
-        band = growth(results.where(method=family), config, bands.simultaneous(len(own)))
+        rows = results.where(method=family, workers=max_workers)
+        names = [f"{row['bits']} bits, {row['setting']}" for row in rows]
+        text = f"{family}: seconds with {max_workers} workers / with {config.reference}, largest ({{}})"
+        band = growth(results.where(method=family), config, bands.simultaneous(len(rows)))
         judged.append(claim(text, band, at_most(CONSTANT), names, source=PAPER))
-    whole = results.where(workers=most, bits=WHOLE)
+
+    unquantized = results.where(workers=max_workers, bits=WHOLE)
     for slow, fast in (
         *((slower, NON_BLOCKING) for slower in FAMILIES[:-1]),
         (ALL_REDUCE, ONE_PEER),
         (RING, ONE_PEER),
         (ONE_PEER, SGP),
     ):
-        text = f"{slow} / {fast}: seconds with {most} workers, smallest ({{}})"
-        judged.append(quotient_claim(text, whole.where(method=slow), whole.where(method=fast), 1 - ROUNDING))
+        text = f"{slow} / {fast}: seconds with {max_workers} workers, smallest ({{}})"
+        judged.append(
+            quotient_claim(text, unquantized.where(method=slow), unquantized.where(method=fast), 1 - ROUNDING)
+        )
+
     for bandwidth in config.bandwidths:
-        own = results.where(bandwidth=bandwidth, workers=most)
+        rows = results.where(bandwidth=bandwidth, workers=max_workers)
         for bits in config.bits:
-            slower, faster = (own.where(method=NON_BLOCKING, bits=number) for number in (WHOLE, bits))
-            text = f"{NON_BLOCKING}: seconds unquantised / with {bits} bits, {most} workers, smallest ({{}})"
+            slower, faster = (rows.where(method=NON_BLOCKING, bits=number) for number in (WHOLE, bits))
+            text = f"{NON_BLOCKING}: seconds unquantised / with {bits} bits, {max_workers} workers, smallest ({{}})"
             judged.append(quotient_claim(text, slower, faster, worth(config, bandwidth, bits), end="high"))
-        judged.append(saving_claim(own.where(method=BLOCKING), config))
+        judged.append(saving_claim(rows.where(method=BLOCKING), config))
     return [*judged, *library_claims(results.only(method=LIBRARY))]
 
 
@@ -368,8 +397,8 @@ def saving_claim(own: Results, config: Config) -> Claim:
     bits = config.bits[0]
     whole, quantised = (own.where(bits=number) for number in (WHOLE, bits))
     setting = Setting(whole["bandwidth"][0], whole["randomness"][0])
-    less = exchange(config, setting, Method(BLOCKING)) - exchange(config, setting, Method(BLOCKING, bits))
-    saved = (whole["seconds"] - quantised["seconds"]) / (less / config.local_steps)
+    saving_per_message = exchange(config, setting, Method(BLOCKING)) - exchange(config, setting, Method(BLOCKING, bits))
+    saved = (whole["seconds"] - quantised["seconds"]) / (saving_per_message / config.local_steps)
     text = (
         f"{BLOCKING}: time saved by {bits} bits / (m - m')/H, {max(config.num_workers)} workers, farthest from 1 ({{}})"
     )
@@ -397,15 +426,15 @@ def library_claims(known: Result) -> list[Claim]:
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method and link."""
-    most = max(config.num_workers)
+    max_workers = max(config.num_workers)
     lines = []
-    for (bandwidth, family, bits), own in results.where(method=FAMILIES).by("bandwidth", "method", "bits").items():
+    for (bandwidth, family, bits), rows in results.where(method=FAMILIES).by("bandwidth", "method", "bits").items():
         line = {"": Method(family, bits).name, "Gbit/s": bandwidth / 1e9}
-        for share, some in own.by("randomness").items():
-            values = some.only(workers=most)["seconds"]
+        for share, group in rows.by("randomness").items():
+            values = group.only(workers=max_workers)["seconds"]
             # constant times do not have a band
-            line[f"n = {most}, r = {share:g}"] = values if np.ptp(values) > ROUNDING else values.mean()
-            line[f"/ n = {config.reference}, r = {share:g}"] = growth(some, config).middle[0]
+            line[f"n = {max_workers}, r = {share:g}"] = values if np.ptp(values) > ROUNDING else values.mean()
+            line[f"/ n = {config.reference}, r = {share:g}"] = growth(group, config).middle[0]
         lines.append(line)
     caption = "seconds per batch, and their ratio to those with fewer workers; 95 % bands"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
@@ -413,26 +442,33 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw seconds per batch against n, with the lowest and the highest randomness: a row for each link."""
-    shown = tuple(dict.fromkeys([config.randomness[0], config.randomness[-1]]))
+    extremes = tuple(dict.fromkeys([config.randomness[0], config.randomness[-1]]))
     colors = dict(
         zip(FAMILIES, (figures.COLORS[6], figures.GREY, *figures.COLORS[2:6], *figures.COLORS[1::-1]), strict=True)
     )
     markers = dict(zip(FAMILIES, (*figures.MARKERS, "*"), strict=True))
     dashes = dict(zip((WHOLE, *config.bits), ("-", "--", ":"), strict=False))
     height = 2.3 * len(config.bandwidths) + 1.0
-    figure, axes = figures.panels(len(config.bandwidths), len(shown), height=height, sharex=True, sharey="row")
-    drawn = results.where(method=FAMILIES, randomness=shown).by("bandwidth", "randomness").values()
-    for axis, some in zip(axes.flat, drawn, strict=True):
-        for (family, bits), own in some.by("method", "bits").items():
-            look = {"color": colors[family], "marker": markers[family], "linestyle": dashes[bits]}
-            label = Method(family, bits).name
-            figures.draw(axis, own["workers"], bands.of_mean(own["seconds"]), label=label, **look)
-        least = {"color": figures.GREY, "linestyle": "-.", "linewidth": 0.7, "label": "compute time only"}
-        axis.axhline(config.compute_seconds, **least)
+    figure, axes = figures.panels(len(config.bandwidths), len(extremes), height=height, sharex=True, sharey="row")
+    groups = results.where(method=FAMILIES, randomness=extremes).by("bandwidth", "randomness").values()
+    for axis, panel_rows in zip(axes.flat, groups, strict=True):
+        for (family, bits), rows in panel_rows.by("method", "bits").items():
+            figures.draw(
+                axis,
+                rows["workers"],
+                bands.of_mean(rows["seconds"]),
+                label=Method(family, bits).name,
+                color=colors[family],
+                marker=markers[family],
+                linestyle=dashes[bits],
+            )
+        axis.axhline(
+            config.compute_seconds, color=figures.GREY, linestyle="-.", linewidth=0.7, label="compute time only"
+        )
         panels.logarithmic(axis, config.num_workers)
     speeds = [f"{bandwidth / 1e9:g} Gbit/s\nseconds per batch" for bandwidth in config.bandwidths]
     panels.label(axes, x="workers n", y=speeds)
-    for column, share in zip(axes.T, shown, strict=True):
+    for column, share in zip(axes.T, extremes, strict=True):
         column[0].set_title(f"computing: r = {share:g}" + {0.0: ", constant", 1.0: ", exponential"}.get(share, ""))
     figures.legend(figure, axes, columns=4)
     return figure

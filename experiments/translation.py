@@ -232,23 +232,23 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Train with all methods and score the translations; the last result is the untranslated source."""
     corpus = load(config)
     problem = build_problem(config, corpus)
-    copied = bleu.corpus_bleu(corpus.sources, corpus.references)
+    source_bleu = bleu.corpus_bleu(corpus.sources, corpus.references)
     num_pairs = len(corpus.dataset.train_inputs)
-    page().print(f"{num_pairs} pairs, {len(corpus.sources)} to translate: copying {copied:.1f}")
+    page().print(f"{num_pairs} pairs, {len(corpus.sources)} to translate: copying {source_bleu:.1f}")
     step_size = cache(partial(best_step_size, config, problem, run_dir))
 
-    def one(setting: tuple[str, float]) -> Result:
+    def measure_setting(setting: tuple[str, float]) -> Result:
         name, multiplier = setting
         # not needed if all seeds are kept
         program = cache(lambda: build(config, problem, name, step_size=step_size(name), multiplier=multiplier))
-        own = piece(name, multiplier)
-        compute = partial(train, config, problem, program, run_dir / "runs" / own)
-        kept = record.kept_seeds(run_dir, own, config.num_seeds, compute)
-        row = result(config, corpus, name, multiplier, step_size(name), kept)
+        piece_name = piece(name, multiplier)
+        compute = partial(train, config, problem, program, run_dir / "runs" / piece_name)
+        seeds = record.kept_seeds(run_dir, piece_name, config.num_seeds, compute)
+        row = result(config, corpus, name, multiplier, step_size(name), seeds)
         page().print(f"{row['way']}: BLEU {row['bleu'].mean():.1f}")
         return row
 
-    return Results([*jobs.each(one, settings(config)), {"way": SOURCE, "bleu": copied}])
+    return Results([*jobs.each(measure_setting, settings(config)), {"way": SOURCE, "bleu": source_bleu}])
 
 
 def result(
@@ -256,8 +256,8 @@ def result(
 ) -> Result:
     """Return the scores of one method; `copies` counts how often a worker sent all parameters, on average."""
     scores = {
-        of: np.array([bleu.corpus_bleu(corpus.as_texts(seed), corpus.references) for seed in kept[of]])
-        for of in ("of_mean", "of_worker")
+        model: np.array([bleu.corpus_bleu(corpus.as_texts(seed), corpus.references) for seed in kept[model]])
+        for model in ("of_mean", "of_worker")
     }
     num_points = config.num_points
     return {
@@ -280,13 +280,16 @@ def title(name: str, multiplier: float) -> str:
 
 def settings(config: Config) -> list[tuple[str, float]]:
     """Return (method, multiple of the gradients): all methods at equal gradients, then the swarm with more."""
-    more = config.multipliers[1:] if PLAIN_SWARM in config.ways else ()
-    return [*((name, 1.0) for name in config.ways), *((PLAIN_SWARM, multiplier) for multiplier in more)]
+    multipliers = config.multipliers[1:] if PLAIN_SWARM in config.ways else ()
+    return [*((name, 1.0) for name in config.ways), *((PLAIN_SWARM, multiplier) for multiplier in multipliers)]
 
 
 def piece(name: str, multiplier: float = 1.0) -> str:
     """Return the name of a method's files."""
-    return "_".join([*name.replace(",", "").split(), *([] if multiplier == 1 else [f"{multiplier:g}"])])
+    words = name.replace(",", "").split()
+    if multiplier != 1:
+        words.append(f"{multiplier:g}")
+    return "_".join(words)
 
 
 def best_step_size(config: Config, problem: base.Problem, run_dir: Path, name: str) -> float:
@@ -309,10 +312,12 @@ def best_step_size(config: Config, problem: base.Problem, run_dir: Path, name: s
 
     def cost(step_size: float) -> float:
         program = build(short, problem, name, step_size=step_size)
-        ends = (follow(short, problem, program, config.num_seeds + each) for each in range(config.num_search_seeds))
+        trials = (
+            follow(short, problem, program, config.num_seeds + offset) for offset in range(config.num_search_seeds)
+        )
         if config.num_validation:
-            return float(np.mean([problem.evaluate(end.params)["test_loss"] for end in ends]))
-        losses = np.array([end.history["losses"][1] for end in ends])
+            return float(np.mean([problem.evaluate(trial.params)["test_loss"] for trial in trials]))
+        losses = np.array([trial.history["losses"][1] for trial in trials])
         return float(losses[:, -losses.shape[1] // 10 :].mean())
 
     return sweeps.best(sweeps.kept_search(run_dir, f"{piece(name)}_search", cost, config.step_size))
@@ -324,11 +329,12 @@ def load(config: Config) -> Corpus:
     if config.corpus == REVERSAL:
         dataset = sequences.reversal(num_test=config.num_test)
         return Corpus(dataset, as_numbers(dataset.test_inputs), as_numbers(dataset.test_targets), as_numbers)
-    found = data.load_translation(
+    corpus = data.load_translation(
         config.corpus, num_subwords=config.num_subwords, max_length=config.max_length, num_test=config.num_test
     )
-    sources, references = ([getattr(pair, side) for pair in found.test] for side in ("source", "target"))
-    return Corpus(found.dataset, sources, references, found.subwords.decode)
+    sources = [pair.source for pair in corpus.test]
+    references = [pair.target for pair in corpus.test]
+    return Corpus(corpus.dataset, sources, references, corpus.subwords.decode)
 
 
 def as_numbers(tokens: np.ndarray) -> list[str]:
@@ -392,15 +398,16 @@ def train(
 ) -> dict[str, np.ndarray]:
     """Train one seed; return its losses, the bits sent, and the translations by x and by one worker as tokens."""
     folder = folder.with_name(f"{folder.name}_{number}")
-    built = program()
+    run_program = program()
     view = "view"
     stored = run_folder.read_config(folder / run_folder.CONFIG)
     if stored and view not in stored["run"]["metrics"]:  # an earlier version has begun to write the view as text
-        measured = {**built.measured, "worker": metrics.metric(first_view, built.num_steps)}
+        measured = {**run_program.measured, "worker": metrics.metric(first_view, run_program.num_steps)}
         del measured[view]
-        built = built._replace(measured=measured)
+        run_program = run_program._replace(measured=measured)
         view = "worker"
-    result = follow(config, problem, built, number, run_dir=folder, checkpoint_every=config.checkpoint_every)
+
+    result = follow(config, problem, run_program, number, run_dir=folder, checkpoint_every=config.checkpoint_every)
     worker = ravel_pytree(result.params)[1](result.history[view][1][-1])
     return {
         "losses": np.asarray(result.history["losses"][1], np.float64),
@@ -413,8 +420,8 @@ def train(
 
 def follow(config: Config, problem: base.Problem, program: Program, number: int, **others: Any) -> run.Result:
     """Run one seed from its own starting point."""
-    given = {"num_steps": program.num_steps, "metrics": program.measured, **others}
-    return runs.of_one(program.algorithm, problem, number, seed=config.seed, **given)
+    options = {"num_steps": program.num_steps, "metrics": program.measured, **others}
+    return runs.of_one(program.algorithm, problem, number, seed=config.seed, **options)
 
 
 def first_view(moment: metrics.Moment) -> Array:
@@ -438,7 +445,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
     *trained, source = results
     reference = results.only(way=LARGE_BATCH)
     judged = []
-    most = max(row["multiplier"] for row in trained)
+    max_multiplier = max(row["multiplier"] for row in trained)
     level = bands.simultaneous(len(trained))
     for row in trained:
         name = row["way"]
@@ -449,9 +456,9 @@ def claims(results: Results, _: Config) -> list[Claim]:
             text = f"{name}: BLEU of one worker minus that of x"
             judged.append(claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED)))
             text = f"{name}: BLEU of x minus that of {LARGE_BATCH}"
-            whose = PAPER if row["multiplier"] == most else OURS
+            source_of_claim = PAPER if row["multiplier"] == max_multiplier else OURS
             band = bands.of_mean(scores - reference["bleu"], bands.simultaneous(len(trained) - 1))
-            judged.append(claim(text, band, between(-ALLOWED, None), source=whose))
+            judged.append(claim(text, band, between(-ALLOWED, None), source=source_of_claim))
             share = float((row["copies"] / reference["copies"]).mean())
             text = f"{name}: bits that a worker sends / those with {LARGE_BATCH}"
             judged.append(Claim.exact(text, "< 1", share, holds=share < 1))
@@ -482,15 +489,15 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw training losses, and the final BLEU relative to large-batch Adam."""
     *trained, _source = results
-    own = Results(trained)
+    rows = Results(trained)
     colors = figures.COLORS[: len(trained)]
     figure, (axes,) = figures.panels(1, 2, height=2.4)
     for row, color in zip(trained, colors, strict=True):
         figures.draw(axes[0], row["gradients"][0], bands.of_mean(row["loss"]), color=color, label=row["way"])
     axes[0].set(xlabel="gradients of a worker", ylabel="training loss (nats per token)")
-    gains = own["bleu"][:, 1:] - own["bleu"][:, :1]
-    text = f"BLEU minus that of {own['way'][0]}"
-    panels.differences(axes[1], gains, [way.replace(", ", ",\n") for way in own["way"][1:]], text, color=colors[1:])
+    gains = rows["bleu"][:, 1:] - rows["bleu"][:, :1]
+    text = f"BLEU minus that of {rows['way'][0]}"
+    panels.differences(axes[1], gains, [way.replace(", ", ",\n") for way in rows["way"][1:]], text, color=colors[1:])
     figures.legend(figure, axes, columns=4)
     return figure
 
@@ -500,11 +507,11 @@ def samples(config: Config, run_dir: Path) -> tuple[Sample, ...]:
     corpus = load(config)
     outputs = {}
     for name, multiplier in settings(config):
-        kept = record.kept(run_dir, f"{piece(name, multiplier)}_0", dict, is_lasting=True)
-        outputs[title(name, multiplier)] = corpus.as_texts(kept["of_mean"][: config.num_samples])
+        first_seed = record.kept(run_dir, f"{piece(name, multiplier)}_0", dict, is_lasting=True)
+        outputs[title(name, multiplier)] = corpus.as_texts(first_seed["of_mean"][: config.num_samples])
     return tuple(
-        Sample(source, reference, {name: texts[place] for name, texts in outputs.items()})
-        for place, (source, reference) in enumerate(
+        Sample(source, reference, {name: texts[index] for name, texts in outputs.items()})
+        for index, (source, reference) in enumerate(
             zip(corpus.sources[: config.num_samples], corpus.references, strict=False)
         )
     )
@@ -530,7 +537,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:
     """Run the experiment and add sample translations to its answer."""
     if stored := earlier.opened(QUESTION, size, config, run_dir):
         path = run_dir / "answer.json"
-        own = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-        sentences = tuple(Sample(**each) for each in own.get("samples", ()))
-        return TranslationAnswer(**vars(stored), samples=sentences, score=own.get("score", ""))
+        stored_json = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+        sentences = tuple(Sample(**sample) for sample in stored_json.get("samples", ()))
+        return TranslationAnswer(**vars(stored), samples=sentences, score=stored_json.get("score", ""))
     return cast(TranslationAnswer, judged(config, size=size, run_dir=run_dir))

@@ -103,27 +103,24 @@ def measure(config: Config, run_dir: Folder) -> Results:
     # one compiled program for all step sizes: the oracle gives α g, and min(C/‖x - v‖², α)/α is one of C/α
     algorithm = cache(lambda way: build(config, problem().oracle, way, 1.0))
 
-    def compute(way: str, multiple: float) -> dict[str, np.ndarray]:
-        return train(config, problem(), algorithm(way), multiple)
-
-    def one(way: str, multiple: float) -> Result:
+    def measure_setting(way: str, multiple: float) -> Result:
         report(f"{way}, step size × {multiple:g}")
-        kept = record.kept(run_dir, f"{way}_{multiple:g}", partial(compute, way, multiple))
-        return result(config, way, multiple, Path(**kept))
+        arrays = record.kept(run_dir, f"{way}_{multiple:g}", lambda: train(config, problem(), algorithm(way), multiple))
+        return result(config, way, multiple, Path(**arrays))
 
-    return Results(jobs.each(one, WAYS, sorted(config.multiples)))
+    return Results(jobs.each(measure_setting, WAYS, sorted(config.multiples)))
 
 
 def result(config: Config, way: str, multiple: float, path: Path) -> Result:
     """Return the measurements of one method at one step size."""
     is_late = path.steps > path.steps[-1] / 2
-    looks = path.losses[:, is_late & (path.steps % config.every == 0)]
+    late_losses = path.losses[:, is_late & (path.steps % config.every == 0)]
     return {
         "way": way,
         "multiple": multiple,
         "step_size": multiple * config.step_size,
         "later": path.losses[:, is_late].mean(axis=1) / path.losses[:, 0],
-        "rises": np.maximum(np.diff(looks, axis=1), 0.0).mean(axis=1),
+        "rises": np.maximum(np.diff(late_losses, axis=1), 0.0).mean(axis=1),
         "mean_share": path.shares[:, 1:] @ (np.diff(path.steps) / path.steps[-1]),
         **path.as_result(),
     }
@@ -132,12 +129,12 @@ def result(config: Config, way: str, multiple: float, path: Path) -> Result:
 def grey(images: data.Dataset) -> data.Dataset:
     """Convert images to one channel, float32[m, height, width] in [0, 1]; grey images are only scaled."""
 
-    def of(inputs: np.ndarray) -> np.ndarray:
+    def to_grey(inputs: np.ndarray) -> np.ndarray:
         weights = np.array(GREY if inputs.shape[-1] == len(GREY) else (1.0,), np.float32)
         scale = 1 / 255 if inputs.dtype == np.uint8 else 1
         return (inputs.astype(np.float32) @ weights) * np.float32(scale)
 
-    return images._replace(train_inputs=of(images.train_inputs), test_inputs=of(images.test_inputs))
+    return images._replace(train_inputs=to_grey(images.train_inputs), test_inputs=to_grey(images.test_inputs))
 
 
 def build_problem(config: Config) -> base.Problem:
@@ -149,16 +146,15 @@ def build(config: Config, oracle: base.Oracle, way: str, step_size: float) -> ba
     """Build one of `WAYS`."""
     variant = "k_sync_sgd" if way == FRESH else "k_async_sgd"
     compensation = {"staleness_compensation": config.limit_ratio * step_size} if way == VARIABLE else {}
-    given = {"num_awaited": 1, "step_size": step_size, **compensation}
-    return config.server(variant, oracle, seconds=1 / config.rate, **given)
+    return config.server(variant, oracle, seconds=1 / config.rate, num_awaited=1, step_size=step_size, **compensation)
 
 
 def train(config: Config, problem: base.Problem, algorithm: base.Algorithm, multiple: float) -> dict[str, np.ndarray]:
     """Train all seeds; return the fields of a `Path`."""
     shards, _ = problem.data
-    given = sweeps.with_step_size(problem._replace(data=shards), multiple * config.step_size)
+    swept_data = sweeps.with_step_size(problem._replace(data=shards), multiple * config.step_size)
     steps = np.arange(0, config.num_steps + 1, config.fine if multiple == 1 else config.every)
-    return config.train(algorithm, problem._replace(data=given), steps)
+    return config.train(algorithm, problem._replace(data=swept_data), steps)
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
@@ -180,26 +176,26 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def first_diverging(own: Results) -> int | None:
     """Return the index of the first step size from which all larger ones diverge; None if the largest does not."""
     stable = np.flatnonzero(own["later"].mean(axis=0) <= 1)
-    place = int(stable[-1]) + 1 if len(stable) else 0
-    return place if place < len(own) else None
+    index = int(stable[-1]) + 1 if len(stable) else 0
+    return index if index < len(own) else None
 
 
 def sweep_claims(fixed: Results, variable: Results) -> list[Claim]:
     """Judge that variable steps converge at the first α at which fixed ones diverge, and are better from there on."""
-    place = first_diverging(fixed)
-    end = first_diverging(variable)
-    if place is None:
+    fixed_limit = first_diverging(fixed)
+    variable_limit = first_diverging(variable)
+    if fixed_limit is None:
         return [Claim.exact("some fixed α diverges", "one of those swept", np.nan, holds=False)]
-    sizes = fixed["step_size"][place:]
-    rough = fixed["later"][:, place:]
-    smooth = variable["later"][:, place:]
-    reach = float(variable["step_size"][end] / sizes[0]) if end is not None else np.inf
+    sizes = fixed["step_size"][fixed_limit:]
+    rough = fixed["later"][:, fixed_limit:]
+    smooth = variable["later"][:, fixed_limit:]
+    limit_ratio = float(variable["step_size"][variable_limit] / sizes[0]) if variable_limit is not None else np.inf
     text = f"α = {sizes[0]:g}, the smallest fixed one that diverges: variable, mean f of the second half / f(x_0)"
     lead = ratios.of_means(rough, smooth, bands.simultaneous(len(sizes)))
     return [
         claim(text, ratios.of_means(smooth[:, 0]), below(1)),
         claim("from there on: mean f of the second half, fixed / variable, smallest (α = {:g})", lead, above(1), sizes),
-        Claim.exact("smallest α that diverges, variable / fixed", "> 1", reach, holds=reach > 1),
+        Claim.exact("smallest α that diverges, variable / fixed", "> 1", limit_ratio, holds=limit_ratio > 1),
     ]
 
 
@@ -208,11 +204,11 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     lines = [
         {
             "α": f"{step_size:.3g}",
-            **{f"f, {row['way']}": ratios.of_means(row["later"]) for row in own},
-            **{f"rises, {row['way']}": row["rises"] for row in own},
-            "step / α, variable": own.only(way=VARIABLE)["mean_share"],
+            **{f"f, {row['way']}": ratios.of_means(row["later"]) for row in rows},
+            **{f"rises, {row['way']}": row["rises"] for row in rows},
+            "step / α, variable": rows.only(way=VARIABLE)["mean_share"],
         }
-        for step_size, own in results.by("step_size").items()
+        for step_size, rows in results.by("step_size").items()
     ]
     caption = "mean f of the second half over f(x_0); rises of f in between; mean step over α; 95 % bands"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
@@ -221,15 +217,15 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw figure 9 with the published points and one seed of each method, the roughness, and f against α."""
     figure, (axes,) = figures.panels(1, 2, height=3.0)
-    for (way, own), color, marker in zip(results.by("way").items(), figures.COLORS, figures.MARKERS, strict=False):
-        row = own.only(multiple=1.0)
+    for (way, rows), color, marker in zip(results.by("way").items(), figures.COLORS, figures.MARKERS, strict=False):
+        row = rows.only(multiple=1.0)
         axes[0].plot(row["updates"][0], np.log(row["loss"][0]), color=color, linewidth=0.6, label=way)
         if config.dataset == "cifar10" and way != FRESH:
             published.draw(axes[0], published.curve(9, way), color=color)
-        figures.draw(axes[1], own["step_size"], ratios.of_means(own["later"]), color=color, marker=marker)
+        figures.draw(axes[1], rows["step_size"], ratios.of_means(rows["later"]), color=color, marker=marker)
     axes[0].set(xlabel="updates", ylabel="ln f, one seed", title=f"figure 9, α = {config.step_size:g}")
     axes[1].axhline(1.0, color=figures.GREY, linestyle=":", linewidth=0.8)
-    panels.logarithmic(axes[1], own["step_size"], xlabel="step size α", ylabel="f / f(x_0), second half")
+    panels.logarithmic(axes[1], rows["step_size"], xlabel="step size α", ylabel="f / f(x_0), second half")
     figures.legend(figure, axes, columns=4)
     return figure
 
