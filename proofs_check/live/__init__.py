@@ -107,11 +107,10 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
 
     A resumed run continues with the checks that it began with, also if this version of the library has others.
     """
-    made = _metric(
-        checks, every, [carry.DISTANCES, carry.SUMS, *(check.label for check in checks if check.measure is not None)]
-    )
-    made.resumed = partial(_resume_metric, checks, every)
-    return cast(Metric, made)
+    labels = [check.label for check in checks if check.measure is not None]
+    live_metric = _metric(checks, every, [carry.DISTANCES, carry.SUMS, *labels])
+    live_metric.resumed = partial(_resume_metric, checks, every)
+    return cast(Metric, live_metric)
 
 
 def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], recorded: Any) -> Any:
@@ -128,16 +127,21 @@ def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
     pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
-    given: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
+    keywords: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
     if carry.SUMS in labels:
-        given["variant"] = next((each.variant for each in measures.values() if isinstance(each, carry.Measure)), None)
+        keywords["variant"] = next(
+            (measure.variant for measure in measures.values() if isinstance(measure, carry.Measure)), None
+        )
+
     n = max((check.num_workers for check in checks), default=1)
     start: Any = partial(carry.start_with_summary, num_workers=n) if carry.DISTANCES in labels else carry.start
-    running = Running(partial(start, **given), partial(carry.update, **given, every=every), carry.read)
-    asked = {"checks": sorted(measures), "every": every}
-    made: Any = descriptions.remember(metrics.metric(running, every), "live.metric", asked)
-    made.begun = plan and partial(carry.begun, plan=plan)
-    return made
+    running = Running(partial(start, **keywords), partial(carry.update, **keywords, every=every), carry.read)
+
+    live_metric = descriptions.remember(
+        metrics.metric(running, every), "live.metric", {"checks": sorted(measures), "every": every}
+    )
+    live_metric.begun = plan and partial(carry.begun, plan=plan)
+    return live_metric
 
 
 class Watch:
@@ -203,10 +207,10 @@ def check_run(
     Raises:
         Diverged: a loss is not finite; and the other errors of `run.run`.
     """
-    chosen = checks(algorithm, params, problem)
-    measured = {**(options.pop("metrics", None) or {}), NAME: metric(chosen, every)}
-    result = run.run(algorithm, params, data, metrics=measured, **{"watch": Watch(chosen)} | options)
-    summary = _summary_of(algorithm, params, result, verdicts(chosen, result.history[NAME][1]), problem)
+    run_checks = checks(algorithm, params, problem)
+    all_metrics = {**(options.pop("metrics", None) or {}), NAME: metric(run_checks, every)}
+    result = run.run(algorithm, params, data, metrics=all_metrics, **{"watch": Watch(run_checks)} | options)
+    summary = _summary_of(algorithm, params, result, verdicts(run_checks, result.history[NAME][1]), problem)
     if not isinstance(options.get("run_dir"), Scratch | None):
         summary.save(options["run_dir"])
     return summary

@@ -39,17 +39,21 @@ class Answer:
         self.largest = largest
         self.smoothness = constants.smoothness
         self.counts = Counter(verdict.verdict for verdict in verdicts)
+
         self.steps, self.values = result.history[carried.NAME]
         # [seeds, measurements]; a run that an earlier version began has no sums
         self.sums = {
             name: np.atleast_2d(sums).astype(float) for name, sums in self.values.get(carried.SUMS, {}).items()
         }
         self.largest_grads = np.sqrt(np.atleast_2d(self.values["largest_grad"]).max(axis=0))
+
         self.declared = declared_distance(variant.algorithm, variant.params, self.largest_grads[-1], constants)
         self.is_of_mean = isinstance(promised(variant), str)
-        self.no_route = next((each.reason for each in verdicts if each.id == "route" and each.verdict == "skipped"), "")
+        self.no_route = next(
+            (check.reason for check in verdicts if check.id == "route" and check.verdict == "skipped"), ""
+        )
         self.has_bound = bool(self.sums) and not self.no_route
-        is_finite = all(each.verdict != "violated" for each in verdicts if each.id == "finite")
+        is_finite = all(check.verdict != "violated" for check in verdicts if check.id == "finite")
         self.has_diverged = result.divergence is not None or not is_finite
 
     def parts(self) -> dict[str, str]:
@@ -57,14 +61,14 @@ class Answer:
         return {
             "Did every step do what the method declares?": " ".join(self._describe_steps()),
             "How far are the views from x?": "\n".join(self._describe_distances()),
-            "What follows?": self._obstacle() or f"{self._describe_consistency()}\n{self._describe_theorem()}",
+            "What follows?": self._why_no_theorem() or f"{self._describe_consistency()}\n{self._describe_theorem()}",
         }
 
     def root_ratio(self, numerator: str, denominator: str = "update_sq") -> bands.Band:
         """Return the root of the quotient of two sums over the run, with its interval over the seeds; 0/0 is 0."""
-        above, below = (self.sums[name].sum(axis=1) for name in (numerator, denominator))
+        numerators, denominators = (self.sums[name].sum(axis=1) for name in (numerator, denominator))
         with np.errstate(all="ignore"):
-            return bands.of_root_mean(np.where(above == 0, 0, above / below))
+            return bands.of_root_mean(np.where(numerators == 0, 0, numerators / denominators))
 
     def per_step(self, name: str) -> np.ndarray:
         """Return the mean of a sum's terms over seeds, and over the steps since the measurement before: float[m]."""
@@ -73,37 +77,41 @@ class Answer:
     @property
     def is_consistent(self) -> bool:
         """Whether the run is shown to be elastically consistent."""
-        return not (self._obstacle() or self._doubt())
+        return not (self._why_no_theorem() or self._why_not_established())
 
     def _describe_steps(self) -> Iterator[str]:
         if self.counts["violated"]:
-            first = min(each.first_violated for each in self.verdicts if each.first_violated is not None)
+            first = min(check.first_violated for check in self.verdicts if check.first_violated is not None)
             yield f"No, from step {first} on."
         elif self.counts["undecided"]:
             yield "Undecided."
         else:
-            yield "Yes, as far as checked." if self._unchecked() else f"Yes, all {self.result.num_steps} steps."
-        counts = self.counts
-        yield (
-            ", ".join(f"{counts[name]} {words[counts[name] != 1]}" for name, words in COUNTED.items() if counts[name])
-            + "."
-        )
-        if self._unchecked():
-            yield f"Which updates a view misses is not checked: {self._unchecked()}."
+            yield "Yes, as far as checked." if self._why_unchecked() else f"Yes, all {self.result.num_steps} steps."
+
+        tallies = [
+            f"{count} {singular if count == 1 else plural}"
+            for name, (singular, plural) in COUNTED.items()
+            if (count := self.counts[name])
+        ]
+        yield f"{', '.join(tallies)}."
+
+        if self._why_unchecked():
+            yield f"Which updates a view misses is not checked: {self._why_unchecked()}."
         if self.no_route == UNDECLARED:
             yield (
                 "If one of `elastic_jax.routes` fits, a line such as `ROUTE = routes.local` in its module adds that "
                 "check, and a bound for any optimiser."
             )
 
-    def _unchecked(self) -> str:
+    def _why_unchecked(self) -> str:
         """Return why the run was not compared with a route, or its views with its state; "" if both were."""
-        return self.no_route or next((each.reason for each in self.verdicts if each.id == "EC:I"), "")
+        return self.no_route or next((check.reason for check in self.verdicts if check.id == "EC:I"), "")
 
     def _describe_distances(self) -> Iterator[str]:
         if self.has_diverged:
             yield "This run has diverged, so it does not have a constant B."
             return
+
         if self.sums:
             allowed = f"; the bound allows {self.root_ratio('bound_sq').middle:.3g}" if self.has_bound else ""
             yield f"Views are {bands.as_text(self.root_ratio('distance_sq'))} updates from x{allowed}."
@@ -114,8 +122,11 @@ class Answer:
                 yield f"In root mean square{', weighted by α' if self.variant.not_sgd else ''}, B = {constant}."
             if (num_seeds := len(self.sums["loss"])) > 1:
                 yield f"These estimate expectations: means over {num_seeds} seeds, with 95 % intervals."
-        is_whole = carried.DISTANCES in self.values
-        where = f"In all {self.result.num_steps} steps" if is_whole else f"In the {len(self.steps)} measured steps"
+
+        covers_all_steps = carried.DISTANCES in self.values
+        where = (
+            f"In all {self.result.num_steps} steps" if covers_all_steps else f"In the {len(self.steps)} measured steps"
+        )
         alpha = None if self.variant.not_sgd else self.variant.step_size
         measured = f"{where}, ‖x − v‖ ≤ {'αB with B = ' if alpha else ''}{self.largest / (alpha or 1):.3g}"
         if self.declared is None:
@@ -129,22 +140,22 @@ class Answer:
     def _exceeds_declared(self) -> bool:
         """Return whether a step exceeds a bound for every run, or the mean over steps one on the expectation."""
         if not self.is_of_mean:
-            return any(each.id == "EC:P4" and each.verdict == "violated" for each in self.verdicts)
+            return any(check.id == "EC:P4" and check.verdict == "violated" for check in self.verdicts)
         if not self.sums or not self.declared:
             return False
         return bool(self.sums["distance_sq"].sum(axis=1).mean() / self.result.num_steps > self.declared**2)
 
-    def _obstacle(self) -> str:
+    def _why_no_theorem(self) -> str:
         """Return why no convergence theorem applies, whatever the distance; "" if nothing stands in the way."""
         if self.has_diverged:
             return "No convergence theorem applies: the run has diverged."
         if self.counts["violated"]:
             return "Nothing: the run violates what the theory assumes."
-        if self._keeps_growing():
+        if self._seems_to_diverge():
             growth = f"its largest gradient grew from {self.largest_grads[0]:.3g} to {self.largest_grads[-1]:.3g}"
             return f"No convergence theorem applies: the run seems to diverge, as {growth}, and the bounds with it."
-        if loss := _describe_lost_updates(self.variant):
-            return f"No convergence theorem applies: {loss}."
+        if reason := _describe_lost_updates(self.variant):
+            return f"No convergence theorem applies: {reason}."
         if self.counts["undecided"]:
             return "Nothing: rounding could hide an error as large as the updates or the bound."
         if not self.variant.step_size:
@@ -162,7 +173,7 @@ class Answer:
             )
         return ""
 
-    def _keeps_growing(self) -> bool:
+    def _seems_to_diverge(self) -> bool:
         """Return whether the run seems to diverge, although its numbers are finite. This is a rule of thumb."""
         half = np.searchsorted(self.steps, self.steps[-1] // 2, side="right") - 1
         first, halfway, last = self.largest_grads[[0, half, -1]]
@@ -171,11 +182,11 @@ class Answer:
             return bool(last > 100 * halfway)
         return bool(last > 1.5 * halfway or last > 10 * first)
 
-    def _doubt(self) -> str:
+    def _why_not_established(self) -> str:
         """Return why the run has not kept a bound that is known in advance; "" if it has."""
         if self._exceeds_declared():
             return "the run exceeds the declared bound"
-        if self._unchecked():
+        if self._why_unchecked():
             return "the steps were not checked against a route"
         if self.variant.not_sgd:
             return "it is defined for a constant step size"
@@ -186,7 +197,7 @@ class Answer:
         return ""
 
     def _describe_consistency(self) -> str:
-        if doubt := self._doubt():
+        if doubt := self._why_not_established():
             return f"Elastic consistency is not established: {doubt}."
         return (
             "With bounded gradients the declared bound does not grow with the run, so this run is elastically "
@@ -195,13 +206,12 @@ class Answer:
 
     def _describe_theorem(self) -> str:
         step_size = self.variant.step_size
-        largest = (
-            max(float(step_size(t)) for t in self.steps[:: len(self.steps) // 100 + 1])
-            if callable(step_size)
-            else step_size
-        )
-        if self.smoothness and largest * self.smoothness > 1:
-            return f"No convergence theorem applies: α = {largest:.3g} is above 1/L = {1 / self.smoothness:.3g}."
+        if callable(step_size):  # the largest α of a schedule, from at most 100 of the measured steps
+            stride = len(self.steps) // 100 + 1
+            step_size = max(float(step_size(t)) for t in self.steps[::stride])
+        if self.smoothness and step_size * self.smoothness > 1:
+            return f"No convergence theorem applies: α = {step_size:.3g} is above 1/L = {1 / self.smoothness:.3g}."
+
         noise = " The compressor is unbiased, and adds to that variance." if _discards_residual(self.variant) else ""
         if np.all(self.per_step("num_parallel") == 1):
             return f"The rate of SGD plus a term in the measured distances (EC:X8) applies {ASSUMPTIONS}.{noise}"

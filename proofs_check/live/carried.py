@@ -54,9 +54,11 @@ class Measure:
     def __call__(self, step: Step) -> Comparison:
         """Compare both sides in one step."""
         # a resumed run keeps the order of the layers that it began with, which the checks could not know
-        running = {} if step.algorithm is None else cases.declared(step.algorithm)
-        kept: dict[str, Any] = {name: running[name] for name in ("leaf_order", "leaf_delays") if name in running}
-        return self.compare(step._replace(declared={**self.variant.declared, **kept, **step.declared}))
+        run_arguments = {} if step.algorithm is None else cases.declared(step.algorithm)
+        layer_arguments: dict[str, Any] = {
+            name: run_arguments[name] for name in ("leaf_order", "leaf_delays") if name in run_arguments
+        }
+        return self.compare(step._replace(declared={**self.variant.declared, **layer_arguments, **step.declared}))
 
 
 def needs_route(measure: Any) -> bool:
@@ -76,16 +78,18 @@ def _as_label(text: str) -> str:
 
 def labels_among(checks: Sequence[Check], labels: Iterable[str]) -> list[str | None]:
     """Return the label of each check among those of a run: its own, else one of its id that another version worded."""
-    known = list(dict.fromkeys(labels))
-    others = [label for label in known if all(label != check.label for check in checks)]
+    run_labels = list(dict.fromkeys(labels))
+    unmatched = [label for label in run_labels if all(label != check.label for check in checks)]
 
-    def find(check: Check) -> str | None:
-        if check.label in known:
+    def match_label(check: Check) -> str | None:
+        if check.label in run_labels:
             return check.label
-        label = next((label for label in others if label.startswith(_as_label(f"{check.id} "))), None)
-        return label and others.pop(others.index(label))
+        label = next((label for label in unmatched if label.startswith(_as_label(f"{check.id} "))), None)
+        if label:
+            unmatched.remove(label)  # several checks can have the same id
+        return label
 
-    return [find(check) for check in checks]
+    return [match_label(check) for check in checks]
 
 
 class Record(NamedTuple):
@@ -110,15 +114,18 @@ LEDGER = "ledger"
 """The key of what is carried about large tables; it is saved in checkpoints, but not recorded in measurements."""
 
 
-DISTANCES, RESOLUTIONS = "distances_sq", "resolutions"
-"""Keys of what a summary needs: the largest ‖x - v‖² of each worker since the measurement before, -1 if it was not
-active; and the finest `Comparison.resolution` of each check. A run that an earlier version began has neither."""
+DISTANCES = "distances_sq"
+"""Key of the largest ‖x - v‖² of each worker since the previous measurement, -1 if it was not active."""
+RESOLUTIONS = "resolutions"
+"""Key of each check's finest `Comparison.resolution`. Runs of earlier versions have neither this nor `DISTANCES`."""
 MOST_WORKERS = 32
 """Largest number of entries of `DISTANCES`; the last one also stands for all further workers."""
 
 
-SUMS, ACCOUNTS = "sums", "accounts"
-"""Keys of `sums`, and of the accounts of a route, which are not recorded either. Runs of version 0.3 have neither."""
+SUMS = "sums"
+"""Key of the sums in `sums.NAMES`. Runs of version 0.3 have neither this nor `ACCOUNTS`."""
+ACCOUNTS = "accounts"
+"""Key of the accounts of a route. Like the ledger, they are not recorded in measurements."""
 
 
 def start_with_summary(
@@ -138,11 +145,9 @@ def start_with_summary(
 
 def start(*, measures: Measures, plan: Plan | None = None, has_route: bool = False) -> dict[str, PyTree]:
     """Return the records before the first step. Each has its own arrays, so that all buffers can be donated."""
-    shapes = (
-        {}
-        if plan is None
-        else {LEDGER: jax.eval_shape(partial(tables.ledger_of, plan, has_route=has_route), plan.state)}
-    )
+    shapes = {}
+    if plan is not None:
+        shapes[LEDGER] = jax.eval_shape(partial(tables.ledger_of, plan, has_route=has_route), plan.state)
     return {
         **pytrees.zeros(shapes),
         "largest_grad": jnp.zeros((), jnp.float32),
@@ -174,13 +179,14 @@ def update(
     variant: Variant | None = None,
 ) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
-    so_far = carried["largest_grad"], carried["drift"]
+    accumulated = carried["largest_grad"], carried["drift"]
     if plan is None:
-        step = rounding.measure_step(moment, *so_far)
+        step = rounding.measure_step(moment, *accumulated)
         ledger = None
     else:
-        step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *so_far)
+        step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *accumulated)
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
+
     has_flow = ACCOUNTS in carried and moment.key is not None
     is_after_measurement = (moment.num_steps - 1) % every == 0
     if variant is not None:
@@ -188,28 +194,36 @@ def update(
             step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
         terms = sums.of_step(step, variant)
         new[SUMS] = {name: jnp.where(is_after_measurement, 0, old) + terms[name] for name, old in carried[SUMS].items()}
-    found = {
+
+    comparisons = {
         label: measure(step)
         for label, measure in measures.items()
         if measure and (has_flow or not needs_route(measure))
     }
-    new |= {label: _updated(carried[label], comparison, moment.num_steps) for label, comparison in found.items()}
+    new |= {label: _updated(carried[label], comparison, moment.num_steps) for label, comparison in comparisons.items()}
+
     if DISTANCES in carried:
         new[DISTANCES] = _farthest(jnp.where(is_after_measurement, -1, carried[DISTANCES]), step)
-        finest = {label: jnp.where(each.is_measured, each.resolution, jnp.inf) for label, each in found.items()}
+        finest = {
+            label: jnp.where(comparison.is_measured, comparison.resolution, jnp.inf)
+            for label, comparison in comparisons.items()
+        }
         new[RESOLUTIONS] = jax.tree.map(jnp.fmin, carried[RESOLUTIONS], carried[RESOLUTIONS] | finest)
+
     if ledger is not None:
-        notes = {name: note for comparison in found.values() for name, note in comparison.notes.items()}
+        notes = {name: note for comparison in comparisons.values() for name, note in comparison.notes.items()}
         fingerprints = {name: notes.get(name, old) for name, old in ledger.fingerprints.items()}
         new[LEDGER] = ledger._replace(fingerprints=fingerprints, mean_error=notes.get("mean_error", ledger.mean_error))
     return new
 
 
-def _farthest(so_far: Array, step: Step) -> Array:
+def _farthest(previous: Array, step: Step) -> Array:
     """Return the largest ‖x - v‖² of each worker, including this step: float32[w] -> float32[w]."""
     distances = stacked.distances_sq(step.info.views, step.params).astype(jnp.float32)
-    is_own = jnp.minimum(step.info.workers, len(so_far) - 1)[None] == jnp.arange(len(so_far), dtype=jnp.int32)[:, None]
-    return jnp.maximum(so_far, jnp.max(jnp.where(is_own, distances[None], -1), axis=1))
+    is_worker_slot = (
+        jnp.minimum(step.info.workers, len(previous) - 1)[None] == jnp.arange(len(previous), dtype=jnp.int32)[:, None]
+    )
+    return jnp.maximum(previous, jnp.max(jnp.where(is_worker_slot, distances[None], -1), axis=1))
 
 
 def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
@@ -218,8 +232,9 @@ def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
 
 
 def _updated(record: Record, comparison: Comparison, num_steps: Array) -> Record:
+    # unlike a > b, ~(a <= b) is true for NaN
     is_worse = comparison.is_measured & ~(comparison.ratio <= record.worst) & ~jnp.isnan(record.worst)
-    is_worse = is_worse | (comparison.is_measured & (record.worst_step < 0))
+    is_worse |= comparison.is_measured & (record.worst_step < 0)
     is_violated = comparison.is_measured & ~(comparison.ratio <= 1) & (record.first_violated < 0)
     return Record(
         worst=jnp.where(is_worse, comparison.ratio, record.worst),

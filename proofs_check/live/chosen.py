@@ -44,15 +44,16 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
     """Return all checks for a run of `algorithm`, including skipped ones. See `live.checks`."""
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     arguments.arrays("params", params)
+
     variant = Variant(algorithm, params)
-    of_views = views.check(variant.reasons, variant.fields, variant.declared)
-    plan = _plan(variant, problem) if of_views.measure is not None else None
+    view_check = views.check(variant.reasons, variant.fields, variant.declared)
+    plan = _plan(variant, problem) if view_check.measure is not None else None
     checks = [
         Check("finite", "x and the views are finite", steps.is_finite),
         *_limits(variant),
         *_updates(variant),
         *_corrections(variant),
-        of_views,
+        view_check,
         *_kept(variant),
         _unless(variant.no_route, "route", "updates reach the views as declared", routed.follows_route),
         *_optimizers(variant),
@@ -74,25 +75,27 @@ def _plan(variant: Variant, problem: Problem | None) -> Plan | None:
         names |= {"local_params", "memories"}
     if "mean_grad" in variant.fields:
         names.add("tables")
+
     size = stacked.num_elements(variant.params)
     structure: Any = jax.tree.structure(variant.params)
     fields = {name: getattr(variant.state, name) for name in names & variant.fields}
-    rows = {
+    row_counts = {
         name: stacked.num_elements(field) / max(1, size)
         for name, field in fields.items()
         if structure == jax.tree.structure(field)
     }
-    if max(rows.values(), default=0) <= ledger.MOST_ROWS:
+    if max(row_counts.values(), default=0) <= ledger.MOST_ROWS:
         return None
+
     k = _num_active(variant, problem)
-    large = {name: number for name, number in rows.items() if number > max(ledger.MOST_ROWS, 2 * k)}
+    large = {name: num_rows for name, num_rows in row_counts.items() if num_rows > max(ledger.MOST_ROWS, 2 * k)}
     if not large:
         return None
     return Plan(variant.algorithm, variant.state, frozenset(large), math.ceil(max(large.values()) / k))
 
 
 def _num_active(variant: Variant, problem: Problem | None) -> int:
-    """Return k. The data of the run are not known here, so that the step gets an oracle that does without."""
+    """Return k. The data of the run are not known here, so the step is traced with an oracle that ignores them."""
 
     def oracle(keys: Any, views: Params, data: Any, workers: Any) -> tuple[Any, Params]:
         del keys, data
@@ -115,7 +118,8 @@ def _limits(variant: Variant) -> Iterator[Check]:
     """Check the weights, and the declared limits on ages, missing messages and crashed workers."""
     algorithm = variant.algorithm
     declared = variant.declared
-    module = module_of(variant.algorithm)
+    module = module_of(algorithm)
+
     num_rows = None
     if view_gaps.UNMIXED in variant.reasons and "local_params" in variant.fields:  # x is the mean of all rows
         num_rows = stacked.num_rows(variant.state.local_params) + (view_gaps.ANCHORED in variant.reasons)
@@ -128,15 +132,20 @@ def _limits(variant: Variant) -> Iterator[Check]:
         is_of_present="membership" in variant.fields,
     )
     yield Check("weights", "at most 1/n for each that arrives in parallel steps, 1 in single ones", weights)
+
     max_delay = missing_messages.delay(algorithm)
     if max_delay is None and "drops" in declared:
         max_delay = declared["drops"].max_consecutive
     yield Check("EC:P8", "ages within what is declared", partial(steps.has_ages, max_delay=max_delay))
-    most_crashes = declared["crashes"].max_crashes if "crashes" in declared else None
-    budgets = (most_crashes, declared.get("max_missing"), declared.get("max_lost"))
-    for name, most in zip(("is_alive", "num_missing", "num_lost"), budgets, strict=True):
-        if most is not None and name in variant.fields:
-            yield Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(most)))
+
+    budgets = {
+        "is_alive": declared["crashes"].max_crashes if "crashes" in declared else None,
+        "num_missing": declared.get("max_missing"),
+        "num_lost": declared.get("max_lost"),
+    }
+    for name, budget in budgets.items():
+        if budget is not None and name in variant.fields:
+            yield Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(budget)))
 
 
 def _updates(variant: Variant) -> Iterator[Check]:
@@ -172,8 +181,8 @@ def _corrections(variant: Variant) -> Iterator[Check]:
     """Check what is kept to correct gradients or messages: duals, trackers, controls, memories and estimates."""
     fields = variant.fields
     if hasattr(variant.state, "second_moments"):
-        partly = "with second moments, a dual moves only part of the way to the negative gradient"
-        reason = partly if "second_moments" in fields else variant.not_sgd
+        partial_step_reason = "with second moments, a dual moves only part of the way to the negative gradient"
+        reason = partial_step_reason if "second_moments" in fields else variant.not_sgd
         yield _unless(reason, "AD:I1", "π' = -g", steps.has_learnt)
     for rows, (mean, what) in BALANCES.items():
         if rows in fields and (rows != "duals" or _has_duals(variant)):

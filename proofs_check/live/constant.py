@@ -26,5 +26,5 @@ def constant(algorithm: Algorithm, params: Params, distances_sq: np.ndarray, val
     bound = promised(variant)
     if isinstance(bound, str):
         return f"{text}not promised: {bound}."
-    longest = float(np.max(values["largest_grad"])) ** 0.5
-    return f"{text}promised {bound**0.5 / step_size * longest:.3g}, with M = max ‖g‖ = {longest:.3g}."
+    max_norm = float(np.max(values["largest_grad"])) ** 0.5
+    return f"{text}promised {bound**0.5 / step_size * max_norm:.3g}, with M = max ‖g‖ = {max_norm:.3g}."

@@ -101,21 +101,22 @@ def fingerprint(row: Sequence[Array]) -> Array:
     sign and subnormal numbers count as equal, and so do all NaNs: devices that exchange a row do not preserve them.
     """
     total = jnp.zeros((), jnp.uint32)
-    first = 0
-    for given in row:
-        leaf = stacked.wide(given)
-        limits = jnp.finfo(given.dtype)
+    offset = 0
+    for leaf in row:
+        wide = stacked.wide(leaf)
+        limits = jnp.finfo(leaf.dtype)
         # XLA may keep half precision in float32, and round it in one place but not in another
-        if leaf.dtype != given.dtype:
-            leaf = lax.reduce_precision(leaf, limits.nexp, limits.nmant)
-        values = jnp.where(jnp.abs(leaf) < jnp.finfo(leaf.dtype).tiny, 0, jnp.where(jnp.isnan(leaf), jnp.nan, leaf))
+        if wide.dtype != leaf.dtype:
+            wide = lax.reduce_precision(wide, limits.nexp, limits.nmant)
+        values = jnp.where(jnp.abs(wide) < jnp.finfo(wide.dtype).tiny, 0, jnp.where(jnp.isnan(wide), jnp.nan, wide))
         words = lax.bitcast_convert_type(values, jnp.uint32)
-        places = jnp.full(words.shape, first % 2**32, jnp.uint32)
+
+        indices = jnp.full(words.shape, offset % 2**32, jnp.uint32)
         for axis in range(words.ndim):  # flattening would gather a leaf that is split over devices
             stride = np.uint32(math.prod(words.shape[axis + 1 :]) % 2**32)
-            places += stride * lax.broadcasted_iota(jnp.uint32, words.shape, axis)
-        total += jnp.sum(_mixed(words + places * np.uint32(0x9E3779B1)), dtype=jnp.uint32)
-        first += words.size
+            indices += stride * lax.broadcasted_iota(jnp.uint32, words.shape, axis)
+        total += jnp.sum(_mixed(words + indices * np.uint32(0x9E3779B1)), dtype=jnp.uint32)
+        offset += words.size
     return total
 
 

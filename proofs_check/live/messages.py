@@ -22,8 +22,10 @@ from proofs_check.live.rounding import Comparison, Step
 def differs_by(step: Step, missing: PyTree | None, *, drift: Array | float = 0.0) -> Comparison:
     """x_t - v_t^i = `missing` [k, ...] in every used slot; None stands for 0."""
     difference = jax.tree.map(lambda x, views: x[None] - views, step.params, step.info.views)
-    difference = difference if missing is None else stacked.subtract(difference, missing)
-    num_terms = 0.0 if missing is None else rounding.num_terms(step.moment)
+    num_terms = 0.0
+    if missing is not None:
+        difference = stacked.subtract(difference, missing)
+        num_terms = rounding.num_terms(step.moment)
     return rounding.close(step, rounding.only_used(step.info.workers, difference), num_terms=num_terms, drift=drift)
 
 
@@ -50,10 +52,10 @@ def pending(step: Step) -> Comparison:
     missing = stacked.subtract(missing, jax.vmap(stacked.worker_mean)(state.stand_ins))
     is_missing = new_state.num_missing > 0
 
-    def error(old: Array, new: Array, update: Array) -> Array:
+    def stand_in_error(old: Array, new: Array, update: Array) -> Array:
         return new - jnp.where(is_missing.reshape(*is_missing.shape, *[1] * (old.ndim - 2)), old + update[:, None], 0)
 
-    errors = jax.tree.map(error, state.stand_ins, new_state.stand_ins, step.info.updates)
+    errors = jax.tree.map(stand_in_error, state.stand_ins, new_state.stand_ins, step.info.updates)
     return rounding.worst(differs_by(step, missing, drift=step.drift), rounding.close(step, errors))
 
 
@@ -85,18 +87,17 @@ def unheard(step: Step) -> Comparison:
     is_dying, reaches = step.crashes.draw(step.schedule_key, step.num_steps, is_alive)
     is_survivor = is_alive & ~is_dying
     hears = is_survivor[None, :] | (is_alive & is_dying)[None, :] & reaches
-    counts = is_alive if step.substitute else jnp.any(hears & is_survivor[:, None], axis=0)
-    added = _missing_updates(step, counts[None, :] & ~hears & is_survivor[:, None])
+    enters_x = is_alive if step.substitute else jnp.any(hears & is_survivor[:, None], axis=0)
+    added = _missing_updates(step, enters_x[None, :] & ~hears & is_survivor[:, None])
     has_right_survivors = rounding.holds(jnp.all(is_survivor == step.new_state.is_alive))
     return rounding.worst(_is_received(step), _gap_grows_by(step, added, is_survivor), has_right_survivors)
 
 
 def dropped(step: Step) -> Comparison:
     """For each worker i, x - y^i grows by the updates that are permanently lost in this step: `num_missing` grows."""
-    old = step.state.num_missing
-    new = step.new_state.num_missing
-    added = _missing_updates(step, new > old)
-    return rounding.worst(_is_received(step), _gap_grows_by(step, added, jnp.ones(old.shape[0], bool)))
+    num_missing = step.state.num_missing
+    added = _missing_updates(step, step.new_state.num_missing > num_missing)
+    return rounding.worst(_is_received(step), _gap_grows_by(step, added, jnp.ones(num_missing.shape[0], bool)))
 
 
 def late(step: Step) -> Comparison:
@@ -105,7 +106,7 @@ def late(step: Step) -> Comparison:
     Which ones are late is computed again by the barrier, from the key of the step.
     """
     is_late = ~layers.received(step.barrier, step.schedule_key, step.num_steps, step.info.updates, step.layer_order)
-    missing = (_missing_updates if step.barrier.over == "workers" else _late_layers)(step, is_late)
+    missing = _missing_updates(step, is_late) if step.barrier.over == "workers" else _late_layers(step, is_late)
     difference = jax.tree.map(lambda x, rows: x[None] - rows, step.new_params, step.new_state.received_params)
     errors = stacked.subtract(difference, missing)
     return rounding.worst(_is_received(step), rounding.close(step, errors, num_terms=rounding.num_terms(step.moment)))
@@ -116,9 +117,9 @@ def _late_layers(step: Step, is_late: Array) -> PyTree:
     updates = step.info.updates
     means = stacked.worker_mean(updates)
     missing = []
-    for layer, (mean, own) in enumerate(zip(jax.tree.leaves(means), jax.tree.leaves(updates), strict=True)):
+    for layer, (mean, update) in enumerate(zip(jax.tree.leaves(means), jax.tree.leaves(updates), strict=True)):
         column = is_late[:, layer].reshape(-1, *[1] * mean.ndim)
-        missing.append(jnp.where(column, mean[None] - (own if step.substitute else jnp.zeros_like(own)), 0))
+        missing.append(jnp.where(column, mean[None] - (update if step.substitute else jnp.zeros_like(update)), 0))
     return jax.tree.unflatten(jax.tree.structure(updates), missing)
 
 

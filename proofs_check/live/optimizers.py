@@ -28,6 +28,7 @@ def has_declared_states(step: Step) -> Comparison:
         server = stacked.broadcast(step.state.server_params, len(info.workers))
         grads = stacked.add(grads, stacked.scale(step.proximal, stacked.subtract(info.views, server)))
     _, stepped = stacked.update_optimizers(step.optimizer, grads, before, info.views, info.losses)
+
     actual = stacked.take_rows(step.new_state.opt_states, rows)
     expected = stacked.where_rows(info.workers >= 0, _states_at_end(step, stepped), actual)
     return rounding.same(actual, expected, before, stepped, num_terms=len(info.workers), params=step.params)
@@ -44,10 +45,11 @@ def _states_at_start(step: Step, states: PyTree) -> PyTree:
     t = step.num_steps
     if rule := step.declared.get("opt_states_at_joining"):
         is_reset = timetables.is_due(t, step.period, step.declared.get("first_exchange")) & (rule == "reset")
-        kept = stacked.at_step(states, t, step.optimizer, step.params)
-        return stacked.where(is_reset, _reset(step, step.info.views, t), kept)
+        continued_states = stacked.at_step(states, t, step.optimizer, step.params)
+        return stacked.where(is_reset, _reset(step, step.info.views, t), continued_states)
     if not getattr(step.state, "membership", ()):
         return states
+
     was_present = step.state.membership.is_present
     returning = _reset(step, step.info.views, t) if step.opt_states_at_return == "reset" else states
     if step.opt_states_at_return == "copied":
@@ -63,6 +65,7 @@ def _states_at_end(step: Step, states: PyTree) -> PyTree:
     rule = step.declared.get("opt_states_at_averaging", "kept")
     if rule == "kept":
         return states
+
     n = len(step.info.workers)
     counter = getattr(step.state, "next_averaging", ())
     is_due, _ = averagings.is_due(step.period, step.num_steps + 1, counter, step.declared.get("first_exchange"))
@@ -71,9 +74,9 @@ def _states_at_end(step: Step, states: PyTree) -> PyTree:
         is_counted = step.state.membership.is_counted & (step.info.workers >= 0)
         is_due &= jnp.sum(is_counted) >= step.min_members
     elif step.declared.get("num_sampled"):
-        is_due = is_counted = is_due & mixings.draw_sample(
-            step.schedule_key, num_workers=n, num_sampled=step.num_sampled
-        )
+        is_due &= mixings.draw_sample(step.schedule_key, num_workers=n, num_sampled=step.num_sampled)
+        is_counted = is_due
+
     if rule == "reset":
         return stacked.where_rows(is_due, _reset(step, step.new_state.local_params, step.num_steps + 1), states)
     shares = averagings.shares_of(is_counted, jnp.asarray(step.declared.get("worker_weights", (1.0,) * n)))

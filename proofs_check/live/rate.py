@@ -59,22 +59,23 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
         history: `Result.history`, with the metrics in `NEEDED`, and `grad_norm_sq` for the left side.
     """
     skipped = GRADIENTS.skipped
-    if missing := [each for each in NEEDED if each not in history]:
+    if missing := [name for name in NEEDED if name not in history]:
         return skipped(f"the run did not measure {', '.join(missing)}")
     step_size = base.hyper_parameters(algorithm).get("step_size")
     if not isinstance(step_size, float):
         return skipped("the optimiser is not SGD with a constant step size")
+
     steps, values = history["objective"]
     num_steps = int(steps[-1])
     has_seeds = values.ndim == 2
 
-    def mean(each: str) -> np.ndarray:
+    def mean_over_seeds(name: str) -> np.ndarray:
         """Return a metric averaged over seeds, if there are any."""
-        return np.asarray(history[each][1].mean(axis=0) if has_seeds else history[each][1])
+        return np.asarray(history[name][1].mean(axis=0) if has_seeds else history[name][1])
 
-    distance_sq, num_others = mean(TERMS)[-1]
-    variance = mean("grad_variance")[-1]
-    means = mean("objective")
+    distance_sq, num_others = mean_over_seeds(TERMS)[-1]
+    variance = mean_over_seeds("grad_variance")[-1]
+    objectives = mean_over_seeds("objective")
     if num_steps == 0:
         return skipped("the run has a single step")
     if num_others:
@@ -84,8 +85,9 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
     smoothness = float(np.max(history["curvature"][1]))
     if not step_size * smoothness <= 1:
         return skipped(f"α = {step_size:.3g} is above 1/L = {1 / smoothness:.3g}, with the largest L of the run")
+
     run: Any = SimpleNamespace(
-        values=(float(means[0]), float(means[-1])),
+        values=(float(objectives[0]), float(objectives[-1])),
         step_size=step_size,
         num_steps=num_steps,
         L=smoothness,
@@ -95,7 +97,9 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
         weights=np.ones((1, 1)),
     )
     claimed = float(nonconvex.sharp_bound(run, distance_sq / num_steps / step_size**2))
-    measured = float(mean("grad_norm_sq")[:-1].mean()) if "grad_norm_sq" in history and num_steps > 1 else None
+    measured = (
+        float(mean_over_seeds("grad_norm_sq")[:-1].mean()) if "grad_norm_sq" in history and num_steps > 1 else None
+    )
     assumed = conditions(smoothness, num_active=algorithm.num_workers)
     return Bound(GRADIENTS.id, GRADIENTS.what, claimed, measured, assumed, "")
 

@@ -124,21 +124,24 @@ def measure_step(
     info = moment.info
     updates = only_used(info.workers, info.updates)
     grads = only_used(info.workers, info.grads)
-    large = frozenset() if audit is None else audit.plan.fields
-    kept = [moment.params, moment.new_params, *_fields(moment, KEPT, large), *sizes]
-    if large.intersection(KEPT):
-        kept.append(only_used(info.workers, info.views))
-    sent = [updates, *_fields(moment, SENT, large)]
-    of_kept, of_sent = (largest_in_each(trees) for trees in (kept, sent))
+    large_fields = frozenset() if audit is None else audit.plan.fields
+    stored_trees = [moment.params, moment.new_params, *_fields(moment, KEPT, large_fields), *sizes]
+    if large_fields.intersection(KEPT):
+        stored_trees.append(only_used(info.workers, info.views))
+    sent_trees = [updates, *_fields(moment, SENT, large_fields)]
+    stored_sizes = largest_in_each(stored_trees)
+    sent_sizes = largest_in_each(sent_trees)
+
     # x and a copy of it are rounded by half an eps each, and so are the sums that are added to them
-    added = eps(moment.params) * (_greatest(of_kept) + num_terms(moment) * _greatest(of_sent))
+    step_drift = eps(moment.params) * (_greatest(stored_sizes) + num_terms(moment) * _greatest(sent_sizes))
     return Step(
         moment=moment,
         sizes=jax.tree.unflatten(
-            jax.tree.structure(moment.params), [jnp.maximum(*both) for both in zip(of_kept, of_sent, strict=True)]
+            jax.tree.structure(moment.params),
+            [jnp.maximum(*pair) for pair in zip(stored_sizes, sent_sizes, strict=True)],
         ),
         largest_grad=jnp.maximum(largest_grad, jnp.max(stacked.norms_sq(grads)).astype(jnp.float32)),
-        drift=drift + added,
+        drift=drift + step_drift,
         audit=audit,
         largest_update=_greatest(largest_in_each([updates])),
     )
@@ -153,19 +156,19 @@ def num_terms(moment: Moment) -> float:
     """Return the number of terms in the sums for x_t, a view and the updates, each multiplied by its total weight."""
     state = moment.state
     k = moment.info.workers.shape[0]
-    number = float(k)
+    count = float(k)
     if _has(state, "memories"):
         n = stacked.num_rows(state.memories)
-        number += n * n / k  # (1/k) Σ_i e^i
+        count += n * n / k  # (1/k) Σ_i e^i
     for name in ("pendings", "local_params", "pushed_params"):
         if _has(state, name):
-            number += stacked.num_rows(getattr(state, name))
+            count += stacked.num_rows(getattr(state, name))
     if _has(state, "writes"):
-        number += stacked.num_rows(state.writes) ** 2
+        count += stacked.num_rows(state.writes) ** 2
     if _has(state, "messages"):
         num_slots, n = jax.tree.leaves(state.messages)[0].shape[:2]
-        number += num_slots**2 * n  # (1/n) Σ over slots and senders
-    return number
+        count += num_slots**2 * n  # (1/n) Σ over slots and senders
+    return count
 
 
 def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Array | float = 0.0) -> Comparison:
@@ -185,6 +188,7 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
         limits = jnp.finfo(leaf.dtype)
         relative = (ALLOWANCE + 2 * num_terms) * float(limits.eps)
         allowed.append(relative * size + drift + 1e3 * float(limits.tiny))
+
     # the limit of a float64 leaf that is 0, as in a layer that no worker reached, is 0 in float32
     ratios = [jnp.where(residual == 0, 0, residual / limit) for residual, limit in zip(residuals, allowed, strict=True)]
     is_measured = jnp.isfinite(_greatest(sizes)) & ~((_greatest(sizes) == 0) & (_greatest(residuals) == 0))
@@ -222,19 +226,21 @@ def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0,
     """
     ratios = [jnp.zeros((), jnp.float32)]
     resolution = 0.0
-    for leaf, *others in zip(*map(jax.tree.leaves, (actual, expected, *sources)), strict=True):
+    for leaf, expected_leaf, *source_leaves in zip(*map(jax.tree.leaves, (actual, expected, *sources)), strict=True):
         if arrays.has_key_dtype(leaf):
             continue
-        wanted = jnp.asarray(others[0]).astype(leaf.dtype)
+        target = jnp.asarray(expected_leaf).astype(leaf.dtype)
         errors: Any = jnp.inf
         if arrays.has_float_dtype(leaf):
-            size = _greatest([_largest(jnp.where(jnp.isfinite(values), values, 0)) for values in (wanted, *others[1:])])
+            size = _greatest(
+                [_largest(jnp.where(jnp.isfinite(values), values, 0)) for values in (target, *source_leaves)]
+            )
             tiny = max(float(jnp.finfo(dtype).tiny) for dtype in (leaf.dtype, jnp.float32))
             relative = (ALLOWANCE + 2 * num_terms) * eps((leaf, size, params))
             resolution = max(resolution, relative)
             allowed = relative * size + 1e3 * tiny
-            errors = jnp.where(jnp.isnan(wanted), 0, leaf - wanted).astype(jnp.float32) / allowed
-        ratios.append(_largest(jnp.where(leaf == wanted, 0, errors)))
+            errors = jnp.where(jnp.isnan(target), 0, leaf - target).astype(jnp.float32) / allowed
+        ratios.append(_largest(jnp.where(leaf == target, 0, errors)))
     return Comparison(_greatest(ratios), jnp.ones((), bool), resolution=np.float32(resolution))
 
 
@@ -245,10 +251,12 @@ def holds(is_so: Array) -> Comparison:
 
 def worst(*comparisons: Comparison) -> Comparison:
     """Combine comparisons: the largest ratio of those that could have failed, or NaN if one of these is NaN."""
-    ratios = [jnp.where(each.is_measured, each.ratio, 0.0) for each in comparisons]
-    notes = {name: note for each in comparisons for name, note in each.notes.items()}
-    is_measured = reduce(jnp.logical_or, [each.is_measured for each in comparisons])
-    return Comparison(_greatest(ratios), is_measured, notes, _greatest([each.resolution for each in comparisons]))
+    ratios = [jnp.where(comparison.is_measured, comparison.ratio, 0.0) for comparison in comparisons]
+    notes = {name: note for comparison in comparisons for name, note in comparison.notes.items()}
+    is_measured = reduce(jnp.logical_or, [comparison.is_measured for comparison in comparisons])
+    return Comparison(
+        _greatest(ratios), is_measured, notes, _greatest([comparison.resolution for comparison in comparisons])
+    )
 
 
 def only_used(workers: Array, rows: PyTree) -> PyTree:
@@ -260,8 +268,9 @@ def _has(state: Any, name: str) -> bool:
     return bool(jax.tree.leaves(getattr(state, name, ())))
 
 
-def _fields(moment: Moment, names: Sequence[str], without: frozenset[str]) -> list[PyTree]:
-    names = [name for name in names if name not in without]
+def _fields(moment: Moment, names: Sequence[str], excluded: frozenset[str]) -> list[PyTree]:
+    """Return the named fields of the old and the new state that have the tree structure of the parameters."""
+    names = [name for name in names if name not in excluded]
     structure: Any = jax.tree.structure(moment.params)
     fields = [getattr(state, name, ()) for state in (moment.state, moment.new_state) for name in names]
     return [field for field in fields if jax.tree.structure(field) == structure]

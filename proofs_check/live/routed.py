@@ -39,6 +39,7 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
     # in a sweep, the step is that of another point than the checks were made for
     arguments = arguments_of(variant.algorithm) | arguments_of(step.algorithm or variant.algorithm)
     flow = follow(variant.route, arguments, step.moment)
+
     excursions = distances(step.info.views, step.params) + routes.lengths(step.info.updates)
     size = length(step.params) + jnp.max(rounding.only_used(step.info.workers, excursions))
     bounds, exact = settle(flow, accounts[0])
@@ -64,6 +65,7 @@ def follows_route(step: Step) -> Comparison:
     comparisons += [rounding.same(getattr(step.info, name), value) for name, value in flow.info.items()]
     if flow.views is not None:
         comparisons.append(_compare(step, *rounding.only_used(step.info.workers, (step.info.views, flow.views))))
+
     params = {name: value for name, value in flow.params.items() if jax.tree.leaves(value)}
     step = rounding.relative_to(step, step.sizes, *(getattr(step.state, name) for name in params))
     comparisons += [_compare(step, getattr(step.new_state, name), value) for name, value in params.items()]

@@ -56,10 +56,15 @@ def has_weights(
     """
     info = step.info
     is_unused = (info.workers < 0).reshape(-1, in_a_row).at[:, 0].set(False) & (info.weights == 0).reshape(-1, in_a_row)
-    runs = (values.reshape(-1, in_a_row) for values in (info.weights, info.workers))
-    (weights, has_equal_weights), (workers, is_of_one_worker) = (
-        (values[:, 0], jnp.all(is_unused | (values == values[:, :1]))) for values in runs
-    )
+
+    def first_of_group(values: Array) -> tuple[Array, Array]:
+        """Return the first of every `in_a_row` slots, and whether all other used slots equal theirs."""
+        groups = values.reshape(-1, in_a_row)
+        return groups[:, 0], jnp.all(is_unused | (groups == groups[:, :1]))
+
+    weights, has_equal_weights = first_of_group(info.weights)
+    workers, has_same_worker = first_of_group(info.workers)
+
     is_worker = (workers >= -1) & (workers < num_workers)
     is_zero = weights == 0
     if is_of_present:
@@ -70,7 +75,7 @@ def has_weights(
         error = jnp.sum(weights) - (1.0 if num_rows is None else jnp.sum(~is_zero) / num_rows)
         is_right_sum = (error if can_be_less else jnp.abs(error)) < NEAR
     is_right = jnp.where(workers < 0, is_zero, (weights >= 0) & is_right_sum)
-    return rounding.holds(has_equal_weights & is_of_one_worker & jnp.all(is_worker & is_right))
+    return rounding.holds(has_equal_weights & has_same_worker & jnp.all(is_worker & is_right))
 
 
 def has_ages(step: Step, *, max_delay: int | None) -> Comparison:
@@ -119,9 +124,10 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
         chances: [n, L], the probability that a worker reaches a layer; None if updates are not scaled.
     """
     info = step.info
-    n = step.info.workers.shape[0]
+    n = len(info.workers)
     num_layers = len(jax.tree.leaves(step.params))
     depths, seconds = step.deadline.draw(step.schedule_key, step.num_steps, n, num_layers)
+
     # back-propagation starts at the last layer, so that a worker of depth d reaches the last d layers
     layers = jnp.arange(num_layers, dtype=jnp.int32)
     is_reached = layers[None] + depths[:, None] >= num_layers
@@ -130,6 +136,7 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
         counts = jnp.maximum(jnp.sum(is_reached, axis=0), 1).astype(float)
         factors = factors * (n / counts * jnp.asarray(1 / (1 - np.prod(1 - chances, axis=0)), float))[None]
     factors = factors[:, np.argsort(step.layer_order())]
+
     expected = stacked.scale_layers(factors, stacked.scale(-step.step_size, info.grads))
     return rounding.worst(
         rounding.close(rounding.relative_to(step, info.updates), stacked.subtract(info.updates, expected)),
@@ -159,7 +166,7 @@ def has_balance(step: Step, *, rows: str, mean: str) -> Comparison:
         difference = stacked.worker_mean(getattr(step.new_state, rows))
         if mean:
             expected = getattr(step.new_state, mean)
-            is_stacked = len(jax.tree.leaves(expected)[0].shape) > len(jax.tree.leaves(difference)[0].shape)
+            is_stacked = jax.tree.leaves(expected)[0].ndim > jax.tree.leaves(difference)[0].ndim
             difference = stacked.subtract(difference, stacked.worker_mean(expected) if is_stacked else expected)
         difference = stacked.scale(step.step_size, difference)
         return rounding.close(step, difference, num_terms=rounding.num_terms(step.moment), drift=step.drift)
@@ -169,9 +176,9 @@ def has_balance(step: Step, *, rows: str, mean: str) -> Comparison:
 
 def is_contracted(step: Step) -> Comparison:
     """EC:P6. ‖u + α g‖² <= γ ‖α g‖² for u = C(-α g), without error feedback: what C leaves out is lost."""
-    whole = stacked.scale(-step.step_size, rounding.only_used(step.info.workers, step.info.grads))
-    left_out = stacked.subtract(rounding.only_used(step.info.workers, step.info.updates), whole)
-    return rounding.at_most(step, stacked.norms_sq(left_out), step.lost * stacked.norms_sq(whole))
+    uncompressed = stacked.scale(-step.step_size, rounding.only_used(step.info.workers, step.info.grads))
+    residuals = stacked.subtract(rounding.only_used(step.info.workers, step.info.updates), uncompressed)
+    return rounding.at_most(step, stacked.norms_sq(residuals), step.lost * stacked.norms_sq(uncompressed))
 
 
 def has_small_memories(step: Step) -> Comparison:
@@ -179,14 +186,16 @@ def has_small_memories(step: Step) -> Comparison:
     workers = step.info.workers
     old = step.state.memories
     new = step.new_state.memories
-    is_all = workers.shape[0] == stacked.num_rows(old)
-    before, after = (rows if is_all else stacked.take_rows(rows, workers) for rows in (old, new))
-    unsent = stacked.norms_sq(stacked.add(before, step.info.updates))
-    contraction = rounding.at_most(step, stacked.norms_sq(after), step.lost * unsent)
-    if is_all:
+    all_active = workers.shape[0] == stacked.num_rows(old)
+    before, after = (rows if all_active else stacked.take_rows(rows, workers) for rows in (old, new))
+    uncompressed_sq = stacked.norms_sq(stacked.add(before, step.info.updates))
+    contraction = rounding.at_most(step, stacked.norms_sq(after), step.lost * uncompressed_sq)
+    if all_active:
         return contraction
-    others = tables.are_stored(step, "memories", workers, partial(stacked.take_row, new))
-    return rounding.worst(contraction, others, tables.were_read(step, "memories", workers, before, workers >= 0))
+    others_unchanged = tables.are_stored(step, "memories", workers, partial(stacked.take_row, new))
+    return rounding.worst(
+        contraction, others_unchanged, tables.were_read(step, "memories", workers, before, workers >= 0)
+    )
 
 
 def has_near_estimates(step: Step) -> Comparison:
@@ -197,7 +206,8 @@ def has_near_estimates(step: Step) -> Comparison:
     state = step.state
     new_state = step.new_state
     rows = stacked.add(state.local_params, step.info.updates) if step.quantize_first else new_state.local_params
-    after, before = (stacked.norms_sq(stacked.subtract(rows, each.estimates)) for each in (new_state, state))
+    after = stacked.norms_sq(stacked.subtract(rows, new_state.estimates))
+    before = stacked.norms_sq(stacked.subtract(rows, state.estimates))
     return rounding.at_most(step, after, step.lost * before, scale=jnp.max(stacked.norms_sq(rows)))
 
 
@@ -221,21 +231,23 @@ def has_mean_of_tables(step: Step) -> Comparison:
     state = step.state
     new_state = step.new_state
     n, q = jax.tree.leaves(state.tables)[0].shape[:2]
-    largest = jnp.sqrt(step.largest_grad)
-    per_step = 2 * rounding.eps(step.params) * largest
-    close = partial(rounding.close, step._replace(sizes=jax.tree.map(lambda _: largest, step.sizes)), num_terms=n * q)
+    max_norm = jnp.sqrt(step.largest_grad)
+    step_drift = 2 * rounding.eps(step.params) * max_norm
+    close = partial(rounding.close, step._replace(sizes=jax.tree.map(lambda _: max_norm, step.sizes)), num_terms=n * q)
     t = step.num_steps.astype(jnp.float32)
+
     if step.audit is None or not tables.is_large(step, "tables"):
         changes = stacked.subtract(new_state.tables, state.tables)
-        changed = stacked.weighted_sum(jnp.full((n, q), 1.0 / (n * q)), changes, num_axes=2)
+        mean_change = stacked.weighted_sum(jnp.full((n, q), 1.0 / (n * q)), changes, num_axes=2)
         moved = stacked.subtract(new_state.mean_grad, state.mean_grad)
-        of_step = close(stacked.subtract(moved, changed))
-        return rounding.worst(of_step, close(ledger.mean_error(state), drift=t * per_step))
-    plan, known, is_due, is_regular = step.audit
-    error = jax.lax.cond(is_due, partial(ledger.mean_error, new_state), lambda: known.mean_error)
-    change = stacked.subtract(error, stacked.where(known.is_known, known.mean_error, error))
-    found = rounding.worst(close(change, drift=plan.period * per_step), close(error, drift=(t + 1) * per_step))
-    return found._replace(notes={"mean_error": stacked.where(is_regular, error, known.mean_error)})
+        step_comparison = close(stacked.subtract(moved, mean_change))
+        return rounding.worst(step_comparison, close(ledger.mean_error(state), drift=t * step_drift))
+
+    plan, old_ledger, is_due, is_regular = step.audit
+    error = jax.lax.cond(is_due, partial(ledger.mean_error, new_state), lambda: old_ledger.mean_error)
+    change = stacked.subtract(error, stacked.where(old_ledger.is_known, old_ledger.mean_error, error))
+    comparison = rounding.worst(close(change, drift=plan.period * step_drift), close(error, drift=(t + 1) * step_drift))
+    return comparison._replace(notes={"mean_error": stacked.where(is_regular, error, old_ledger.mean_error)})
 
 
 def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
@@ -264,14 +276,15 @@ def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack
     """
     params = step.params
     distances = jnp.where(step.info.workers < 0, 0, stacked.distances_sq(step.info.views, params))
-    slack += (
-        rounding.ALLOWANCE * rounding.eps(params) * (jnp.sqrt(stacked.norm_sq(params).astype(jnp.float32)) + claimed)
-    )
+
+    norm = jnp.sqrt(stacked.norm_sq(params).astype(jnp.float32))
+    slack += rounding.ALLOWANCE * rounding.eps(params) * (norm + claimed)
     if has_drift:
         slack += stacked.num_elements(params) ** 0.5 * step.drift
     if step.audit is not None and step.audit.plan.has_mean:  # roundings since the last audit are missing in x_t
         sizes = [leaf.size * size**2 for leaf, size in zip(*map(jax.tree.leaves, (params, step.sizes)), strict=True)]
         slack += step.audit.plan.period * rounding.eps(params) * jnp.sqrt(sum(sizes))
+
     comparison = rounding.at_most(step, distances, jnp.broadcast_to((claimed + slack) ** 2, distances.shape))
     return comparison._replace(resolution=comparison.resolution + (jnp.max(slack) / unit).astype(jnp.float32))
 

@@ -86,12 +86,19 @@ class Summary:
 
     def __repr__(self) -> str:
         lines = [f"{'checked in every step':<40}{'verdict':<26}would notice", "-" * WIDTH]
-        for each in self.verdicts:
-            title = textwrap.shorten(TITLES.get(each.statement) or listing.name(each.statement) or each.what, 39)
-            verdict = each.verdict + f" from step {each.first_violated} on" * (each.first_violated is not None)
-            percent = float(f"{100 * (each.resolution or 0):.2g}")
-            size = "" if each.resolution is None else f"{percent:g} %" if percent else "any error"
-            lines += [f"{title:<39} {verdict:<25} {size}".rstrip()] * (each.verdict != "skipped")
+        for check in self.verdicts:
+            if check.verdict == "skipped":
+                continue
+            title = textwrap.shorten(TITLES.get(check.statement) or listing.name(check.statement) or check.what, 39)
+            verdict = check.verdict
+            if check.first_violated is not None:
+                verdict += f" from step {check.first_violated} on"
+            resolution = ""
+            if check.resolution is not None:
+                percent = float(f"{100 * check.resolution:.2g}")
+                resolution = f"{percent:g} %" if percent else "any error"
+            lines.append(f"{title:<39} {verdict:<25} {resolution}".rstrip())
+
         for question, answer in (self.answer.parts() if self.answer else {}).items():
             lines += ["", question]
             for paragraph in answer.splitlines():
@@ -110,12 +117,14 @@ class Summary:
             axes[1].set(
                 xlabel="steps", ylabel="‖x − v‖ (parameter units)", title="root mean square since the previous point"
             )
+
         axis = axes[0]
-        num_shown = self.distances.shape[1]
-        for worker, own in enumerate(self.distances.T / (self.step_size or 1)):
-            look = figures.CURVES[worker] if num_shown <= 8 else {"color": figures.COLORS[0], "alpha": 0.4}
-            label = f"worker {worker}" if num_shown <= 8 else "workers"
-            axis.plot(self.steps[~np.isnan(own)], own[~np.isnan(own)], label=label, **{**look, "linewidth": 0.8})
+        num_curves = self.distances.shape[1]
+        for worker, distances in enumerate(self.distances.T / (self.step_size or 1)):
+            style = figures.CURVES[worker] if num_curves <= 8 else {"color": figures.COLORS[0], "alpha": 0.4}
+            label = f"worker {worker}" if num_curves <= 8 else "workers"
+            is_active = ~np.isnan(distances)
+            axis.plot(self.steps[is_active], distances[is_active], label=label, **{**style, "linewidth": 0.8})
         if self.bounds is not None:
             axis.plot(self.steps, self.bounds, color="black", linewidth=2, label="declared bound")
         unit = " / α (gradient units)" if self.step_size else " (parameter units)"
@@ -128,13 +137,13 @@ class Summary:
         from elastic_jax import figures
 
         if jax.process_index() == 0:
-            place = files.expanded(folder)
+            path = files.expanded(folder)
             names = "constant", "bound", "reason", "distance_in_updates", "bound_in_updates", "is_consistent"
             answer = {name: getattr(self, name) for name in names}
             with figures.paper():
-                figures.save_twice(self.draw(), place / "consistency")
+                figures.save_twice(self.draw(), path / "consistency")
             record = {"proofs": as_json(self.verdicts), "consistency": answer}
-            (place / "proofs.json").write_text(texts.as_json(record), encoding="utf-8")
+            (path / "proofs.json").write_text(texts.as_json(record), encoding="utf-8")
 
 
 def of_run(
@@ -149,14 +158,21 @@ def of_run(
     else:
         raise ValueError("the stored run was begun without the distances of its views; use another run_dir")
     squares = np.asarray(squares, float).reshape(-1, *squares.shape[-2:]).max(axis=0)
+
     variant = Variant(algorithm, params)
     step_size = None if variant.not_sgd else variant.declared["step_size"]
     bound = variant.not_sgd or promised(variant)
     distances = np.sqrt(np.where(squares < 0, np.nan, squares))
     constants = Constants() if problem is None else problem.constants
     answer = Answer(variant, result, verdicts, float(np.nanmax(distances, initial=0)), constants)
-    if isinstance(bound, str) or not step_size:
-        reason = bound if isinstance(bound, str) else "α is 0"
-        return Summary(result, verdicts, steps, distances, step_size, None, reason, answer)
-    moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
-    return Summary(result, verdicts, steps, distances, step_size, np.sqrt(bound * moments) / step_size, "", answer)
+
+    bounds = None
+    if isinstance(bound, str):
+        reason = bound
+    elif not step_size:
+        reason = "α is 0"
+    else:
+        reason = ""
+        moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
+        bounds = np.sqrt(bound * moments) / step_size
+    return Summary(result, verdicts, steps, distances, step_size, bounds, reason, answer)

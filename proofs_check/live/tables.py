@@ -69,12 +69,12 @@ def measure_step(plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, d
     updates = stacked.wide(rounding.only_used(info.workers, info.updates))
     move = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
     expected = stacked.add(old.params, move)
-    found, sizes = lax.cond(audit.is_due, partial(_mean, plan, moment.new_state), lambda: (expected, old.sizes))
-    params = stacked.where(old.is_known, old.params, stacked.subtract(found, move))
-    moment = moment._replace(params=stacked.like(params, info.views), new_params=stacked.like(found, info.views))
+    new_params, sizes = lax.cond(audit.is_due, partial(_mean, plan, moment.new_state), lambda: (expected, old.sizes))
+    params = stacked.where(old.is_known, old.params, stacked.subtract(new_params, move))
+    moment = moment._replace(params=stacked.like(params, info.views), new_params=stacked.like(new_params, info.views))
     step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes])
-    carried = stacked.where(is_regular, (found, sizes), (expected, jax.tree.leaves(step.sizes)))
-    return step, new._replace(params=carried[0], sizes=carried[1])
+    next_params, next_sizes = stacked.where(is_regular, (new_params, sizes), (expected, jax.tree.leaves(step.sizes)))
+    return step, new._replace(params=next_params, sizes=next_sizes)
 
 
 def _is_last(moment: Moment) -> Array | bool:
@@ -83,9 +83,9 @@ def _is_last(moment: Moment) -> Array | bool:
 
 def is_large(step: Step, field: str) -> bool:
     """Return whether a field of the state is a large table."""
-    return (
-        step.audit is not None and ("local_params" if field in ledger.OF_MEETINGS else field) in step.audit.plan.fields
-    )
+    if field in ledger.OF_MEETINGS:
+        field = "local_params"
+    return step.audit is not None and field in step.audit.plan.fields
 
 
 def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
@@ -115,16 +115,19 @@ def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Arr
         rows: a tree like the parameters. Where rings differ in length, those of one length, and None for the others.
         is_used: bool[k], the rows to compare; default all.
     """
-    step, num_rows, given = _of_leaves(step, field, rows)
+    step, num_rows, leaves = _of_leaves(step, field, rows)
     is_used = jnp.ones(indices.shape, bool) if is_used is None else is_used
     table = ledger.leaves(step.state, field, num_rows)
     if not is_large(step, field):
-        difference = stacked.subtract(given, stacked.take_rows(table, indices))
+        difference = stacked.subtract(leaves, stacked.take_rows(table, indices))
         return rounding.close(step, stacked.only_rows(is_used, difference))
+
     assert step.audit is not None
-    known = step.audit.ledger
-    found = jax.vmap(ledger.fingerprint)([row.astype(leaf.dtype) for row, leaf in zip(given, table, strict=True)])
-    is_same = (found == known.fingerprints[ledger.name(field, num_rows)][indices]) | ~known.is_known
+    old_ledger = step.audit.ledger
+    fingerprints = jax.vmap(ledger.fingerprint)(
+        [row.astype(leaf.dtype) for row, leaf in zip(leaves, table, strict=True)]
+    )
+    is_same = (fingerprints == old_ledger.fingerprints[ledger.name(field, num_rows)][indices]) | ~old_ledger.is_known
     return rounding.holds(jnp.all(~is_used | (is_same & (indices >= 0) & (indices < num_rows))))
 
 
@@ -142,41 +145,41 @@ def are_stored(
     """
     step, num_rows, _ = _of_leaves(step, field, jax.eval_shape(row, indices[0]))
     old, new = (ledger.leaves(state, field, num_rows) for state in (step.state, step.new_state))
-    every = jnp.arange(num_rows, dtype=jnp.int32)
+    all_rows = jnp.arange(num_rows, dtype=jnp.int32)
     is_written = jnp.zeros(num_rows, bool).at[jnp.where(indices < 0, num_rows, indices)].set(True, mode="drop")
     if not is_large(step, field):
-        expected = stacked.where_rows(is_written, stacked.like(jax.tree.leaves(jax.vmap(row)(every)), old), old)
+        expected = stacked.where_rows(is_written, stacked.like(jax.tree.leaves(jax.vmap(row)(all_rows)), old), old)
         return rounding.close(step, stacked.subtract(new, expected))
 
-    def visit(carry: tuple[Array, Array, list[Array]]) -> tuple[Array, Array, list[Array]]:
-        is_left, fingerprints, errors = carry
-        index = jnp.argmax(is_left).astype(jnp.int32)
+    def visit_next_row(carry: tuple[Array, Array, list[Array]]) -> tuple[Array, Array, list[Array]]:
+        is_pending, fingerprints, errors = carry
+        index = jnp.argmax(is_pending).astype(jnp.int32)
         stored = stacked.take_row(new, index)
         errors = lax.cond(
             is_written[index],
             lambda: rounding.largest_in_each([errors, stacked.subtract(stored, jax.tree.leaves(row(index)))]),
             lambda: errors,
         )
-        # of the stored bits: XLA may round the expected row differently wherever it computes it
-        return is_left.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(stored)), errors
+        # fingerprint the stored bits: XLA may round the expected row differently wherever it computes it
+        return is_pending.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(stored)), errors
 
     assert step.audit is not None
     name = ledger.name(field, num_rows)
-    known = step.audit.ledger
+    old_ledger = step.audit.ledger
     turn = (indices[0] + 1 if is_ring else step.num_steps) % num_rows
-    is_visited = is_written | (every == turn) | _is_last(step.moment) | ~known.is_known
-    start = is_visited, known.fingerprints[name], stacked.zeros(step.sizes)
-    _, found, errors = lax.while_loop(lambda carry: jnp.any(carry[0]), visit, start)
-    is_intact = jnp.all(is_written | (found == known.fingerprints[name])) | ~known.is_known
+    is_visited = is_written | (all_rows == turn) | _is_last(step.moment) | ~old_ledger.is_known
+    start = is_visited, old_ledger.fingerprints[name], stacked.zeros(step.sizes)
+    _, new_fingerprints, errors = lax.while_loop(lambda carry: jnp.any(carry[0]), visit_next_row, start)
+
+    is_intact = jnp.all(is_written | (new_fingerprints == old_ledger.fingerprints[name])) | ~old_ledger.is_known
     written = rounding.close(step, [error.astype(leaf.dtype) for error, leaf in zip(errors, new, strict=True)])
-    return rounding.worst(written, rounding.holds(is_intact))._replace(notes={name: found})
+    return rounding.worst(written, rounding.holds(is_intact))._replace(notes={name: new_fingerprints})
 
 
 def _of_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
     """Return the step with the sizes of the leaves that `rows` has, the length of their table, and these leaves."""
     structure: Any = jax.tree.structure(step.sizes)
-    given = structure.flatten_up_to(rows)
-    places = [place for place, leaf in enumerate(given) if leaf is not None]
+    indices = [index for index, leaf in enumerate(structure.flatten_up_to(rows)) if leaf is not None]
     sizes = jax.tree.leaves(step.sizes)
     table = jax.tree.leaves(getattr(step.state, field))
-    return step._replace(sizes=[sizes[place] for place in places]), table[places[0]].shape[0], jax.tree.leaves(rows)
+    return step._replace(sizes=[sizes[index] for index in indices]), table[indices[0]].shape[0], jax.tree.leaves(rows)

@@ -36,16 +36,18 @@ class Variant:
             **algorithm.arguments,
             **cases.declared(algorithm),
         }
+
         self.state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
         names = getattr(self.state, "_fields", ())
         self.fields = frozenset(name for name in names if jax.tree.leaves(getattr(self.state, name)))
         self.reasons = view_gaps.with_params(algorithm, params)
-        is_sgd = isinstance(self.declared.get("step_size"), float)
+
+        step_size = self.declared.get("step_size")
+        is_sgd = isinstance(step_size, float)
         self.not_sgd = "" if is_sgd else "the optimiser is not SGD with a constant step size"
         # α or its schedule; 0 with another optimiser
-        self.step_size: Any = (
-            self.declared.get("step_size") if is_sgd or callable(self.declared.get("step_size")) else 0
-        )
+        self.step_size: Any = step_size if is_sgd or callable(step_size) else 0
+
         self.route: Any = find(algorithm, self.state)
         self.no_route = self.route if isinstance(self.route, str) else ""
         self.compressor = self.declared.get("compressor")

@@ -62,21 +62,28 @@ def verdict(check: Check, record: Record | None, resolution: float = math.inf) -
     """
     if record is None:
         return Verdict(check.id, check.what, 0, None, None, None, "skipped", check.reason)
-    worst, where, first, count = (np.atleast_1d(np.asarray(part)) for part in record)
-    if not count.any():
+    worst, worst_steps, first_violations, num_steps = (np.atleast_1d(part) for part in record)
+    if not num_steps.any():
         return Verdict(check.id, check.what, 0, None, None, None, "vacuous", "both sides are zero, or not finite")
-    at = int(np.argmax(np.where(np.isnan(worst), np.inf, worst)))
-    violated = first[first >= 0]
-    is_hidden = 1 <= resolution < math.inf and not violated.size
+
+    worst_seed = int(np.argmax(np.where(np.isnan(worst), np.inf, worst)))
+    violated = first_violations[first_violations >= 0]
+    outcome = "holds"
+    reason = ""
+    if violated.size:
+        outcome = "violated"
+    elif 1 <= resolution < math.inf:
+        outcome = "undecided"
+        reason = "rounding could hide an error as large as the updates or the bound"
     return Verdict(
         id=check.id,
         what=check.what,
-        num_steps=int(count.min()),
-        worst=float(worst[at]),
-        worst_step=int(where[at]),
+        num_steps=int(num_steps.min()),
+        worst=float(worst[worst_seed]),
+        worst_step=int(worst_steps[worst_seed]),
         first_violated=int(violated.min()) if violated.size else None,
-        verdict="violated" if violated.size else "undecided" if is_hidden else "holds",
-        reason="rounding could hide an error as large as the updates or the bound" * is_hidden,
+        verdict=outcome,
+        reason=reason,
         resolution=resolution if resolution < math.inf else None,
     )
 
@@ -91,28 +98,30 @@ def table(found: Sequence[Verdict]) -> Table:
     """Return a table with one row for each check."""
     headings = "statement", "what", "steps", "worst", "at step", "verdict"
     rows = Table(*headings, title="Checked at every step of this run", caption=CAPTION, caption_justify="left")
-    for each in found:
-        worst = "" if each.worst is None else f"{each.worst:.3g}"
-        where = "" if each.worst_step is None else str(each.worst_step)
-        text = f"{each.verdict}: {each.reason}" if each.reason else each.verdict
-        if each.first_violated is not None:
-            text += f" from step {each.first_violated} on"
-        named = f"{each.statement} ({GROUPS[each.id]})" if each.id in GROUPS else listing.named(each.statement)
-        rows.add_row(named, each.what, str(each.num_steps), worst, where, text)
+    for check in found:
+        worst = "" if check.worst is None else f"{check.worst:.3g}"
+        where = "" if check.worst_step is None else str(check.worst_step)
+        text = f"{check.verdict}: {check.reason}" if check.reason else check.verdict
+        if check.first_violated is not None:
+            text += f" from step {check.first_violated} on"
+        statement = f"{check.statement} ({GROUPS[check.id]})" if check.id in GROUPS else listing.named(check.statement)
+        rows.add_row(statement, check.what, str(check.num_steps), worst, where, text)
     return rows
 
 
 def as_json(found: Sequence[Verdict]) -> list[dict[str, Any]]:
     """Return the verdicts as plain data for JSON, with None for a ratio that is not finite."""
     return [
-        each._asdict()
-        | {"statement": each.statement}
-        | {"worst": each.worst if each.worst is not None and math.isfinite(each.worst) else None}
-        for each in found
+        check._asdict()
+        | {
+            "statement": check.statement,
+            "worst": check.worst if check.worst is not None and math.isfinite(check.worst) else None,
+        }
+        for check in found
     ]
 
 
 def exit_status(found: Sequence[Verdict]) -> int:
     """Return 1 if a check is violated or none was made, otherwise 0."""
-    all_verdicts = {each.verdict for each in found}
+    all_verdicts = {check.verdict for check in found}
     return 1 if "violated" in all_verdicts or "holds" not in all_verdicts else 0

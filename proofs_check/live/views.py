@@ -47,14 +47,15 @@ def check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str
     """
     for reason, name in FIELDS.items():
         if reason in reasons and name not in fields:
-            renamed = f"rename the field of State that is marked {reason.capitalize()} to {name}, or it cannot be found"
-            return Check("EC:I", DIFFERENCE, reason=renamed)
+            hint = f"rename the field of State that is marked {reason.capitalize()} to {name}, or it cannot be found"
+            return Check("EC:I", DIFFERENCE, reason=hint)
+
     # variants with the same reason can store different fields, and each check also covers how its fields change
     if reasons <= {view_gaps.CORRECTED} and "schedule" not in declared:
         return Check("EC:I2", "v = x", partial(differs_by, missing=None))
     if reasons == {view_gaps.LATE} and "history" in fields:
         return Check("EC:I2", "v is x of `staleness` steps ago", _past)
-    if view_gaps.LATE_LEAVES in reasons <= {view_gaps.LATE_LEAVES, view_gaps.PREDICTED} and "leaf_delays" in declared:
+    if reasons - {view_gaps.PREDICTED} == {view_gaps.LATE_LEAVES} and "leaf_delays" in declared:
         return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _late_leaves)
     if "schedule" in declared and reasons <= {view_gaps.LATE}:
         what = "v is x of `staleness` steps ago, as the schedule drawn anew says; so is what is kept"
@@ -62,46 +63,47 @@ def check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str
     if "schedule" in declared and reasons == {view_gaps.DOWNLOADED} and "local_steps" in declared:
         what = "v is x of `staleness` steps ago, as the schedule drawn anew says, and the worker's own steps since"
         return Check("EC:I2", what, partial(_scheduled, field="downloaded_params", number=declared["local_steps"]))
-    if view_gaps.LATE in reasons <= {view_gaps.LATE, view_gaps.CORRECTED} and {"snapshots", "read_steps"} <= fields:
+    if reasons - {view_gaps.CORRECTED} == {view_gaps.LATE} and {"snapshots", "read_steps"} <= fields:
         return Check("EC:I2", "v is x of `staleness` steps ago", _snapshot)
     if reasons == {view_gaps.UNSENT}:
         return Check("EC:I7", "x - v = mean of the memories", _unsent)
     if reasons == {view_gaps.UNMIXED, view_gaps.BEGUN}:
         return Check("EC:I11", "v = own parameters when it began, x their mean now", _begun)
-    if view_gaps.UNMIXED in reasons and reasons <= {view_gaps.UNMIXED, view_gaps.ANCHORED}:
+    if reasons - {view_gaps.ANCHORED} == {view_gaps.UNMIXED}:
         return Check("EC:I11", "v = own parameters, whose mean is x", _unmixed)
     if reasons == {view_gaps.UNMIXED, view_gaps.UNSENT}:
         return Check("EC:I11", "v = own parameters; x = mean of these and the memories", _unmixed)
     if reasons == {view_gaps.PUSHED} and "shares" in declared:
         what = "v = numerator over its weight; x = their mean with what is in flight; weights are pushed, and sum to n"
         return Check("PS:I1", what, _pushed)
-    if view_gaps.UNSEEN in reasons and reasons <= {view_gaps.UNSEEN, view_gaps.UNSENT} and "reads" in declared:
+    if reasons - {view_gaps.UNSENT} == {view_gaps.UNSEEN} and "reads" in declared:
         id = "EC:I9" if view_gaps.UNSENT in reasons else "EC:I6"
         return Check(id, "x - v = unseen coordinates of recent writes", _unseen)
-    if view_gaps.UNDELIVERED in reasons and reasons <= {view_gaps.UNDELIVERED, view_gaps.UNSENT, view_gaps.SUBSTITUTED}:
+    if reasons - {view_gaps.UNSENT, view_gaps.SUBSTITUTED} == {view_gaps.UNDELIVERED}:
         undelivered = _of_undelivered(reasons, fields, declared)
         if undelivered is not None:
             return undelivered
+
     reason = f"views differ from x_t by what is {', '.join(sorted(reasons))}, and no check here knows how much that is"
     return Check("EC:I", DIFFERENCE, reason=view_gaps.unmarked(reasons) or reason)
 
 
 def _of_undelivered(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check | None:
     is_unsent = view_gaps.UNSENT in reasons
-    substituted = "EC:I3" if declared["substitute"] else None
+    substitution_id = "EC:I3" if declared["substitute"] else None
     if "pendings" in fields and not is_unsent:
-        return Check(substituted or "EC:I5", "x - v = what is pending", messages.pending)
+        return Check(substitution_id or "EC:I5", "x - v = what is pending", messages.pending)
     if {"messages", "due_steps"} <= fields:
         what = "x - v = messages on their way" + (" and memories" if is_unsent else "")
-        return Check("EC:I8" if is_unsent else substituted or "EC:I2", what, messages.in_flight)
+        return Check("EC:I8" if is_unsent else substitution_id or "EC:I2", what, messages.in_flight)
     if is_unsent or view_gaps.SUBSTITUTED in reasons:
         return None
     if "crashes" in declared and "is_alive" in fields:
-        return Check(substituted or "EC:I4", "x - v grows by what was not heard of the dying", messages.unheard)
+        return Check(substitution_id or "EC:I4", "x - v grows by what was not heard of the dying", messages.unheard)
     if "num_missing" in fields:
-        return Check(substituted or "EC:I2", "x - v grows by what was dropped", messages.dropped)
+        return Check(substitution_id or "EC:I2", "x - v grows by what was dropped", messages.dropped)
     if "barrier" in declared:
-        id = "EC:I10" if declared["barrier"].over == "layers" else substituted or "EC:I2"
+        id = "EC:I10" if declared["barrier"].over == "layers" else substitution_id or "EC:I2"
         return Check(id, "x - v = what was late at the barrier", messages.late)
     return None
 
@@ -110,11 +112,12 @@ def _past(step: Step) -> Comparison:
     """A view is the row of `history` for its staleness; the step stores x_{t+1} and changes no other row."""
     t = step.num_steps
     ages = step.info.staleness
-    history = step.state.history
-    num_rows = stacked.num_rows(history)
+    num_rows = stacked.num_rows(step.state.history)
     slots = jnp.where((ages >= 0) & (ages < num_rows) & (ages <= t), (t - ages) % num_rows, -1)
-    kept = tables.are_stored(step, "history", ((t + 1) % num_rows)[None], lambda _: step.new_params, is_ring=True)
-    return rounding.worst(tables.were_read(step, "history", slots, step.info.views), kept)
+    storage_check = tables.are_stored(
+        step, "history", ((t + 1) % num_rows)[None], lambda _: step.new_params, is_ring=True
+    )
+    return rounding.worst(tables.were_read(step, "history", slots, step.info.views), storage_check)
 
 
 def _late_leaves(step: Step) -> Comparison:
@@ -124,43 +127,45 @@ def _late_leaves(step: Step) -> Comparison:
     """
     t = step.num_steps
     state = step.state
-    new_state = step.new_state
     delays = step.leaf_delays(step.params)
 
-    def of_delay(delay: int, tree: PyTree, index: Array | None = None) -> PyTree:
+    def leaves_with_delay(delay: int, tree: PyTree, index: Array | None = None) -> PyTree:
         del index
-        return jax.tree.map(lambda leaf, own: leaf if own == delay else None, tree, delays)
+        return jax.tree.map(lambda leaf, leaf_delay: leaf if leaf_delay == delay else None, tree, delays)
 
     # without a prediction the view is what was read; with one, the step stores that
     is_predicted = bool(jax.tree.leaves(state.older_params))
-    old_params = view = stacked.like(
-        new_state.older_params if is_predicted else stacked.first(step.info.views), step.params
-    )
+    old_params = step.new_state.older_params if is_predicted else stacked.first(step.info.views)
+    old_params = stacked.like(old_params, step.params)
     comparisons = []
     for delay in sorted(set(jax.tree.leaves(delays))):
         read, written = ((steps % (delay + 1))[None] for steps in (t - jnp.minimum(delay, t), t + 1))
-        comparisons.append(tables.were_read(step, "history", read, of_delay(delay, stacked.broadcast(old_params, 1))))
-        new = partial(of_delay, delay, step.new_params)
-        comparisons.append(tables.are_stored(step, "history", written, new, is_ring=True))
+        comparisons.append(
+            tables.were_read(step, "history", read, leaves_with_delay(delay, stacked.broadcast(old_params, 1)))
+        )
+        new_row = partial(leaves_with_delay, delay, step.new_params)
+        comparisons.append(tables.are_stored(step, "history", written, new_row, is_ring=True))
+
+    view = old_params
     if is_predicted:
         moves = stacked.subtract(stacked.wide(old_params), state.older_params)
         ahead = jax.tree.map(lambda move, delay: stacked.scale(step.prediction * delay, move), moves, delays)
         view = stacked.add(old_params, ahead)
-    views = stacked.subtract(step.info.views, stacked.broadcast(view, step.info.workers.shape[0]))
+    errors = stacked.subtract(step.info.views, stacked.broadcast(view, step.info.workers.shape[0]))
     has_right_ages = jnp.all(step.info.staleness == jnp.minimum(t, max(jax.tree.leaves(delays))))
-    return rounding.worst(rounding.close(step, views), rounding.holds(has_right_ages), *comparisons)
+    return rounding.worst(rounding.close(step, errors), rounding.holds(has_right_ages), *comparisons)
 
 
 def _snapshot(step: Step) -> Comparison:
     """A view is the x that its worker read `staleness` steps ago; workers that read in this step store x_{t+1}."""
     t = step.num_steps
     workers = step.info.workers
-    state = step.state
-    new_state = step.new_state
-    reads = new_state.read_steps == t + 1
+    old_read_steps = step.state.read_steps
+    new_read_steps = step.new_state.read_steps
+    reads = new_read_steps == t + 1
     readers = jnp.where(reads, jnp.arange(len(reads), dtype=jnp.int32), -1)
-    has_right_ages = jnp.all(t - stacked.take_rows(state.read_steps, workers) == step.info.staleness)
-    has_right_steps = jnp.all(reads | (new_state.read_steps == state.read_steps))
+    has_right_ages = jnp.all(t - stacked.take_rows(old_read_steps, workers) == step.info.staleness)
+    has_right_steps = jnp.all(reads | (new_read_steps == old_read_steps))
     return rounding.worst(
         tables.were_read(step, "snapshots", workers, step.info.views),
         tables.are_stored(step, "snapshots", readers, lambda _: step.new_params),
@@ -184,29 +189,36 @@ def _scheduled(step: Step, *, field: str = "snapshots", number: int | tuple[int,
     t = step.num_steps
     params = step.params
     seconds = links.round_trip_seconds(step.link, params)
-    _, done = schedule.next_round(step.schedule_key, step.state.schedule_state, t, seconds)
-    max_number = int(np.max(number))
-    numbers = jnp.broadcast_to(jnp.asarray(number, jnp.int32), schedule.num_workers)[done.workers]
-    is_used = (jnp.arange(max_number, dtype=jnp.int32)[None] < numbers[:, None]).reshape(-1)
-    workers, ages = (jnp.repeat(values, max_number) for values in (done.workers, t - done.read_steps))
+    _, this_round = schedule.next_round(step.schedule_key, step.state.schedule_state, t, seconds)
+
+    max_steps = int(np.max(number))
+    local_steps = jnp.broadcast_to(jnp.asarray(number, jnp.int32), schedule.num_workers)[this_round.workers]
+    is_used = (jnp.arange(max_steps, dtype=jnp.int32)[None] < local_steps[:, None]).reshape(-1)
+    workers, ages = (jnp.repeat(values, max_steps) for values in (this_round.workers, t - this_round.read_steps))
     workers = jnp.where(is_used, workers, -1)
     ages = jnp.where(is_used, ages, 0)
     is_on_schedule = jnp.all(workers == info.workers) & jnp.all(ages == info.staleness)
-    comparisons = [rounding.holds(is_on_schedule & (done.elapsed == info.elapsed) & jnp.all(done.read_steps <= t))]
+    comparisons = [
+        rounding.holds(is_on_schedule & (this_round.elapsed == info.elapsed) & jnp.all(this_round.read_steps <= t))
+    ]
+
     views = stacked.broadcast(params, schedule.num_awaited)
     if schedule.num_slots:
-        is_old = done.read_steps < t
-        firsts = jax.tree.map(lambda leaf: leaf[::max_number], info.views)
-        views = stacked.where_rows(is_old, firsts, views)
+        is_old = this_round.read_steps < t
+        first_views = jax.tree.map(lambda leaf: leaf[::max_steps], info.views)
+        views = stacked.where_rows(is_old, first_views, views)
 
-        def kept(slot: Array) -> PyTree:
-            last = jnp.max(jnp.where(done.kept_slots == slot, jnp.arange(len(done.kept_slots), dtype=jnp.int32), 0))
-            return stacked.where(done.next_reads[last] > t, step.new_params, params)
+        def row_to_store(slot: Array) -> PyTree:
+            last = jnp.max(
+                jnp.where(this_round.kept_slots == slot, jnp.arange(len(this_round.kept_slots), dtype=jnp.int32), 0)
+            )
+            return stacked.where(this_round.next_reads[last] > t, step.new_params, params)
 
-        comparisons.append(tables.were_read(step, field, done.slots, firsts, is_old))
-        comparisons.append(tables.are_stored(step, field, done.kept_slots, kept))
+        comparisons.append(tables.were_read(step, field, this_round.slots, first_views, is_old))
+        comparisons.append(tables.are_stored(step, field, this_round.kept_slots, row_to_store))
+
     reached = stacked.add(info.views, info.updates)
-    expected = jax.tree.map(partial(_successive_views, number=max_number), views, reached)
+    expected = jax.tree.map(partial(_successive_views, number=max_steps), views, reached)
     expected = stacked.where_rows(is_used, expected, stacked.broadcast(params, workers.shape[0]))
     return rounding.worst(rounding.close(step, stacked.subtract(info.views, expected)), *comparisons)
 
@@ -242,7 +254,7 @@ def _begun(step: Step) -> Comparison:
 
 
 def _is_mean(step: Step, mean: PyTree) -> Comparison:
-    """x_t = `mean`, a sum over workers who are all active."""
+    """x_t = `mean`, a sum over workers that are all active."""
     return rounding.close(step, stacked.subtract(step.params, mean), num_terms=rounding.num_terms(step.moment))
 
 
@@ -253,19 +265,20 @@ def _unmixed(step: Step) -> Comparison:
     """
     info = step.info
     state = step.state
-    local = step.state.local_params
+    local = state.local_params
     num_rows = stacked.num_rows(local)
     if isinstance(getattr(state, "membership", None), membership.Membership):
         return _unmixed_of_present(step)
-    is_all = info.workers.shape[0] == num_rows
+
+    all_active = info.workers.shape[0] == num_rows
     # A step may change any row, so that fingerprints are of no use. XLA reads the rows once if the step takes the same.
-    own = local if is_all else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
+    active_rows = local if all_active else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
     weight = jnp.max(info.weights)  # idle workers have weight 0 in `Info`, but their rows count in the mean
     if step.declared.get("step_weights") is not None:  # these shorten the steps, and do not weight the rows
         weight = jnp.full_like(weight, 1 / num_rows)
-    weights = jnp.where(info.workers < 0, weight, info.weights) if is_all else jnp.broadcast_to(weight, (num_rows,))
+    weights = jnp.where(info.workers < 0, weight, info.weights) if all_active else jnp.broadcast_to(weight, (num_rows,))
 
-    def mean_of(state: Any) -> PyTree:
+    def weighted_mean(state: Any) -> PyTree:
         mean = stacked.weighted_sum(weights, state.local_params)
         rest = 1.0 - jnp.sum(weights)
         if hasattr(state, "anchor_params"):
@@ -276,8 +289,8 @@ def _unmixed(step: Step) -> Comparison:
             mean = stacked.add(mean, stacked.weighted_sum(weights, state.memories))
         return mean
 
-    views = rounding.only_used(info.workers, stacked.subtract(info.views, own))
-    return rounding.worst(rounding.close(step, views), tables.is_mean(step, mean_of))
+    errors = rounding.only_used(info.workers, stacked.subtract(info.views, active_rows))
+    return rounding.worst(rounding.close(step, errors), tables.is_mean(step, weighted_mean))
 
 
 def _unmixed_of_present(step: Step) -> Comparison:
@@ -287,8 +300,8 @@ def _unmixed_of_present(step: Step) -> Comparison:
     weights = jnp.asarray(step.declared.get("worker_weights", (1.0 / n,) * n))
     mean = stacked.weighted_sum(membership.shares(state.membership, weights), state.local_params)
     stays = jnp.where(state.membership.is_present, step.info.workers, -1)
-    views = rounding.only_used(stays, stacked.subtract(step.info.views, state.local_params))
-    return rounding.worst(rounding.close(step, views), _is_mean(step, mean))
+    errors = rounding.only_used(stays, stacked.subtract(step.info.views, state.local_params))
+    return rounding.worst(rounding.close(step, errors), _is_mean(step, mean))
 
 
 def _pushed(step: Step) -> Comparison:
@@ -298,11 +311,11 @@ def _pushed(step: Step) -> Comparison:
     weights into the new ones.
     """
     state = step.state
-    weights = step.state.push_weights
+    weights = state.push_weights
     n = weights.shape[0]
     total = jnp.sum(weights)
     mean = stacked.worker_mean(state.pushed_params)
-    kept, arriving = step.shares.push(step.schedule_key, step.num_steps, weights)
+    retained, arriving = step.shares.push(step.schedule_key, step.num_steps, weights)
     if jax.tree.leaves(state.messages):
         delay = state.message_weights.shape[0]
         total = total + jnp.sum(state.message_weights)
@@ -312,15 +325,15 @@ def _pushed(step: Step) -> Comparison:
 
     eps = float(jnp.finfo(weights.dtype).eps)
     t = step.num_steps.astype(weights.dtype)
-    error = jnp.max(jnp.abs(step.new_state.push_weights - kept - arriving))
+    error = jnp.max(jnp.abs(step.new_state.push_weights - retained - arriving))
     # a weight is rounded at most four times per round, by half an eps each time
     has_right_sum = jnp.abs(total - n) <= (rounding.ALLOWANCE + 2 * t) * eps * n
-    are_right = has_right_sum & (jnp.min(weights) > 0) & (error <= rounding.ALLOWANCE * eps * n)
+    has_right_weights = has_right_sum & (jnp.min(weights) > 0) & (error <= rounding.ALLOWANCE * eps * n)
     numerators = stacked.scale_rows(weights, step.info.views)
     return rounding.worst(
         rounding.close(step, stacked.subtract(numerators, state.pushed_params)),
         _is_mean(step, mean),
-        rounding.holds(are_right),
+        rounding.holds(has_right_weights),
     )
 
 
@@ -339,17 +352,20 @@ def _unseen(step: Step) -> Comparison:
     hidden = reads.draw(step.schedule_key, t, writes)
     unseen = jax.tree.map(lambda write, is_hidden: jnp.where(is_hidden, write, 0), writes, hidden)
     missing = stacked.weighted_sum(jnp.ones(reads.max_delay), unseen)
+
     if tables.is_large(step, "writes"):
         step = rounding.relative_to(step, step.sizes, writes)
     written = stacked.subtract(step.new_state.params, state.params)
-    kept = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
+    storage_check = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
 
-    def with_memories(tree: PyTree, state: Any) -> PyTree:
+    def add_memories(tree: PyTree, state: Any) -> PyTree:
         return stacked.add(tree, stacked.weighted_sum(jnp.ones(stacked.num_rows(state.memories)), state.memories))
 
     if tables.is_large(step, "memories"):  # x_t - v_t in two parts, with the shared memory in between
-        kept = rounding.worst(kept, tables.is_mean(step, lambda state: with_memories(state.params, state)))
+        storage_check = rounding.worst(
+            storage_check, tables.is_mean(step, lambda state: add_memories(state.params, state))
+        )
         step = step._replace(moment=step.moment._replace(params=state.params))
     elif jax.tree.leaves(getattr(state, "memories", ())):
-        missing = with_memories(missing, state)
-    return rounding.worst(differs_by(step, stacked.broadcast(missing, 1)), kept)
+        missing = add_memories(missing, state)
+    return rounding.worst(differs_by(step, stacked.broadcast(missing, 1)), storage_check)
