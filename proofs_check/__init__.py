@@ -77,9 +77,9 @@ def statements() -> dict[str, ModuleType]:
     """Return {id: module} over all families. Raises `ValueError` if two statements have the same id."""
     modules: dict[str, ModuleType] = {}
     for members in families().values():
-        taken = modules.keys() & members.keys()
-        if taken:
-            raise ValueError(f"id = {sorted(taken)} is taken twice; each statement has its own")
+        duplicates = modules.keys() & members.keys()
+        if duplicates:
+            raise ValueError(f"id = {sorted(duplicates)} is taken twice; each statement has its own")
         modules |= members
     return modules
 

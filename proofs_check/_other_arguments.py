@@ -103,12 +103,12 @@ TOGETHER: Mapping[str, Mapping[str, Any]] = {
 
 def tried() -> list[Setting]:
     """Return every variant with each argument that has another value and is not set by any part of `settings.PARTS`."""
-    given = {(each.build, name) for each in settings.every() for name in each.arguments}
+    covered = {(setting.build, name) for setting in settings.every() for name in setting.arguments}
     return [
         Setting(f"{variant} (another {name})", module.build, arguments)
         for variant, module in settings.variants().items()
         for name, parameter in inspect.signature(module.build).parameters.items()
-        if (arguments := _other(parameter)) and (module.build, name) not in given
+        if (arguments := _other(parameter)) and (module.build, name) not in covered
     ]
 
 
@@ -122,15 +122,16 @@ def _other(parameter: inspect.Parameter) -> Mapping[str, Any]:
 
 def build(setting: Setting) -> Algorithm:
     """Build the algorithm of a setting on fixed gradients."""
-    plain = {"num_workers": KIND.num_workers, "step_size": cases.STEP_SIZE}
+    defaults = {"num_workers": KIND.num_workers, "step_size": cases.STEP_SIZE}
     with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
-        return setting.build(KIND.oracle, **{**plain, **setting.arguments})
+        return setting.build(KIND.oracle, **{**defaults, **setting.arguments})
 
 
 def pulled_apart(setting: str, algorithm: Algorithm) -> Case:
     """Return the case, out of several runs, in which a view is furthest from x_t."""
     runs = [
-        kinds.lay_out(KIND, algorithm, {"gradients": each}, 0) for each in (*_gradients(), *kinds.uneven_sequences())
+        kinds.lay_out(KIND, algorithm, {"gradients": gradients}, 0)
+        for gradients in (*_gradients(), *kinds.uneven_sequences())
     ]
     furthest = max(runs, key=lambda run: float(run.distances_sq.max()))
     return Case(f"{setting} on gradients that pull apart", algorithm, furthest, KIND.constants, cases.STEP_SIZE)

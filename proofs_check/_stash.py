@@ -33,12 +33,12 @@ def put(tree: Tree) -> Callable[[], Tree]:
         np.save(file, array)
         return _Place(offset)
 
-    def read(place: _Place) -> Any:
-        file.seek(place.offset)
+    def read(position: _Place) -> Any:
+        file.seek(position.offset)
         return np.load(file)
 
-    kept = [write(leaf) if isinstance(leaf, np.ndarray) else leaf for leaf in leaves]
-    return lambda: jax.tree.unflatten(treedef, [read(leaf) if isinstance(leaf, _Place) else leaf for leaf in kept])
+    entries = [write(leaf) if isinstance(leaf, np.ndarray) else leaf for leaf in leaves]
+    return lambda: jax.tree.unflatten(treedef, [read(leaf) if isinstance(leaf, _Place) else leaf for leaf in entries])
 
 
 def cache(function: Callable[Given, Tree]) -> Callable[Given, Tree]:

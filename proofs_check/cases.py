@@ -74,10 +74,10 @@ def subset(applicable: Iterable[Any], *, number: int) -> Iterator[Any]:
     """
     if not _is_quick.get():
         return iter(applicable)
-    everything = list(applicable)
-    number = min(number, len(everything))
-    places = np.linspace(0, len(everything) - 1, number + 2)[1:-1].round().astype(int)
-    return (everything[place] for place in places)
+    candidates = list(applicable)
+    number = min(number, len(candidates))
+    indices = np.linspace(0, len(candidates) - 1, number + 2)[1:-1].round().astype(int)
+    return (candidates[index] for index in indices)
 
 
 class Case(NamedTuple):
@@ -152,10 +152,10 @@ class Case(NamedTuple):
 
 def declared(algorithm: Algorithm) -> dict[str, Any]:
     """Return all arguments that are bound in an algorithm's functions."""
-    bound: dict[str, Any] = {}
+    keywords: dict[str, Any] = {}
     for function in (algorithm.init, algorithm.global_params, algorithm.consistency_bound, algorithm.step):
-        bound |= getattr(function, "keywords", {})
-    return bound
+        keywords |= getattr(function, "keywords", {})
+    return keywords
 
 
 def averages_over(algorithm: Algorithm, staleness: int) -> list[str]:
@@ -191,9 +191,9 @@ def exact(
         applies_to: chooses by what an algorithm declares.
         among: the settings to choose from; None takes `settings.every()`.
     """
-    found = settings.every() if among is None else among
+    candidates = settings.every() if among is None else among
     # declared arguments do not depend on α
-    applicable = (setting for setting in found if applies_to(built(setting, num_workers)))
+    applicable = (setting for setting in candidates if applies_to(built(setting, num_workers)))
     for setting in subset(applicable, number=2):
         algorithm = built(setting, num_workers, step_size)
         runs = _exact_runs(setting, step_size, max_tosses, num_workers)
@@ -246,8 +246,8 @@ def sampled_constants(name: str, *constants: str) -> tuple[float, ...]:
 def sampled_problem(name: str) -> Problem:
     """Return a problem of `SAMPLED_PROBLEMS`, with identical workers."""
     with float64_on_cpu():
-        registered, given = SAMPLED_PROBLEMS[name]
-        build = functools.partial(problems.problem(registered).build, **given)
+        problem_name, build_arguments = SAMPLED_PROBLEMS[name]
+        build = functools.partial(problems.problem(problem_name).build, **build_arguments)
         return replicated(build, num_workers=NUM_WORKERS_SAMPLED)
 
 
@@ -307,10 +307,10 @@ def replicated(build: Callable[..., Problem], *, num_workers: int) -> Problem:
         build: `build(num_workers=...) -> Problem`.
         num_workers: n >= 1.
     """
-    alone = build(num_workers=1)
+    single_worker = build(num_workers=1)
     return build(num_workers=num_workers)._replace(
-        data=jax.tree.map(lambda leaf: jnp.repeat(leaf, num_workers, axis=0), alone.data),
-        constants=alone.constants._replace(heterogeneity=0.0),
+        data=jax.tree.map(lambda leaf: jnp.repeat(leaf, num_workers, axis=0), single_worker.data),
+        constants=single_worker.constants._replace(heterogeneity=0.0),
     )
 
 
@@ -322,12 +322,12 @@ def with_bug(plant: Callable[[Algorithm], Algorithm], applies_to: Callable[[Algo
         applies_to: selects by what an algorithm declares.
         objective: of `two_samples`.
     """
-    setting = next((each for each in settings.every() if applies_to(built(each))), None)
+    setting = next((candidate for candidate in settings.every() if applies_to(built(candidate))), None)
     if setting is None:
         raise LookupError("no registered variant declares what the control needs")
     algorithm = plant(built(setting))
-    chosen = {objective: two_samples.objectives()[objective]}
-    runs = trajectories.every_path(algorithm, chosen, max_tosses=MAX_TOSSES)
+    objectives = {objective: two_samples.objectives()[objective]}
+    runs = trajectories.every_path(algorithm, objectives, max_tosses=MAX_TOSSES)
     return next(of_runs(setting.name, algorithm, runs, STEP_SIZE))
 
 
@@ -340,8 +340,8 @@ def rerun(case: Case, algorithm: Algorithm, objective: str, *, max_tosses: int =
         objective: of `two_samples`.
         max_tosses: coins of a run.
     """
-    chosen = {objective: two_samples.objectives()[objective]}
-    runs = trajectories.every_path(algorithm, chosen, max_tosses=max_tosses, num_layers=case.trajectory.num_layers)
+    objectives = {objective: two_samples.objectives()[objective]}
+    runs = trajectories.every_path(algorithm, objectives, max_tosses=max_tosses, num_layers=case.trajectory.num_layers)
     return next(of_runs(case.setting, algorithm, runs, case.step_size))
 
 

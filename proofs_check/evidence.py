@@ -71,9 +71,16 @@ def compared(
     `is_one_sided` says that left >= 0 in every possible run and that right is not random, so that the test applies.
     Sampled runs must not have chosen the problem.
     """
-    tails: dict[str, Any] = {"has_light_tails": False, "test": _is_too_rich if is_one_sided else None}
     return statistics.compare(
-        left, right, is_exact=is_exact, rounding=rounding, relative_rounding=MARGIN, counts=counts, axes=axes, **tails
+        left,
+        right,
+        is_exact=is_exact,
+        rounding=rounding,
+        relative_rounding=MARGIN,
+        counts=counts,
+        axes=axes,
+        has_light_tails=False,
+        test=_is_too_rich if is_one_sided else None,
     )
 
 
@@ -89,8 +96,8 @@ def _is_too_rich(left: np.ndarray, limits: np.ndarray) -> np.ndarray:
     gains = left / limits - 1
     wealth = np.max([np.log1p(bet * gains).sum(axis=0) for bet in BETS], axis=0)
     # a mean of numbers >= 0 is above a limit <= 0 as soon as one of them is
-    is_rich: np.ndarray = (limits <= 0) | (wealth > np.log(ODDS * len(BETS) * len(limits)))
-    return is_rich
+    rejects: np.ndarray = (limits <= 0) | (wealth > np.log(ODDS * len(BETS) * len(limits)))
+    return rejects
 
 
 def is_exact(ratio: float | None, limit: float | None) -> bool:
@@ -110,10 +117,12 @@ def verdict(check: Check | None, limit: float | None) -> str:
         check: the record of a new run on the worst problem that was found; None if there is none.
         limit: a checked upper limit of left / right for all problems; None if there is none.
     """
-    if check is not None and check.reason == statistics.TOO_WIDE:
+    if check is None:
+        return "skipped"
+    if check.reason == statistics.TOO_WIDE:
         return "not refuted"  # unlike "holds", this does not say that a violation would have shown
-    if check is None or check.verdict in ("skipped", "undecided"):
-        return "skipped" if check is None else check.verdict
+    if check.verdict in ("skipped", "undecided"):
+        return check.verdict
     if check.verdict == "violated":
         return "exceeded"
     return "attained" if limit is not None and limit <= LIMIT and (check.ratio or 0.0) >= TIGHT else "not refuted"

@@ -18,7 +18,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax.base import Oracle, PyTree
-from proofs_check.trajectory import UnknownError
+from proofs_check.trajectory import UnknownError, flat
 
 
 class Member(NamedTuple):
@@ -77,11 +77,10 @@ def noises(member: Member, points: Array) -> Array:
     """Return the noise at each point, up to its sign: b, or ‖b‖ (b + W x)/‖b + W x‖; [N, d] -> [N, d]."""
     if member.noise.ndim == 1:
         return jnp.broadcast_to(member.noise, points.shape)
-    drawn = member.noise[0] + points @ member.noise[1:]
-    # the small number avoids 0/0, and makes the noise at most as large
+    directions = member.noise[0] + points @ member.noise[1:]
     variance = jnp.sum(member.noise[0] ** 2)
-    smallest = 1e-300
-    return drawn * jnp.sqrt(variance / (jnp.sum(drawn**2, axis=1, keepdims=True) + smallest))
+    # 1e-300 avoids 0/0, and can only make the noise smaller
+    return directions * jnp.sqrt(variance / (jnp.sum(directions**2, axis=1, keepdims=True) + 1e-300))
 
 
 def _noisy(
@@ -89,12 +88,12 @@ def _noisy(
 ) -> tuple[Array, PyTree]:
     """Return f_i(v) - f* and ∇f_i(v) ± b(v). Parameters may be in layers."""
     del keys  # all randomness is in the signs, so that a run can go through all of them
-    member, given = data
+    member, step_inputs = data
     points, unflatten = stacked_rows(views)
     if family.evaluate is None:
-        return jnp.zeros(len(points), points.dtype), unflatten(given[workers])
+        return jnp.zeros(len(points), points.dtype), unflatten(step_inputs[workers])
     values, slopes = of_workers(family, member, points, workers)
-    return values, unflatten(slopes + given[workers][:, None] * noises(member, points))
+    return values, unflatten(slopes + step_inputs[workers][:, None] * noises(member, points))
 
 
 def stacked_rows(tree: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
@@ -106,7 +105,7 @@ def stacked_rows(tree: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
         parts = jnp.split(rows, ends, axis=1)
         return jax.tree.unflatten(treedef, [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)])
 
-    return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1), unflatten
+    return flat(tree, 1), unflatten
 
 
 GRADIENTS = Family("given gradients", None)

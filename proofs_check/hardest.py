@@ -57,7 +57,7 @@ def tried() -> list[Setting]:
 
 def setting_of(name: str) -> Setting:
     """Return the one of `tried()` with this name. Raises `ValueError` if there is none."""
-    by_name = {each.name: each for each in tried()}
+    by_name = {setting.name: setting for setting in tried()}
     return by_name[arguments.one_of("setting", name, list(by_name))]
 
 
@@ -74,9 +74,9 @@ def stored(applies_to: Callable[[Algorithm], bool]) -> Iterator[Case]:
         applies_to: returns whether the statement applies to an algorithm. It receives the algorithm of the setting,
             built for `two_samples`.
     """
-    by_name = {each.name: each for each in tried()}
-    found = {path: by_name.get(_read(path)[0]["method"]) for path in sorted(FOUND.glob("*.npz"))}
-    applicable = (path for path, setting in found.items() if setting and applies_to(cases.built(setting)))
+    by_name = {setting.name: setting for setting in tried()}
+    by_path = {path: by_name.get(_read(path)[0]["method"]) for path in sorted(FOUND.glob("*.npz"))}
+    applicable = (path for path, setting in by_path.items() if setting and applies_to(cases.built(setting)))
     yield from map(_rerun, cases.subset(applicable, number=1))
 
 

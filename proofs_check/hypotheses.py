@@ -14,9 +14,7 @@ from proofs_check.trajectory import Trajectory
 
 def is_oblivious(trajectory: Trajectory) -> Hypothesis:
     """Check that active workers, staleness and weights are the same in all runs, so independent of the samples."""
-    same = all(
-        bool(np.all(array == array[:1])) for array in (trajectory.workers, trajectory.staleness, trajectory.weights)
-    )
+    same = all(np.all(array == array[:1]) for array in (trajectory.workers, trajectory.staleness, trajectory.weights))
     return Hypothesis("oblivious schedule", same, "workers, staleness and weights do not depend on the samples")
 
 
@@ -29,11 +27,11 @@ def is_unbiased(trajectory: Trajectory) -> Hypothesis:
     noises = trajectory.noises * is_used(trajectory)
     name = "unbiased gradients"
     if not trajectory.is_exact:
-        of_runs = noises.mean(axis=1)
-        means = np.abs(of_runs.mean(axis=0))
-        allowed = statistics.band(means.size) * statistics.standard_error(of_runs)
-        inside = bool(np.all(means <= allowed + statistics.ROUNDING * np.abs(trajectory.grads).max()))
-        return Hypothesis(name, inside, "mean noise of every slot within its band")
+        run_means = noises.mean(axis=1)
+        means = np.abs(run_means.mean(axis=0))
+        allowed = statistics.band(means.size) * statistics.standard_error(run_means)
+        is_within_band = bool(np.all(means <= allowed + statistics.ROUNDING * np.abs(trajectory.grads).max()))
+        return Hypothesis(name, is_within_band, "mean noise of every slot within its band")
     worst = float(np.abs(given_past(noises)).max())
     limit = statistics.ROUNDING * float(np.abs(trajectory.grads).max())
     return Hypothesis(name, worst <= limit, f"largest conditional mean of the noise {worst:.1e}")
@@ -41,11 +39,11 @@ def is_unbiased(trajectory: Trajectory) -> Hypothesis:
 
 def given_past(values: np.ndarray) -> np.ndarray:
     """Return E[values | all coins before t] for runs over all paths: [S, T, ...] -> the same shape."""
-    runs, steps = values.shape[:2]
-    per_step = round(runs ** (1 / steps))
+    num_runs, num_steps = values.shape[:2]
+    outcomes_per_step = round(num_runs ** (1 / num_steps))
     means = np.empty_like(values)
-    for t in range(steps):
-        pasts = values[:, t].reshape(per_step**t, -1, *values.shape[2:])
+    for t in range(num_steps):
+        pasts = values[:, t].reshape(outcomes_per_step**t, -1, *values.shape[2:])
         means[:, t] = np.repeat(pasts.mean(axis=1), pasts.shape[1], axis=0)
     return means
 
@@ -78,17 +76,18 @@ def is_model(trajectory: Trajectory, step_size: float | np.ndarray) -> Hypothesi
 def is_single(trajectory: Trajectory) -> Hypothesis:
     """Check that each step applies one gradient with weight 1: k = 1 and no 1/n."""
     holds = trajectory.num_active == 1 and bool(np.all(trajectory.weights == 1))
-    return Hypothesis("single steps", holds, f"k = {trajectory.num_active}, weights {_values(trajectory.weights)}")
+    weights = np.unique(trajectory.weights)[:4].tolist()
+    return Hypothesis("single steps", holds, f"k = {trajectory.num_active}, weights {weights}")
 
 
 def is_parallel(trajectory: Trajectory, num_workers: int, *, least: float) -> Hypothesis:
     """Check for one gradient per worker, of which at least `least` · n enter x, always with weight 1/n."""
-    declared = np.isclose(trajectory.weights * num_workers, 1, rtol=1e-6) | (trajectory.weights == 0)
+    is_valid_weight = np.isclose(trajectory.weights * num_workers, 1, rtol=1e-6) | (trajectory.weights == 0)
     counts = (trajectory.weights != 0).sum(axis=-1)
-    is_of_all = trajectory.num_active == num_workers and trajectory.is_each_once
-    holds = is_of_all and bool(declared.all()) and counts.min() >= least * num_workers
-    often = "" if trajectory.is_each_once else ", several of one worker"
-    detail = f"k = {trajectory.num_active} of n = {num_workers}{often}, at least {counts.min()} arrive"
+    all_active = trajectory.num_active == num_workers and trajectory.is_each_once
+    holds = all_active and bool(is_valid_weight.all()) and counts.min() >= least * num_workers
+    repeats_note = "" if trajectory.is_each_once else ", several of one worker"
+    detail = f"k = {trajectory.num_active} of n = {num_workers}{repeats_note}, at least {counts.min()} arrive"
     return Hypothesis(f"parallel steps, |I_t| >= {least:g} n, divisor n", holds, detail)
 
 
@@ -119,7 +118,3 @@ def is_prescribed(step_size: float, prescribed: float | None, formula: str) -> H
     """Check that α is the step size that the theorem prescribes for its horizon; None if that is unknown."""
     holds = prescribed is not None and math.isclose(step_size, prescribed, rel_tol=1e-12)  # it is infinite for c = 0
     return Hypothesis(f"α = {formula}", holds, f"α = {step_size:g}, prescribed {prescribed}")
-
-
-def _values(array: np.ndarray) -> list[float]:
-    return [float(value) for value in np.unique(array)[:4]]

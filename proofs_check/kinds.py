@@ -69,8 +69,9 @@ class Kind(NamedTuple):
 
     def variables(self, member: Member) -> Variables:
         """Return the variables of a problem, the inverse of `member`."""
-        is_given = self.family is GRADIENTS
-        return {"gradients": member.function} if is_given else {"curvature": member.function, "offset": member.noise}
+        if self.family is GRADIENTS:
+            return {"gradients": member.function}
+        return {"curvature": member.function, "offset": member.noise}
 
     def roll(self, algorithm: Algorithm, variables: Variables, seed: Array) -> Seen:
         """Return the runs for all signs of the noise, with the keys of one seed: leaves [S, T, ...]; differentiable."""
@@ -109,11 +110,11 @@ def start(algorithm: Algorithm) -> PyTree:
 def lay_out(kind: Kind, algorithm: Algorithm, variables: Variables, seed: int) -> Trajectory:
     """Run an instance and return its trajectory, for statements. f(x_t) and ∇f(x_t) are unknown, and NaN."""
     with float64_on_cpu():
-        allowed = kind.allowed(jax.tree.map(jnp.asarray, variables))
-        seen = jax.device_get(_roll(kind, algorithm, allowed, jnp.asarray(seed)))
-    runs, steps = seen.info.weights.shape[:2]
-    number = runs * (steps + 1) + seen.info.weights.size
-    unknown = np.full(number, np.nan), np.full((number, NUM_COORDINATES), np.nan)
+        projected = kind.allowed(jax.tree.map(jnp.asarray, variables))
+        seen = jax.device_get(_roll(kind, algorithm, projected, jnp.asarray(seed)))
+    num_runs, num_steps = seen.info.weights.shape[:2]
+    num_points = num_runs * (num_steps + 1) + seen.info.weights.size
+    unknown = np.full(num_points, np.nan), np.full((num_points, NUM_COORDINATES), np.nan)
     return trajectory.laid_out(seen, *unknown, is_exact=True, num_layers=num_layers(algorithm))
 
 
@@ -122,7 +123,9 @@ _roll = jit_fast_compile(Kind.roll, static_argnums=(0, 1))
 
 def uneven_sequences() -> list[np.ndarray]:
     """Return gradients [T, n, d] in which some workers or entries are 0 or tiny in all steps."""
-    return [np.tile(each, (NUM_STEPS, 1, 1)) for each in uneven_gradients(NUM_WORKERS, NUM_COORDINATES).values()]
+    return [
+        np.tile(gradients, (NUM_STEPS, 1, 1)) for gradients in uneven_gradients(NUM_WORKERS, NUM_COORDINATES).values()
+    ]
 
 
 def _start_gradients(number: int, generator: np.random.Generator) -> Variables:
@@ -154,8 +157,8 @@ def _clip_curvature_and_normalize_noise(variables: Variables) -> Variables:
 
 
 def _noise_of(n: int) -> Kind:
-    known = Constants(smoothness=1.0, grad_variance=1.0, heterogeneity=0.0)
-    return Kind(QUADRATICS, n, MAX_TOSSES // n, known, known, _start_noise, _clip_curvature_and_normalize_noise)
+    constants = Constants(smoothness=1.0, grad_variance=1.0, heterogeneity=0.0)
+    return Kind(QUADRATICS, n, MAX_TOSSES // n, constants, constants, _start_noise, _clip_curvature_and_normalize_noise)
 
 
 KINDS: Mapping[str, Kind] = {

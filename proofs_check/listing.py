@@ -34,7 +34,8 @@ def named(id: str) -> str:
 def marks(module: ModuleType) -> list[str]:
     """Return how the sources of a statement are known, in their order, and "ours" if a result was worked out here."""
     source = " ".join((module.__doc__ or "").partition("\nSource\n")[2].split())
-    return [*dict.fromkeys(MARK.findall(source)), *["ours"] * bool(re.search(r"\babove\b", source))]
+    ours = ["ours"] if re.search(r"\babove\b", source) else []
+    return [*dict.fromkeys(MARK.findall(source)), *ours]
 
 
 def form(id: str, name: str) -> str:
@@ -44,7 +45,8 @@ def form(id: str, name: str) -> str:
     """
     name = terms.spelled(name) if ":" in id else name  # the id of a user's statement is the name of its file
     module = proofs_check.statements().get(id) if "paper" in name else None
-    if (word := getattr(module, "OWN_CONSTANTS", "")) and word in name:
+    word = getattr(module, "OWN_CONSTANTS", "")
+    if word and word in name:
         return name.replace("paper", "our constants")
     return name if module is None else name.replace("paper", _OF_THE_PAPER.get(marks(module)[0], "paper"))
 
@@ -58,15 +60,15 @@ def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
     by_id = {id: module for id, module in proofs_check.statements().items() if id.casefold() in words}
     if words and len(by_id) == len(set(words)):
         return by_id
-    found = {
+    matches = {
         id: module
         for family, members in proofs_check.families().items()
         for id, module in members.items()
         if all(word in _searched(family, module) for word in words)
     }
-    if not found:
+    if not matches:
         raise ValueError(f"words = {' '.join(words)!r} are in no statement; try one of them, or a part of it")
-    return found
+    return matches
 
 
 def _searched(family: str, module: ModuleType) -> str:

@@ -74,10 +74,10 @@ def is_compressed(algorithm: Algorithm) -> bool:
 
 def delay(algorithm: Algorithm) -> int | None:
     """Return τ of the delay model or of the read model, 1 for a barrier, or None if the algorithm has none of them."""
-    bound = cases.declared(algorithm)
-    if "barrier" in bound:
+    declared = cases.declared(algorithm)
+    if "barrier" in declared:
         return 1
-    model = bound.get("delays") or bound.get("reads")
+    model = declared.get("delays") or declared.get("reads")
     return None if model is None else int(model.max_delay)
 
 
@@ -98,18 +98,21 @@ def _of_compressor(case: Case, factor: Callable[..., float | None]) -> float | N
 
 def most(algorithm: Algorithm) -> int | None:
     """Return K, the declared limit on the number of messages missing from a view, or None if there is no limit."""
-    bound = cases.declared(algorithm)
-    others = algorithm.num_workers - 1
+    declared = cases.declared(algorithm)
+    num_peers = algorithm.num_workers - 1
     if can_crash(algorithm):
-        return int(bound["crashes"].max_crashes)
+        return int(declared["crashes"].max_crashes)
     if has_barrier(algorithm):
-        return others
+        return num_peers
     if has_delays(algorithm):
-        can_lose = bound["drops"].max_consecutive != 0
-        lost = bound["max_lost"] if can_lose else 0
-        return None if lost is None else others * bound["delays"].max_delay + lost
-    in_a_row = bound["drops"].max_consecutive
-    limits = [bound["max_missing"], others * in_a_row if bound["piggyback"] and in_a_row is not None else None]
+        can_lose = declared["drops"].max_consecutive != 0
+        lost = declared["max_lost"] if can_lose else 0
+        return None if lost is None else num_peers * declared["delays"].max_delay + lost
+    max_consecutive = declared["drops"].max_consecutive
+    limits = [
+        declared["max_missing"],
+        num_peers * max_consecutive if declared["piggyback"] and max_consecutive is not None else None,
+    ]
     return min((limit for limit in limits if limit is not None), default=None)
 
 
@@ -118,23 +121,23 @@ def of(case: Case) -> np.ndarray:
 
     The indices are [run, t, i, s, j]. If the schedule is the same in all runs, there is a single row for all of them.
     """
-    bound = cases.declared(case.algorithm)
+    declared = cases.declared(case.algorithm)
     updates = case.trajectory.updates
     if can_crash(case.algorithm):
-        return after_crashes(_recorded(case, crashes.record, "crashes"), is_substituted=bound["substitute"])[None]
+        return after_crashes(_recorded(case, crashes.record, "crashes"), is_substituted=declared["substitute"])[None]
     if has_barrier(case.algorithm):
-        barrier = bound["barrier"]
+        barrier = declared["barrier"]
         received = drawn_again(case, barrier.received, updates, is_adaptive=barrier.is_adaptive)
-        return np.array([after_barriers(each) for each in received])
+        return np.array([after_barriers(arrivals) for arrivals in received])
     if has_delays(case.algorithm):
-        is_lost = within_budget(~delivered(case), bound["max_lost"])
-        model = bound["delays"]
+        is_lost = within_budget(~delivered(case), declared["max_lost"])
+        model = declared["delays"]
         if model.is_adaptive:
-            late = drawn_again(case, model.draw_pairs, np.sqrt(trajectory.norms_sq(updates)))
+            all_delays = drawn_again(case, model.draw_pairs, np.sqrt(trajectory.norms_sq(updates)))
         else:
-            late = _recorded(case, delays.record, "delays")[None]
-        return np.array([after_delays(each, is_lost, fifo=bound["fifo"]) for each in late])
-    return after_drops(delivered(case), bound)[None]
+            all_delays = _recorded(case, delays.record, "delays")[None]
+        return np.array([after_delays(run_delays, is_lost, fifo=declared["fifo"]) for run_delays in all_delays])
+    return after_drops(delivered(case), declared)[None]
 
 
 def delivered(case: Case) -> np.ndarray:
@@ -186,14 +189,10 @@ def schedule_keys(key: jax.Array, num_steps: int) -> jax.Array:
 
 def within_budget(is_lost: np.ndarray, budget: int | None) -> np.ndarray:
     """Keep the losses in bool[T, n receiver, n sender] that fit in each receiver's budget, in order of time."""
-    kept = np.zeros_like(is_lost)
-    num_left = [budget] * is_lost.shape[1]
-    for s, i, j in zip(*np.nonzero(is_lost), strict=True):
-        left = num_left[i]
-        if left is None or left > 0:
-            kept[s, i, j] = True
-            num_left[i] = None if left is None else left - 1
-    return kept
+    losses = np.zeros_like(is_lost)
+    for s, i, j in np.argwhere(is_lost):
+        losses[s, i, j] = budget is None or losses[:, i].sum() < budget
+    return losses
 
 
 def after_delays(drawn: np.ndarray, is_lost: np.ndarray, *, fifo: bool) -> np.ndarray:
@@ -244,9 +243,9 @@ def after_crashes(hears: np.ndarray, *, is_substituted: bool) -> np.ndarray:
         dying = {j for j in alive if not hears[s, j, j]}
         alive -= dying
         for j in dying:
-            hearers = {i for i in alive if hears[s, i, j]}
-            if hearers or is_substituted:
-                lost[list(alive - hearers), s, j] = True
+            receivers = {i for i in alive if hears[s, i, j]}
+            if receivers or is_substituted:
+                lost[list(alive - receivers), s, j] = True
     return np.array(by_step)
 
 

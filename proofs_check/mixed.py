@@ -50,22 +50,28 @@ class Mixed(NamedTuple):
 
 def of(algorithm: Algorithm) -> Mixed | None:
     """Return the mixing that an algorithm's bound arguments declare, or None if such matrices do not mix its rows."""
-    bound = cases.declared(algorithm)
+    declared = cases.declared(algorithm)
     n = algorithm.num_workers
-    period = bound.get("period")
-    weights = bound.get("worker_weights")
+    period = declared.get("period")
+    weights = declared.get("worker_weights")
     if not isinstance(period, int):
         return None
-    if bound.get("first_exchange") not in (None, period) or bound.get("warmup_steps") or bound.get("group_size", 1) > 1:
+    if (
+        declared.get("first_exchange") not in (None, period)
+        or declared.get("warmup_steps")
+        or declared.get("group_size", 1) > 1
+    ):
         return None  # rows are also mixed in other steps than H, 2 H, ...
-    if "mixing" in bound:
-        mixing = bound["mixing"]
-        return Mixed(mixing, period, mixing.num_rows - n, bool(bound.get("combine_first", False)))
-    if "elasticity" in bound and "clock" not in bound:
-        return Mixed(mixings.elastic(n, bound["elasticity"]), period, 1, bool(bound.get("combine_first", False)))
+
+    combines_first = bool(declared.get("combine_first"))
+    if "mixing" in declared:
+        mixing = declared["mixing"]
+        return Mixed(mixing, period, mixing.num_rows - n, combines_first)
+    if "elasticity" in declared and "clock" not in declared:
+        return Mixed(mixings.elastic(n, declared["elasticity"]), period, 1, combines_first)
     if weights is None or max(weights) > min(weights):
         return None
-    if bound.get("num_sampled") in (None, n):
+    if declared.get("num_sampled") in (None, n):
         return Mixed(mixings.average(n), period, 0, False)
     size = sample_size(algorithm)
     return None if size is None else Mixed(mixings.sampled(n, size), period, 0, False)
@@ -89,8 +95,8 @@ def sample_size(algorithm: Algorithm) -> int | None:
 
     If participants take the server's parameters when they join, this is not a mixing of rows.
     """
-    bound = cases.declared(algorithm)
-    return None if "opt_states_at_joining" in bound else bound.get("num_sampled")
+    declared = cases.declared(algorithm)
+    return None if "opt_states_at_joining" in declared else declared.get("num_sampled")
 
 
 def matrices(case: Case) -> np.ndarray:
@@ -164,15 +170,17 @@ def without_grads(algorithm: Algorithm, start: np.ndarray, keys: Array, *, first
         first: the number of the first step.
     """
     n = algorithm.num_workers
-    workers = start[: algorithm.num_workers]
-    fields: dict[str, Any] = {"local_params": workers, "round_params": workers, "num_steps": np.int32(first)}
+    worker_rows = start[:n]
+    fields: dict[str, Any] = {"local_params": worker_rows, "round_params": worker_rows, "num_steps": np.int32(first)}
     if len(start) > n:
         fields |= {"anchor_params": start[n], "auxiliary_params": start[n:]}
     fields = {name: np.stack([value] * len(keys)) for name, value in fields.items()}
     keys = jnp.concatenate([keys, keys[:, :1]], axis=1)
     run = watched.record("", still(algorithm), fields["local_params"][:, 0], keys, fields=fields).runs
-    others = run.anchor_params[:, :, None] if hasattr(run, "anchor_params") else getattr(run, "auxiliary_params", ())
-    return np.concatenate([run.local_params, *jax.tree.leaves(others)], axis=2)
+    other_rows = (
+        run.anchor_params[:, :, None] if hasattr(run, "anchor_params") else getattr(run, "auxiliary_params", ())
+    )
+    return np.concatenate([run.local_params, *jax.tree.leaves(other_rows)], axis=2)
 
 
 def still(algorithm: Algorithm) -> Algorithm:

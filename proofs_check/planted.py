@@ -60,9 +60,9 @@ def bug(change: Callable[Concatenate[Taken, P], Any]) -> Callable[Concatenate[Al
     """
 
     @functools.wraps(change)
-    def plant(algorithm: Algorithm, *positional: P.args, **given: P.kwargs) -> Algorithm:
+    def plant(algorithm: Algorithm, *args: P.args, **kwargs: P.kwargs) -> Algorithm:
         def of_step(step: Taken) -> Any:
-            return change(step, *positional, **given)
+            return change(step, *args, **kwargs)
 
         # bound again, so that they stay declared; if the oracle is replaced, the correct step uses the replacement too
         keywords = algorithm.step.keywords  # type: ignore[attr-defined]
@@ -207,9 +207,9 @@ def _dropping_step(
     )
 
 
-def _undeclared(function: Callable[..., Any], **given: Any) -> Callable[..., Any]:
+def _undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Bind arguments of a function of an algorithm, without declaring them."""
-    return partial(_as_given, function=partial(function, **given))
+    return partial(_as_given, function=partial(function, **keywords))
 
 
 def _as_given(*positional: Any, function: Callable[..., Any]) -> Any:
@@ -222,4 +222,5 @@ def _changed(
 ) -> tuple[Any, Info]:
     step = Taken(key, state, data, partial(right, oracle=bound["oracle"]), bound)
     changed = change(step)
+    # a state is a named tuple, so only the exact type tells it from a pair (state, info)
     return changed if type(changed) is tuple else (changed, step.info)

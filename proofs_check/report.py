@@ -97,8 +97,8 @@ def prove(ids: Iterable[str] | None = None, *, is_quick: bool = False, algorithm
         algorithm: the only variant to test, as `algorithms.variant` takes it, e.g. "./my_sgd.py"; no bugs are planted
             then. None tests all registered variants.
     """
-    chosen = list(proofs_check.statements()) if ids is None else [proofs_check.statement(id).ID for id in ids]
-    results = outcomes(chosen, is_quick=is_quick, algorithm=algorithm)
+    selected_ids = list(proofs_check.statements()) if ids is None else [proofs_check.statement(id).ID for id in ids]
+    results = outcomes(selected_ids, is_quick=is_quick, algorithm=algorithm)
     return [check for result in results for check in result.checks]
 
 
@@ -116,17 +116,17 @@ def outcome(id: str, *, is_quick: bool = False, algorithm: str | None = None) ->
     controls = module.control() if has_bugs else []
     noticed = bool(controls) and all(control.control_tripped for control in controls) if has_bugs else None
     with cases.sizes(is_quick=is_quick):
-        found = module.check() if algorithm is None else _of_variant(module, algorithm)
-    checks = [check._replace(control_tripped=noticed) for check in found]
+        records = module.check() if algorithm is None else _of_variant(module, algorithm)
+    checks = [check._replace(control_tripped=noticed) for check in records]
     return Outcome(id, checks, controls, time.perf_counter() - started_at)
 
 
 def _of_variant(module: ModuleType, algorithm: str) -> list[Check]:
     """Return the records of a statement that are about a single variant."""
     with settings.only(algorithm) as name, suppress(settings.NoVariant):
-        is_known = algorithms.variants().get(name) is algorithms.variant(algorithms.underlying(algorithm))
-        others = tuple(f"{each.__name__}." for each in proofs_check.ABOUT_METHODS)
-        if is_known or not f"{module.__name__}.".startswith(others):
+        is_registered = algorithms.variants().get(name) is algorithms.variant(algorithms.underlying(algorithm))
+        specific_prefixes = tuple(f"{family.__name__}." for family in proofs_check.ABOUT_METHODS)
+        if is_registered or not f"{module.__name__}.".startswith(specific_prefixes):
             return [check for check in module.check() if re.match(rf"{name}\b", check.setting)]
     return []
 
@@ -157,52 +157,53 @@ def outcomes(
     with settings.only(algorithm):  # raise errors about `algorithm` here, and not in another process
         pass
     num_processes = min(arguments.integer("num_processes", num_processes, low=1, high=math.inf), len(ids))
-    one = functools.partial(_one_of_many, ids, is_quick=is_quick, algorithm=algorithm)
+    prove_one = functools.partial(_one_of_many, ids, is_quick=is_quick, algorithm=algorithm)
     if num_processes <= 1 and algorithm is None:  # a new process also sees changes to the variant's file
-        yield from map(one, range(len(ids)))
+        yield from map(prove_one, range(len(ids)))
         return
-    started = [
+
+    processes = [
         ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=_start_process)
         for _ in range(num_processes)
     ]
     try:
-        yield from _shared(one, len(ids), started)
+        yield from _shared(prove_one, len(ids), processes)
     finally:
-        for process in started:
+        for process in processes:
             process.shutdown(wait=False, cancel_futures=True)
 
 
-def _one_of_many(ids: Sequence[str], place: int, *, is_quick: bool, algorithm: str | None) -> Outcome:
-    """Run the statement at `place`."""
-    result = outcome(ids[place], is_quick=is_quick, algorithm=algorithm)
-    if place % KEPT_PROGRAMS == 0:
+def _one_of_many(ids: Sequence[str], index: int, *, is_quick: bool, algorithm: str | None) -> Outcome:
+    """Run the statement at `index`."""
+    result = outcome(ids[index], is_quick=is_quick, algorithm=algorithm)
+    if index % KEPT_PROGRAMS == 0:
         clear_jit_caches()
     return result
 
 
-def _shared(one: Callable[[int], Outcome], number_of: int, processes: Sequence[Executor]) -> Iterator[Outcome]:
-    """Give each process a stretch of places; an idle process takes from the end of the longest remaining stretch."""
-    lengths = [number_of * number // len(processes) for number in range(len(processes) + 1)]
-    stretches = [deque(range(*ends)) for ends in pairwise(lengths)]
+def _shared(prove_one: Callable[[int], Outcome], num_tasks: int, processes: Sequence[Executor]) -> Iterator[Outcome]:
+    """Give each process a range of indices; an idle process takes from the end of the longest remaining range."""
+    boundaries = [num_tasks * process // len(processes) for process in range(len(processes) + 1)]
+    queues = [deque(range(*ends)) for ends in pairwise(boundaries)]
     running: dict[Future[Outcome], tuple[int, int]] = {}
     finished: dict[int, Outcome] = {}
 
-    def submit_next(number: int) -> None:
-        own = stretches[number]
-        most = max(stretches, key=len)
-        if most:
-            place = own.popleft() if own else most.pop()
-            running[processes[number].submit(one, place)] = number, place
+    def submit_next(process: int) -> None:
+        queue = queues[process]
+        longest = max(queues, key=len)
+        if longest:
+            index = queue.popleft() if queue else longest.pop()
+            running[processes[process].submit(prove_one, index)] = process, index
 
-    for number in range(len(processes)):
-        submit_next(number)
-    for place in range(number_of):
-        while place not in finished:
+    for process in range(len(processes)):
+        submit_next(process)
+    for index in range(num_tasks):
+        while index not in finished:
             for future in wait(running, return_when=FIRST_COMPLETED).done:
-                number, its_place = running.pop(future)
-                finished[its_place] = future.result()
-                submit_next(number)
-        yield finished.pop(place)
+                process, finished_index = running.pop(future)
+                finished[finished_index] = future.result()
+                submit_next(process)
+        yield finished.pop(index)
 
 
 def _start_process() -> None:
@@ -260,17 +261,18 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
         is_full: one row per setting as well.
         is_recorded: the checks are about one recorded run; skipped ones are listed with the reason.
     """
-    titled = functools.partial(Table, title="Statements of the theory, measured", caption_justify="left")
+    new_table = functools.partial(Table, title="Statements of the theory, measured", caption_justify="left")
     if is_recorded:
-        output = titled("statement", "form", "kind", "verdict", "closest call", "where", caption=RECORDED_CAPTION)
+        output = new_table("statement", "form", "kind", "verdict", "closest call", "where", caption=RECORDED_CAPTION)
         for check in sorted(checks, key=lambda check: check.verdict != "violated"):
             closest_call = "" if check.ratio is None else closest_call_of(check)
             where = "; ".join(filter(None, (check.where, check.reason)))
             cells = listing.form(check.id, check.name), KINDS[check.kind], check.verdict, closest_call
             output.add_row(listing.named(check.id), *cells, Text(texts.visible(where)))
         return output
+
     headings = "statement", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"
-    output = titled(*headings, caption=CAPTION)
+    output = new_table(*headings, caption=CAPTION)
     groups: dict[tuple[str, ...], list[Check]] = {}
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)
@@ -283,20 +285,22 @@ def _row(members: Sequence[Check]) -> tuple[str, ...]:
     """Return settings, verdicts, the tightest ratio, its place, and whether all planted bugs were detected."""
     tightest = closest(members)
     noticed = {check.control_tripped for check in members}
+    bugs = "noticed" if noticed == {True} else "MISSED"
     return (
         members[0].setting if len(members) == 1 else str(len(members)),
         counts(members),
         "" if tightest is None else closest_call_of(tightest),
         "" if tightest is None else "; ".join(filter(None, (tightest.setting, tightest.where))),
-        "not tried" if noticed == {None} else "noticed" if noticed == {True} else "MISSED",
+        "not tried" if noticed == {None} else bugs,
     )
 
 
 def summary(checks: Sequence[Check]) -> str:
     """Return the most frequent reasons for skipping a setting, and then the verdicts of all comparisons."""
-    failed = Counter(each.name for check in checks for each in check.hypotheses if not each.holds)
+    failed = Counter(hypothesis.name for check in checks for hypothesis in check.hypotheses if not hypothesis.holds)
     reasons = "; ".join(f"{name} ({count})" for name, count in failed.most_common(3))
-    return f"Skipped where a hypothesis fails, most often: {reasons}.\n" * bool(failed) + f"Verdict: {counts(checks)}."
+    skipped = f"Skipped where a hypothesis fails, most often: {reasons}.\n" if failed else ""
+    return f"{skipped}Verdict: {counts(checks)}."
 
 
 def counts(checks: Sequence[Check]) -> str:
@@ -324,7 +328,7 @@ def ratio_text(check: Check) -> str:
     if check.ratio is None:
         return ""
     text = apart(check.ratio, 1.0)[0] if check.verdict == "violated" else f"{check.ratio:.4g}"
-    return text.replace("inf", "∞") + " (estimate)" * (not check.is_exact)
+    return text.replace("inf", "∞") + ("" if check.is_exact else " (estimate)")
 
 
 def comparison(check: Check) -> str:
@@ -374,7 +378,7 @@ def closeness(check: Check) -> str:
     if check.verdict != "violated" and check.is_exact and math.isclose(ratio_of(check), 1, rel_tol=1e-9):
         return "attained" if check.kind == "tight" else "equals the bound"
     ratio = apart(check.ratio, 1.0)[0] if check.verdict == "violated" else f"{check.ratio:.3g}"
-    return f"{ratio.replace('inf', '∞')} of bound{' (estimate)' * (not check.is_exact)}"
+    return f"{ratio.replace('inf', '∞')} of bound{'' if check.is_exact else ' (estimate)'}"
 
 
 def ratio_of(check: Check) -> float:

@@ -29,7 +29,7 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
         enters_loops: False if it is to get scans and branches as one operation, too.
     """
 
-    def of_equation(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
+    def evaluate_equation(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
         if (inner := called_program(equation)) is not None:
             return run(inner, operands, rule, enters_loops=enters_loops)
         if enters_loops and equation.primitive.name == "scan":
@@ -39,7 +39,7 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
             return list(lax.switch(operands[0], branches, operands[1:]))
         return rule(equation, operands)
 
-    return jaxprs.walk(closed, arguments, of_equation)
+    return jaxprs.walk(closed, arguments, evaluate_equation)
 
 
 def _scan(equation: JaxprEqn, operands: list[Any], rule: Rule) -> list[Any]:
@@ -62,7 +62,7 @@ def with_finite_derivatives(function: Callable[..., Any]) -> Callable[..., Any]:
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         result: Any = equation.outvars[0].aval if equation.primitive.name in traced.ENTRYWISE else None
         if result is not None and result.dtype == jnp.float64 and equation.primitive.name != "select_n":
-            operands = [_finite_cotangent(jnp.broadcast_to(each, result.shape)) for each in operands]
+            operands = [_finite_cotangent(jnp.broadcast_to(operand, result.shape)) for operand in operands]
         return bind(equation, operands)
 
     def call(*arguments: Any) -> Any:

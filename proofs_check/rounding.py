@@ -44,13 +44,15 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
 
     def call(*arguments: Any, salt: Any = 0) -> Any:
         program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-        flat, levels, numbers = jax.tree.leaves(arguments), {}, itertools.count(1)  # type: ignore[var-annotated]
+        flat = jax.tree.leaves(arguments)
+        operand_ids = itertools.count(1)
+        levels: dict[Any, int] = {}
         traced.walk(program, [_VARIABLE] * len(flat), traced.Reading(_level, _level_of_constant), levels)
 
         def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
             if equation.primitive.name in _ROUNDING and levels[equation.outvars[0]] == _VARIABLE:
                 operands = [
-                    _changed(operand, None if isinstance(atom, Literal) else levels[atom], salt, next(numbers))
+                    _changed(operand, None if isinstance(atom, Literal) else levels[atom], salt, next(operand_ids))
                     for operand, atom in zip(operands, equation.invars, strict=True)
                 ]
             return bind(equation, operands)
@@ -61,11 +63,13 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _level(equation: JaxprEqn, levels: list[Any]) -> Any:
-    most = max((int(np.max(level, initial=0)) for level in levels), default=_EXACT)
+    highest = max((int(np.max(level, initial=0)) for level in levels), default=_EXACT)
     result: Any = equation.outvars[0].aval
-    if most == _VARIABLE or not arrays.has_float_dtype(result):
-        return most if most == _VARIABLE else _EXACT
-    return most if result.dtype == np.float64 else _ROUNDED
+    if highest == _VARIABLE:
+        return _VARIABLE
+    if not arrays.has_float_dtype(result):
+        return _EXACT
+    return highest if result.dtype == np.float64 else _ROUNDED
 
 
 def _level_of_constant(value: Any) -> int:
@@ -90,9 +94,9 @@ def _moved(operand: Array, salt: Array, number: Array, *, is_rounded: bool) -> A
     size: Any = EXAGGERATION * 2.0**-52 if operand.dtype == np.float64 else COARSE
     if is_rounded:  # numbers with few digits, such as masks and 1/4, are exact in any type
         size = jnp.where(bits << jnp.uint64(24) == 0, 0.0, COARSE)
-    places = lax.iota(jnp.uint64, wide.size).reshape(wide.shape)
+    indices = lax.iota(jnp.uint64, wide.size).reshape(wide.shape)
     offset = (salt.astype(jnp.uint64) + number) << jnp.uint64(20)
-    return (wide + wide * size * _uniform(bits + places + offset)).astype(operand.dtype)
+    return (wide + wide * size * _uniform(bits + indices + offset)).astype(operand.dtype)
 
 
 def _uniform(bits: Array) -> Array:

@@ -139,16 +139,16 @@ def every(parts: Mapping[str, Mapping[str, Any]] = PARTS) -> list[Setting]:
     """Return every variant on its defaults, followed by the same variant with each of `parts` that it takes."""
     variant_settings = []
     for name, module in variants().items():
-        takes = inspect.signature(module.build).parameters
+        parameters = inspect.signature(module.build).parameters
         variant_settings.append(Setting(name, module.build, {}))
         variant_settings += [
             Setting(f"{name} ({label})", module.build, part)
             for label, part in parts.items()
-            if part.keys() <= takes.keys() and _has_channels(part, takes)
+            if part.keys() <= parameters.keys() and _has_channels(part, parameters)
         ]
     return variant_settings
 
 
-def _has_channels(part: Mapping[str, Any], takes: Mapping[str, Any]) -> bool:
+def _has_channels(part: Mapping[str, Any], parameters: Mapping[str, Any]) -> bool:
     """Return whether a variant has channels (its `build` takes `fifo`), if the part has delays per channel."""
-    return "fifo" in takes or not any(getattr(value, "is_paired", False) for value in part.values())
+    return "fifo" in parameters or not any(getattr(value, "is_paired", False) for value in part.values())

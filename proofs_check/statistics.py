@@ -135,7 +135,7 @@ def compare(
         return _NOTHING
     shape = left.shape[1:]
     left, right = (side.reshape(len(side), -1) for side in (left, right))
-    rounding, counts = (np.broadcast_to(each, shape).ravel() for each in (rounding, counts))
+    rounding, counts = (np.broadcast_to(array, shape).ravel() for array in (rounding, counts))
     measured = left.mean(axis=0)
     claimed = right.mean(axis=0)
     sizes = _sizes(left, right)
@@ -148,18 +148,24 @@ def compare(
     excess = np.where(is_seen, measured - claimed - allowed, np.nan)
     errors = np.zeros_like(excess) if is_exact else standard_error(left - right)
     widths = errors if is_exact else half_widths(errors, len(left))
-    is_refuted = is_open = excess > widths
+    is_refuted = is_suspect = excess > widths
     if not is_exact and not has_light_tails:
         is_refuted = (excess > 0) & (False if test is None else test(left, claimed + allowed))
-        is_open = excess > 0 if test is None else is_open
+        is_suspect = excess > 0 if test is None else is_suspect
     is_wide = excess + widths > TOLERANCE * sizes
-    doubt = (NO_TEST if test is None else TOO_FEW) if is_open.any() else TOO_WIDE if is_wide.any() else ""
+    if is_suspect.any():
+        doubt = NO_TEST if test is None else TOO_FEW
+    else:
+        doubt = TOO_WIDE if is_wide.any() else ""
 
     ratios = ratios_of(measured, claimed)
     has_ratio = (excess > 0) | (is_seen & (ratios <= 1 + PRECISION))  # not where rounding explains an excess
     ratios = np.where(has_ratio, ratios, -np.inf)
-    shown = next(each for each in (is_refuted, is_open, is_wide, has_ratio & counts, has_ratio, is_seen) if each.any())
-    worst = int(np.flatnonzero(shown)[np.argmax(ratios[shown])])
+    # report the largest ratio within the most serious category that occurs
+    candidates = next(
+        mask for mask in (is_refuted, is_suspect, is_wide, has_ratio & counts, has_ratio, is_seen) if mask.any()
+    )
+    worst = int(np.flatnonzero(candidates)[np.argmax(ratios[candidates])])
     slack = np.min((claimed - measured) / errors, where=is_seen & (errors > 0), initial=np.inf)
     return Comparison(
         measured=float(measured[worst]),
@@ -206,28 +212,33 @@ def at_most(
         return _NOTHING
     if np.isposinf(claimed).all():
         return _NOTHING._replace(measured=float(np.max(measured)), claimed=float("inf"), ratio=0.0)
+
     left = measured.mean(axis=0)
     right = claimed.mean(axis=0)
     smaller = np.minimum(abs(left), abs(right))
     inherited = LAST_DIGITS * np.max(smaller, where=np.isfinite(smaller), initial=0.0)
-    judged = partial(compare, measured, claimed, is_exact=is_exact, relative_rounding=ROUNDING, has_light_tails=True)
-    found = judged(rounding=ROUNDING * scale + inherited * (smaller == 0), axes=axes)  # 0 does not give a scale
-    if not found.holds and not scale and judged(rounding=inherited, axes=axes).holds:
-        found = found._replace(holds=True, undecided=INHERITED)
+    compare_with = partial(
+        compare, measured, claimed, is_exact=is_exact, relative_rounding=ROUNDING, has_light_tails=True
+    )
+    # a side that is 0 does not give a scale
+    comparison = compare_with(rounding=ROUNDING * scale + inherited * (smaller == 0), axes=axes)
+    if not comparison.holds and not scale and compare_with(rounding=inherited, axes=axes).holds:
+        comparison = comparison._replace(holds=True, undecided=INHERITED)
+
     is_broken = ~np.isfinite(left - right) & ~(left <= right)
-    if found.measured is not None and not is_broken.any():
-        return found
+    if comparison.measured is not None and not is_broken.any():
+        return comparison
     first = int(np.argmax(is_broken))
     sides = float(left.flat[first]), float(right.flat[first])
     where = place_of(first, left.shape, axes)
     holds = not is_broken.any()
-    return Comparison(*sides, None, where, None, holds, is_vacuous=holds, num_hidden=found.num_hidden)
+    return Comparison(*sides, None, where, None, holds, is_vacuous=holds, num_hidden=comparison.num_hidden)
 
 
 def ratios_of(measured: np.ndarray, claimed: np.ndarray) -> np.ndarray:
     """Return measured / claimed; if claimed < 0, that of the same claim in the form -claimed <= -measured."""
-    of_negative = np.where(measured < 0, claimed / measured, np.inf)
-    return np.where(claimed < 0, of_negative, measured / claimed)
+    inverted = np.where(measured < 0, claimed / measured, np.inf)
+    return np.where(claimed < 0, inverted, measured / claimed)
 
 
 def equal(
@@ -278,12 +289,13 @@ def _of_difference(
         return _NOTHING
     difference = np.abs((left - right).mean(axis=0))
     sizes = _sizes(left, right)
-    step = axes.index("t") if "t" in axes else None
-    sizes = sizes.max(axis=tuple(axis for axis in range(sizes.ndim) if axis != step), keepdims=True)
+    step_axis = axes.index("t") if "t" in axes else None
+    sizes = sizes.max(axis=tuple(axis for axis in range(sizes.ndim) if axis != step_axis), keepdims=True)
     rounding = np.maximum(ROUNDING * np.maximum(scale, sizes), LAST_DIGITS * sizes.max())
     errors = np.zeros(difference.shape) if is_exact else standard_error(left - right)
     widths = errors if is_exact else half_widths(errors, len(left))
     allowed = widths + rounding
+
     is_seen = np.broadcast_to(sizes > rounding, difference.shape)
     ratios = np.where(allowed == 0, 0.0, difference / allowed)
     worst = int(np.argmax(np.where(is_seen | ~(ratios <= 1), ratios, -1)))  # the position of a NaN, if there is any
@@ -306,10 +318,10 @@ def _of_difference(
 
 def by_step(ratios: np.ndarray, shape: tuple[int, ...], axes: Sequence[str]) -> tuple[float | None, ...]:
     """Return the largest ratio at each entry of the axis "t", to four digits; None where no ratio is finite."""
-    named = tuple(axes)[: len(shape)]
-    if "t" not in named:
+    names = tuple(axes)[: len(shape)]
+    if "t" not in names:
         return ()
-    by_step = np.moveaxis(ratios.reshape(shape), named.index("t"), 0)
+    by_step = np.moveaxis(ratios.reshape(shape), names.index("t"), 0)
     largest = by_step.reshape(len(by_step), -1).max(axis=1)
     return tuple(float(f"{value:.4g}") if np.isfinite(value) else None for value in largest)
 

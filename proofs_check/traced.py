@@ -87,18 +87,26 @@ def _largest(function: Callable[..., Any], arguments: Sequence[Any], levels: Seq
 
 def _degree(equation: JaxprEqn, levels: list[Levels]) -> Levels:
     name = equation.primitive.name
-    most = _most(levels)
-    power = 2 if name == "square" else equation.params["y"] if name == "integer_pow" else 0
+    highest = _most(levels)
     if "callback" in name or name == "rng_uniform":  # it can return anything
         return ANY
     if name in _SUMS or name in ("sub", "neg"):
-        return most
+        return highest
     if name == "convert_element_type" and equation.params["new_dtype"] == np.float64:  # a narrower type rounds
-        return most
-    if name in ("mul", "dot_general") or power > 0:
-        return np.minimum(sum(levels) * min(power or 1, ANY), ANY)
-    constant = levels[_CHOOSERS[name]] if name in _CHOOSERS else levels[1:] if name == "div" else levels
-    return np.where(_most(constant), ANY, most)
+        return highest
+    if name in ("mul", "dot_general"):
+        return np.minimum(sum(levels), ANY)
+    if name in ("square", "integer_pow"):
+        power = 2 if name == "square" else equation.params["y"]
+        if power > 0:
+            return np.minimum(sum(levels) * min(power, ANY), ANY)
+
+    # indices and divisors must be constant for the result to be a polynomial; in any other operation, all operands
+    if name in _CHOOSERS:
+        levels = levels[_CHOOSERS[name]]
+    elif name == "div":
+        levels = levels[1:]
+    return np.where(_most(levels), ANY, highest)
 
 
 def _sign(equation: JaxprEqn, levels: list[Levels]) -> Levels:
@@ -147,13 +155,15 @@ def _results(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: d
         return _of_scan(equation, levels, reading, seen)
     if name == "cond":
         branches = [walk(branch, levels[1:], reading, seen) for branch in equation.params["branches"]]
-        chosen = reading.of_result(equation, [levels[0]]) if _top(levels[0]) else 0
-        return [_most([chosen, *each]) for each in zip(*branches, strict=True)]
+        predicate_level = reading.of_result(equation, [levels[0]]) if _top(levels[0]) else 0
+        return [_most([predicate_level, *outputs]) for outputs in zip(*branches, strict=True)]
     if name in _MOVES:
         if not any(map(np.ndim, levels)) and len(set(map(int, levels))) == 1:
             return [levels[0]] * len(equation.outvars)
-        whole = [np.broadcast_to(level, _shape(atom)) for level, atom in zip(levels, equation.invars, strict=True)]
-        return _MOVES[name](whole, **equation.params)
+        full_levels = [
+            np.broadcast_to(level, _shape(atom)) for level, atom in zip(levels, equation.invars, strict=True)
+        ]
+        return _MOVES[name](full_levels, **equation.params)
     if name == "reduce_sum" and np.ndim(levels[0]):
         return [np.broadcast_to(levels[0], _shape(equation.invars[0])).max(equation.params["axes"], initial=0)]
     result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(_top, levels)))

@@ -147,10 +147,11 @@ def every_path(
     """
     _limit_programs()
     with float64_on_cpu():
-        named = list(objectives.values())
-        coefficients = jax.tree.map(lambda *leaves: jnp.asarray(np.stack(leaves)), *[o.coefficients for o in named])
-        cut = two_samples.layers(np.stack([o.start for o in named]), num_layers)
-        starts = jax.tree.map(jnp.asarray, cut)
+        batch = list(objectives.values())
+        coefficients = pytrees.stack_on_host(objective.coefficients for objective in batch)
+        starts = two_samples.layers(np.stack([objective.start for objective in batch]), num_layers)
+        coefficients, starts = jax.tree.map(jnp.asarray, (coefficients, starts))
+
         # one coin per worker, although fewer may be active: which ones is only known during the run
         coins_per_step = 1 if num_active(algorithm, num_layers) == 1 else algorithm.num_workers
         num_steps = max_tosses // coins_per_step
@@ -159,12 +160,13 @@ def every_path(
         key_schedule, key_samples = run_key(0, is_exact=True)
         keys = step_keys(key_schedule, key_samples[None], num_steps=num_steps)[0]
         seen = jax.device_get(_roll_paths(keys, starts, coefficients, coins, algorithm=algorithm))
+
         parts = _flat(seen.params, 3), _flat(seen.info.views, 4)
-        points = np.concatenate([part.reshape(len(named), -1, part.shape[-1]) for part in parts], axis=1)
+        points = np.concatenate([part.reshape(len(batch), -1, part.shape[-1]) for part in parts], axis=1)
         values, slopes = jax.device_get(_evaluate_paths(points, coefficients))
     return {
-        name: laid_out(pytrees.take(seen, o), values[o], slopes[o], is_exact=True, num_layers=num_layers)
-        for o, name in enumerate(objectives)
+        name: laid_out(pytrees.take(seen, index), values[index], slopes[index], is_exact=True, num_layers=num_layers)
+        for index, name in enumerate(objectives)
     }
 
 
@@ -195,9 +197,11 @@ def sampled(
             key_schedule = split_key(key_schedule, number=num_seeds)
         params = _double(problem.init(key_params))
         data = _double(problem.data)
+
         keys = step_keys(key_schedule, split_key(key_samples, number=num_seeds), num_steps=num_steps)
         roll_seeds = _roll_few_steps if num_steps * num_seeds <= FEW_STEPS else _roll_many_steps
         seen = roll_seeds(keys, params, data, algorithm=algorithm)
+
         parts = [_rows(jax.device_get(tree), lead) for tree, lead in ((seen.params, 2), (seen.info.views, 3))]
         points = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
         values, slopes = evaluated(points, data, objective=problem.objective)
@@ -283,7 +287,7 @@ def roll_on(state: Any, keys: Array, data: PyTree, coins: Array | None, *, algor
 def _roll_paths(keys: Array, starts: PyTree, data: PyTree, coins: Array, *, algorithm: Algorithm) -> Seen:
     """Run every objective (axis 0) on every path (axis 1)."""
     algorithm = _traced_once(algorithm)
-    num_objectives = jax.tree.leaves(starts)[0].shape[0]
+    num_objectives = stacked.num_rows(starts)
     # one batch over all pairs, because JAX processes a program again for every mapped axis
     starts, data = jax.tree.map(lambda leaf: jnp.repeat(leaf, len(coins), axis=0), (starts, data))
     states = jax.vmap(partial(algorithm.init, keys[-1, 0]))(starts)
@@ -340,7 +344,8 @@ def num_active(algorithm: Algorithm, num_layers: int = 1) -> int:
         coefficients = jax.tree.map(np.float64, objective.coefficients)
         params = two_samples.layers(objective.start, num_layers)
         # use the argument types of `every_path`, so that it does not trace the step again
-        algorithm, coins = _traced_once(algorithm), np.ones(algorithm.num_workers)
+        algorithm = _traced_once(algorithm)
+        coins = np.ones(algorithm.num_workers)
 
         def one_step(key: Array) -> Array:
             return algorithm.step(key, algorithm.init(key[0], params), (coefficients, coins))[1].workers
@@ -358,12 +363,12 @@ def _evaluate_paths(points: Array, coefficients: two_samples.Coefficients) -> tu
 
 def evaluated(points: PyTree, data: PyTree, *, objective: Any) -> tuple[np.ndarray, np.ndarray]:
     """Return f, [N], and ∇f, [N, d], at points [N, ...]; computed in blocks, because the data may be large."""
-    num_points = jax.tree.leaves(points)[0].shape[0]
+    num_points = stacked.num_rows(points)
     # pad the last block, so that all blocks have one shape and compile once for all runs of a problem
-    filled = jax.tree.map(lambda leaf: np.pad(leaf, [(0, -num_points % BLOCK), *[(0, 0)] * (leaf.ndim - 1)]), points)
+    padded = jax.tree.map(lambda leaf: np.pad(leaf, [(0, -num_points % BLOCK), *[(0, 0)] * (leaf.ndim - 1)]), points)
     blocks = [
-        jax.device_get(_evaluate_block(jax.tree.map(lambda leaf, k=k: leaf[k : k + BLOCK], filled), data, objective))
-        for k in range(0, num_points, BLOCK)
+        jax.device_get(_evaluate_block(pytrees.take(padded, slice(start, start + BLOCK)), data, objective))
+        for start in range(0, num_points, BLOCK)
     ]
     values, slopes = (np.concatenate(columns)[:num_points] for columns in zip(*blocks, strict=True))
     return values, slopes

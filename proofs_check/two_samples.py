@@ -10,7 +10,6 @@ all 2^T sequences. All objectives share one formula with coefficients, so each v
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -82,7 +81,20 @@ def objective(params: Array, coefficients: Coefficients) -> Array:
 
 def objectives() -> Mapping[str, Objective]:
     """Return {name: objective}. On each objective some statement is tight or can fail."""
-    return {name: make() for name, make in _MAKERS.items()}
+    return {
+        # ∇f(x) - ∇f(v) = L (x - v): the descent of theorem 2.1 is an equality
+        "isotropic": _make(curvature=(2.0,) * NUM_COORDINATES),
+        "quadratic": _make(curvature=(2.0, 1.0, 0.5, 0.25)),
+        # x_0 = x*: the first step of the strongly convex recursion is an equality
+        "at_optimum": _make(curvature=(2.0, 1.0, 0.5, 0.25), start=(0.0,) * NUM_COORDINATES),
+        "log_cosh": _make(curvature=(0.5,) * NUM_COORDINATES, log_cosh=1.5),
+        # convex but not strongly convex, c = 0, with a minimiser
+        "convex": _make(log_cosh=1.0),
+        # not convex, with bounded gradients: M is certified
+        "rational": _make(rational=1.0),
+        # all gradients, and all their entries, are equal: delays and top-k lose as much as the bounds allow
+        "linear": _make(slope=1.0, offset=(0.0,) * NUM_COORDINATES),
+    }
 
 
 def _make(
@@ -119,19 +131,3 @@ def _make(
             optimal_value=None if slope else 0.0,
         ),
     )
-
-
-_MAKERS = {
-    # ∇f(x) - ∇f(v) = L (x - v): the descent of theorem 2.1 is an equality
-    "isotropic": partial(_make, curvature=(2.0,) * NUM_COORDINATES),
-    "quadratic": partial(_make, curvature=(2.0, 1.0, 0.5, 0.25)),
-    # x_0 = x*: the first step of the strongly convex recursion is an equality
-    "at_optimum": partial(_make, curvature=(2.0, 1.0, 0.5, 0.25), start=(0.0,) * NUM_COORDINATES),
-    "log_cosh": partial(_make, curvature=(0.5,) * NUM_COORDINATES, log_cosh=1.5),
-    # convex but not strongly convex, c = 0, with a minimiser
-    "convex": partial(_make, log_cosh=1.0),
-    # not convex, with bounded gradients: M is certified
-    "rational": partial(_make, rational=1.0),
-    # all gradients, and all their entries, are equal: delays and top-k lose as much as the bounds allow
-    "linear": partial(_make, slope=1.0, offset=(0.0,) * NUM_COORDINATES),
-}

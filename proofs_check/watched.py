@@ -62,10 +62,10 @@ def record(
         **known: further values that statements read.
     """
     with float64_on_cpu():
-        given = jax.tree.map(jnp.asarray, (starts, data, dict(fields or {})))
-        states, info, params = jax.device_get(_roll(keys, *given, algorithm=algorithm))
-    named = {"params": params, "keys": keys, "num_workers": algorithm.num_workers}
-    values = cases.declared(algorithm) | info._asdict() | states._asdict() | named
+        inputs = jax.tree.map(jnp.asarray, (starts, data, dict(fields or {})))
+        states, info, params = jax.device_get(_roll(keys, *inputs, algorithm=algorithm))
+    extras = {"params": params, "keys": keys, "num_workers": algorithm.num_workers}
+    values = cases.declared(algorithm) | info._asdict() | states._asdict() | extras
     return Recording(setting, Watched(**values | known), len(starts), keys.shape[1] - 1)
 
 
@@ -78,8 +78,8 @@ def keys(*, num_runs: int, num_steps: int) -> Array:
 
 def repeated(data: PyTree, keys: Array) -> PyTree:
     """Return the same data for each step of each run, as `record` takes them."""
-    lead = keys.shape[0], keys.shape[1] - 1
-    return jax.tree.map(lambda leaf: np.broadcast_to(leaf, (*lead, *np.shape(leaf))), data)
+    leading_shape = keys.shape[0], keys.shape[1] - 1
+    return jax.tree.map(lambda leaf: np.broadcast_to(leaf, (*leading_shape, *np.shape(leaf))), data)
 
 
 def unchanged(algorithm: Algorithm) -> Algorithm:
@@ -106,7 +106,7 @@ def in_all(
 
 @partial(jit_fast_compile, static_argnames="algorithm")
 def _roll(keys: Array, starts: Array, data: PyTree, fields: Mapping[str, Array], *, algorithm: Algorithm) -> Any:
-    def one(keys: Array, start: Array, data: PyTree, fields: Mapping[str, Array]) -> Any:
+    def run_once(keys: Array, start: Array, data: PyTree, fields: Mapping[str, Array]) -> Any:
         def advance(state: Any, inputs: tuple[Array, PyTree]) -> Any:
             new_state, info = algorithm.step(inputs[0], state, inputs[1])
             return new_state, (state, info)
@@ -117,4 +117,4 @@ def _roll(keys: Array, starts: Array, data: PyTree, fields: Mapping[str, Array],
         states = pytrees.append(states, last)
         return states, info, jax.vmap(algorithm.global_params)(states)
 
-    return jax.vmap(one)(keys, starts, data, fields)
+    return jax.vmap(run_once)(keys, starts, data, fields)
