@@ -53,23 +53,24 @@ def errors(
         inputs = members, keys, np.asarray(chosen.signs(seed))[rows]
         program = partial(_shaken, statement, method, family)
         salts = range(1 if is_rough else NUM_SALTS)
-        shaken = [evaluation.one_by_one(partial(program, salt), *inputs) for salt in salts]
+        perturbed = [evaluation.one_by_one(partial(program, salt), *inputs) for salt in salts]
+
     with np.errstate(invalid="ignore", over="ignore"):
         left = found.left[problems, rows]
         right = found.right[problems, rows]
-        moved = np.max([abs(each.left - left) + abs(each.right - right) for each in shaken], axis=0)
-        return np.nan_to_num(np.einsum("r,mr...->m...", weights, moved), nan=np.inf, posinf=np.inf)
+        changes = np.max([abs(sides.left - left) + abs(sides.right - right) for sides in perturbed], axis=0)
+        return np.nan_to_num(np.einsum("r,mr...->m...", weights, changes), nan=np.inf, posinf=np.inf)
 
 
-def _rows(found: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
+def _rows(sides: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the runs that stand for all, int[m, R], and their weights in the mean, float[R]."""
-    num_problems, num_runs = found.left.shape[:2]
+    num_problems, num_runs = sides.left.shape[:2]
     if num_runs <= 2 * number:
         return np.tile(np.arange(num_runs), (num_problems, 1)), np.full(num_runs, 1 / num_runs)
-    sizes = np.nan_to_num(abs(found.left) + abs(found.right), posinf=0.0).reshape(num_problems, num_runs, -1)
+    sizes = np.nan_to_num(abs(sides.left) + abs(sides.right), posinf=0.0).reshape(num_problems, num_runs, -1)
     ordered = np.argsort(-sizes.max(axis=2), axis=1)
-    places = np.append(np.arange(number), np.linspace(number, num_runs - 1, number).astype(int))
-    return ordered[:, places], np.repeat([1.0, (num_runs - number) / number], number) / num_runs
+    ranks = np.append(np.arange(number), np.linspace(number, num_runs - 1, number).astype(int))
+    return ordered[:, ranks], np.repeat([1.0, (num_runs - number) / number], number) / num_runs
 
 
 @partial(jit_fast_compile, static_argnames=("statement", "method", "family"))

@@ -21,9 +21,9 @@ def assumptions(statement: Statement, method: Method) -> list[Hypothesis]:
     family = members.family(statement)
     with float64_on_cpu():
         start = evaluation.probe(statement, 1).start[None]
-        known = runs.numbers(statement, method, evaluation.algorithm(statement, method, family), start)
+        constants = runs.numbers(statement, method, evaluation.algorithm(statement, method, family), start)
     try:
-        conditions = calls.reported("assume(run)", statement.assume, _Numbers(statement, method, known))
+        conditions = calls.reported("assume(run)", statement.assume, _Numbers(statement, method, constants))
     except claims.UnknownError as unknown:
         return [missing_value(unknown, statement)]
     if not isinstance(conditions, Mapping):

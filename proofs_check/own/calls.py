@@ -27,13 +27,13 @@ def sides(left: Callable[[Any], Any], right: Callable[[Any], Any], run: Any) -> 
         UnknownError: the run does not have what a side reads.
         ValueError: a side raises an error or returns something else than numbers, or their shapes do not fit.
     """
-    values = [_numbers(f"{name}(run)", side, run) for name, side in {"left": left, "right": right}.items()]
+    values = [_numbers("left(run)", left, run), _numbers("right(run)", right, run)]
     shapes = [value.shape for value in values]
     # [T] and [T, 1] would become [T, T], which compares every step with every other
     have_same_axes = () in shapes or len(shapes[0]) == len(shapes[1])
     if not have_same_axes or any(len({*sizes} - {1}) > 1 for sizes in zip(*shapes, strict=False)):
-        told = " and right(run) ".join(f"has shape {list(shape)}" for shape in shapes)
-        raise ValueError(f"left(run) {told}; both must have the same shape, or one must be a number")
+        description = " and right(run) ".join(f"has shape {list(shape)}" for shape in shapes)
+        raise ValueError(f"left(run) {description}; both must have the same shape, or one must be a number")
     shape = jnp.broadcast_shapes(*shapes)
     return jnp.broadcast_to(values[0], shape), jnp.broadcast_to(values[1], shape)
 
@@ -44,10 +44,10 @@ def _numbers(call: str, side: Callable[[Any], Any], run: Any) -> Array:
     if value is None:
         raise ValueError(f"{call} returned None; it must end with `return` and a number or an array")
     is_array = isinstance(value, Array | np.ndarray | np.generic | bool | int | float)
-    kind = jnp.result_type(value) if is_array else None
-    if kind is None or not (jnp.issubdtype(kind, jnp.floating) or jnp.issubdtype(kind, jnp.integer)):
-        what = f"a {type(value).__name__}" if kind is None else f"values of type {kind}"
-        hint = "; the claim is left <= right, without comparing them yourself" * (kind == np.bool_)
+    dtype = jnp.result_type(value) if is_array else None
+    if dtype is None or not (jnp.issubdtype(dtype, jnp.floating) or jnp.issubdtype(dtype, jnp.integer)):
+        what = f"a {type(value).__name__}" if dtype is None else f"values of type {dtype}"
+        hint = "; the claim is left <= right, without comparing them yourself" if dtype == np.bool_ else ""
         raise ValueError(f"{call} returned {what}; it must return a number or an array of numbers{hint}")
     return jnp.asarray(value, float)
 

@@ -87,8 +87,8 @@ def _traced(run: Callable[..., Any], arguments: Sequence[Any], walk: _Walk) -> A
     closed, shapes = jax.make_jaxpr(run, return_shape=True)(*arguments)
     # numbers that nothing depends on, such as the time of a clock that no worker waits for, must not count
     program = jaxprs.without_dead_code(closed)
-    results = walk.through(program, jax.tree.leaves(arguments))
-    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(walk.plain, results)))
+    results = walk.evaluate(program, jax.tree.leaves(arguments))
+    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(walk.as_array, results)))
 
 
 class _Uniform(NamedTuple):
@@ -109,164 +109,178 @@ class _Walk:
     most_shared: int = 0
     uses: list[Use] = field(default_factory=list)
 
-    def through(self, closed: Any, arguments: Sequence[Any]) -> list[Any]:
+    def evaluate(self, closed: Any, arguments: Sequence[Any]) -> list[Any]:
         """Return the flat results of a closed jaxpr; arguments and results may be `_Uniform`."""
         program = closed.jaxpr
-        compared: list[tuple[int, Any]] = []
+        comparisons: list[tuple[int, Any]] = []
         known: dict[Any, Any] = {}
 
         def rule(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
-            results = self._results(equation, operands, program)
+            results = self._evaluate_equation(equation, operands, program)
             if equation.primitive.name in _COMPARISONS and self.uses and self.uses[-1].kind == "compared":
                 self.uses[-1] = replace(self.uses[-1], kind="below")
-                compared.append((len(self.uses) - 1, equation.outvars[0]))
+                comparisons.append((len(self.uses) - 1, equation.outvars[0]))
             return results
 
         outputs = jaxprs.walk(closed, arguments, rule, known=known)
-        for place, result in compared:  # a worker's message to itself arrives, whatever its coin says
-            first, *others = _readers(program, result)
-            if not others and first is not None and first.primitive.name in ("and", "or"):
-                [other] = [atom for atom in first.invars if atom is not result] or [result]
+
+        # A mask can hide the result of a comparison: a worker's message to itself arrives, whatever its coin says.
+        for index, result in comparisons:
+            reader, *others = _readers(program, result)
+            if not others and reader is not None and reader.primitive.name in ("and", "or"):
+                [other] = [atom for atom in reader.invars if atom is not result] or [result]
                 mask = other.val if isinstance(other, Literal) else known[other]
                 if np.shape(mask) == result.aval.shape:
-                    self.uses[place] = replace(
-                        self.uses[place], is_needed=jnp.ravel(mask) == (first.primitive.name == "and")
+                    self.uses[index] = replace(
+                        self.uses[index], is_needed=jnp.ravel(mask) == (reader.primitive.name == "and")
                     )
         return outputs
 
-    def plain(self, operand: Any) -> Any:
+    def as_array(self, operand: Any) -> Any:
         """Return an operand as an array. Uniform numbers then have all their outcomes."""
         if not isinstance(operand, _Uniform):
             return operand
-        self._note(Use("other", operand.identities))
+        self._record_use(Use("other", operand.identities))
         return operand.values
 
-    def _note(self, use: Use) -> None:
+    def _record_use(self, use: Use) -> None:
         if self.flag is not None:
             self.uses.append(use)
 
-    def _flagged(self, result: Array) -> Array:
+    def _depend_on_flag(self, result: Array) -> Array:
         return result if self.flag is None else jnp.where(self.flag, result, result)
 
-    def _results(self, equation: JaxprEqn, operands: list[Any], program: Jaxpr) -> Sequence[Any]:
+    def _evaluate_equation(self, equation: JaxprEqn, operands: list[Any], program: Jaxpr) -> Sequence[Any]:
         name = equation.primitive.name
         has_keys = any(_is_key(atom) for atom in equation.invars)
         has_uniform = any(isinstance(operand, _Uniform) for operand in operands)
         if not has_keys and not has_uniform:
             return bind(equation, operands)
-        if has_uniform and (results := self._of_uniform(equation, operands, program)) is not None:
+        if has_uniform and (results := self._evaluate_on_uniform(equation, operands, program)) is not None:
             return results
         if name in ("jit", "pjit") and not _sampler(equation):
-            return self.through(equation.params["jaxpr"], operands)
-        operands = list(map(self.plain, operands))
+            return self.evaluate(equation.params["jaxpr"], operands)
+
+        operands = list(map(self.as_array, operands))
         if has_keys and name in ("scan", "cond"):
             return self._scan(equation, operands) if name == "scan" else self._cond(equation, operands)
         if not _draws(equation):
             return bind(equation, operands)
-        if (drawn := self._drawn(equation, operands)) is not None:
+        if (drawn := self._evaluate_draw(equation, operands)) is not None:
             return [drawn]
         for atom, operand in zip(equation.invars, operands, strict=True):
             if _is_key(atom):
-                self._note(Use("other", marked_keys.identities(operand, ())))
-        return list(map(self._flagged, bind(equation, operands)))
+                self._record_use(Use("other", marked_keys.identities(operand, ())))
+        return list(map(self._depend_on_flag, bind(equation, operands)))
 
-    def _drawn(self, equation: JaxprEqn, operands: list[Any]) -> Any:
+    def _evaluate_draw(self, equation: JaxprEqn, operands: list[Any]) -> Any:
         """Return the result of an operation that draws bits, uniform numbers or integers; None for any other."""
         sources: list[Any] = []
 
-        def noted(inner: JaxprEqn, given: list[Any]) -> Sequence[Any]:
+        def record_source(inner: JaxprEqn, inputs: list[Any]) -> Sequence[Any]:
             if inner.primitive.name == "random_bits" and inner.params["bit_width"] >= 32:
-                sources.append(marked_keys.identities(given[0], inner.params["shape"]))
+                sources.append(marked_keys.identities(inputs[0], inner.params["shape"]))
             elif inner.primitive.name in ("random_bits", "transpose"):  # too coarse, or not in the order of the result
                 sources.append(None)
-            return bind(inner, given)
+            return bind(inner, inputs)
 
         if not (sampler := _sampler(equation)):
             return None
         is_call = sampler != "random_bits"
-        [values] = rewritten.run(equation.params["jaxpr"], operands, noted) if is_call else noted(equation, operands)
+        [values] = (
+            rewritten.run(equation.params["jaxpr"], operands, record_source)
+            if is_call
+            else record_source(equation, operands)
+        )
         if not sources or any(source is None or source.shape != values.shape for source in sources):
             return None
-        values, bounds = self._flagged(values), operands[1:]
+
+        values = self._depend_on_flag(values)
+        bounds = operands[1:]
         if sampler == "random_bits":
             return _Uniform(values, sources[0], 0.0, 2.0 ** equation.params["bit_width"])
         if sampler == "_uniform":
-            is_known = not any(isinstance(bound, Tracer) or np.ndim(bound) for bound in bounds)
-            low, high = map(float, bounds) if is_known else (0.0, 0.0)
+            if any(isinstance(bound, Tracer) or np.ndim(bound) for bound in bounds):
+                return None
+            low, high = map(float, bounds)
             return _Uniform(values, sources[0], low, high - low) if low < high else None
+
         if any(np.shape(bound) not in ((), values.shape) for bound in bounds):
             return None
         first, end = (jnp.broadcast_to(bound, values.shape).astype(jnp.int64) for bound in bounds)
-        number = jnp.maximum(end - first, 1)
-        self._note(Use("integer", sources[0].ravel(), number.ravel()))
+        num_values = jnp.maximum(end - first, 1)
+        self._record_use(Use("integer", sources[0].ravel(), num_values.ravel()))
         for source in sources[1:]:  # they are a part of the same integer, and must not have another use
-            self._note(Use("integer", source.ravel(), jnp.ones(source.size, jnp.int64)))
-        return self._chosen(sources[0], values, lambda u: first + jnp.floor(u * number))
+            self._record_use(Use("integer", source.ravel(), jnp.ones(source.size, jnp.int64)))
+        return self._substitute_midpoints(sources[0], values, lambda u: first + jnp.floor(u * num_values))
 
-    def _of_uniform(self, equation: JaxprEqn, operands: list[Any], program: Jaxpr) -> Sequence[Any] | None:
+    def _evaluate_on_uniform(self, equation: JaxprEqn, operands: list[Any], program: Jaxpr) -> Sequence[Any] | None:
         """Return the results of an operation that moves, compares or orders uniform numbers; None for any other."""
         name = equation.primitive.name
         first, *rest = operands
         uniform = [operand for operand in operands if isinstance(operand, _Uniform)]
         if name in (*_COMPARISONS, "eq", "ne") and len(uniform) == 2 and uniform[0][2:] == uniform[1][2:]:
-            pairs = jnp.stack(jnp.broadcast_arrays(*(each.identities for each in uniform)), axis=-1)
-            self._note(Use("order", pairs.reshape(-1, 2)))
-            return bind(equation, list(map(self._ranked, uniform)))
+            pairs = jnp.stack(jnp.broadcast_arrays(*(operand.identities for operand in uniform)), axis=-1)
+            self._record_use(Use("order", pairs.reshape(-1, 2)))
+            return bind(equation, list(map(self._values_for_ranking, uniform)))
         if len(uniform) > 1:
             return None
         if name in _COMPARISONS:
-            return [self._compared(equation, operands)]
+            return [self._compare_with_threshold(equation, operands)]
         if first is not uniform[0]:
             return None
+
         if name in _MOVES:
             moved = zip(*(bind(equation, [array, *rest]) for array in first[:2]), strict=True)
             return [first._replace(values=values, identities=identities) for values, identities in moved]
         if name == "convert_element_type" and np.can_cast(first.values.dtype, equation.params["new_dtype"]):
             return [first._replace(values=bind(equation, [first.values])[0])]
-        if (ordered := _ordered(equation, program)) is None:
+        if (ordering := _ordered(equation, program)) is None:
             return None
-        kind, axis = ordered
+        kind, axis = ordering
         rows = jnp.moveaxis(first.identities, axis, -1)
-        self._note(Use(kind, rows.reshape(-1, rows.shape[-1]), k=equation.params.get("k", 0)))
-        return bind(equation, [self._ranked(first), *rest])
+        self._record_use(Use(kind, rows.reshape(-1, rows.shape[-1]), k=equation.params.get("k", 0)))
+        return bind(equation, [self._values_for_ranking(first), *rest])
 
-    def _compared(self, equation: JaxprEqn, operands: list[Any]) -> Array:
+    def _compare_with_threshold(self, equation: JaxprEqn, operands: list[Any]) -> Array:
         """Compare uniform numbers with thresholds."""
         is_first = isinstance(operands[0], _Uniform)
-        uniform, other = operands if is_first else operands[::-1]
-        [real] = bind(equation, [uniform.values, other] if is_first else [other, uniform.values])
-        identities = jnp.broadcast_to(uniform.identities, real.shape)
-        limits = jnp.broadcast_to((jnp.asarray(other, jnp.float64) - uniform.low) / uniform.span, real.shape)
-        self._note(Use("compared", identities.ravel(), limits.ravel()))
-        if self.most_shared and real.size:
+        uniform, threshold = operands if is_first else operands[::-1]
+        [actual] = bind(equation, [uniform.values, threshold] if is_first else [threshold, uniform.values])
+        identities = jnp.broadcast_to(uniform.identities, actual.shape)
+        limits = jnp.broadcast_to((jnp.asarray(threshold, jnp.float64) - uniform.low) / uniform.span, actual.shape)
+        self._record_use(Use("compared", identities.ravel(), limits.ravel()))
+        if self.most_shared and actual.size:
             self.cells = _divided(self.cells, self.most_shared, identities.ravel(), limits.ravel())
         asks_below = (equation.primitive.name in ("lt", "le")) == is_first
-        return self._chosen(identities, real, lambda u: (u < limits) == asks_below)
+        return self._substitute_midpoints(identities, actual, lambda u: (u < limits) == asks_below)
 
-    def _ranked(self, uniform: _Uniform) -> Array:
-        return self._chosen(uniform.identities, uniform.values, lambda u: uniform.low + uniform.span * u)
+    def _values_for_ranking(self, uniform: _Uniform) -> Array:
+        return self._substitute_midpoints(uniform.identities, uniform.values, lambda u: uniform.low + uniform.span * u)
 
-    def _chosen(self, identities: Array, real: Array, of_number: Callable[[Array], Array]) -> Array:
-        """Return `of_number` of the middle of its cell for each number that has one, and `real` for the others."""
+    def _substitute_midpoints(self, identities: Array, actual: Array, transform: Callable[[Array], Array]) -> Array:
+        """Return `transform` of the middle of its cell for each number that has one, and `actual` for the others."""
         if self.cells is None:
-            return real
-        is_its = identities[..., None] == self.cells.identities
+            return actual
+        matches = identities[..., None] == self.cells.identities
         # the empty cell at 1 gives a possible run, too
         middles = lax.stop_gradient(jnp.minimum((self.cells.low + self.cells.high) / 2, 1 - 2.0**-53))
-        chosen = of_number(jnp.sum(jnp.where(is_its, middles, 0.0), axis=-1))
-        return jnp.where(is_its.any(axis=-1), chosen.astype(real.dtype), real)
+        values = transform(jnp.sum(jnp.where(matches, middles, 0.0), axis=-1))
+        return jnp.where(matches.any(axis=-1), values.astype(actual.dtype), actual)
 
-    def _inside(self, closed: Any, cells: Any, arguments: Sequence[Any]) -> tuple[Any, list[Any], list[Use]]:
+    def _evaluate_body(self, closed: Any, cells: Any, arguments: Sequence[Any]) -> tuple[Any, list[Any], list[Use]]:
         """Return the cells, the results and the uses of the body of a loop, or of a branch."""
         walk = replace(self, cells=cells, uses=[])
-        results = list(map(walk.plain, walk.through(closed, arguments)))
+        results = list(map(walk.as_array, walk.evaluate(closed, arguments)))
         return walk.cells, results, walk.uses
 
     def _scan(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         constants, first, inputs = (operands[part] for part in jaxprs.parts_of_scan(equation))
 
         def step(carry: tuple[Any, list[Any]], row: list[Any]) -> tuple[Any, Any]:
-            cells, results, uses = self._inside(equation.params["jaxpr"], carry[0], [*constants, *carry[1], *row])
+            cells, results, uses = self._evaluate_body(
+                equation.params["jaxpr"], carry[0], [*constants, *carry[1], *row]
+            )
             return (cells, results[: len(first)]), (results[len(first) :], uses)
 
         options = {name: equation.params[name] for name in ("length", "reverse")}
@@ -276,28 +290,28 @@ class _Walk:
 
     def _cond(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         """The uses in branches that are not taken have the identity 0."""
-        branches = [functools.partial(self._inside, branch) for branch in equation.params["branches"]]
-        shapes = [[] if self.flag is None else jax.eval_shape(each, None, operands[1:])[2] for each in branches]
+        branches = [functools.partial(self._evaluate_body, branch) for branch in equation.params["branches"]]
+        shapes = [[] if self.flag is None else jax.eval_shape(branch, None, operands[1:])[2] for branch in branches]
 
-        def taken(place: int, cells: Any, arguments: list[Any]) -> tuple[Any, list[Any], list[Use]]:
+        def run_branch(index: int, cells: Any, arguments: list[Any]) -> tuple[Any, list[Any], list[Use]]:
             uses = jax.tree.map(jnp.zeros_like, shapes)
-            cells, results, uses[place] = branches[place](cells, arguments)
-            return cells, results, [use for each in uses for use in each]
+            cells, results, uses[index] = branches[index](cells, arguments)
+            return cells, results, [use for branch_uses in uses for use in branch_uses]
 
-        choices = [functools.partial(taken, place) for place in range(len(branches))]
+        choices = [functools.partial(run_branch, index) for index in range(len(branches))]
         self.cells, results, uses = lax.switch(operands[0], choices, self.cells, operands[1:])
         self.uses += uses
         return list(results)
 
 
-def _divided(cells: Cells, most: int, identities: Array, limits: Array) -> Cells:
+def _divided(cells: Cells, max_cuts: int, identities: Array, limits: Array) -> Cells:
     """Divide each cell at the thresholds of its number, [N] each, and keep the part that its next digit names."""
     low = cells.low[:, None]
     high = cells.high[:, None]
-    is_its = (cells.identities[:, None] == identities) & (cells.digits[:, None] >= 0)
-    cuts = jnp.where(is_its, jnp.clip(limits, low, high), high)
-    cuts = jnp.min(cuts, axis=1, keepdims=True) if most == 1 else jnp.sort(cuts, axis=1)[:, :most]
-    digits, part = jnp.divmod(cells.digits, jnp.sum(is_its, axis=1) + 1)
+    matches = (cells.identities[:, None] == identities) & (cells.digits[:, None] >= 0)
+    cuts = jnp.where(matches, jnp.clip(limits, low, high), high)
+    cuts = jnp.min(cuts, axis=1, keepdims=True) if max_cuts == 1 else jnp.sort(cuts, axis=1)[:, :max_cuts]
+    digits, part = jnp.divmod(cells.digits, jnp.sum(matches, axis=1) + 1)
     ends = jnp.take_along_axis(jnp.concatenate([low, cuts, high], axis=1), part[:, None] + jnp.arange(2), axis=1)
     return Cells(cells.identities, ends[:, 0], ends[:, 1], digits)
 
@@ -309,7 +323,7 @@ def _is_key(atom: Any) -> bool:
 def _draws(equation: JaxprEqn) -> bool:
     """Return whether an operation, or one within it, computes anything but keys from keys."""
     if inner := list(jaxprs.jaxprs_in_params(equation.params)):
-        return any(_draws(each) for program in inner for each in program.eqns)
+        return any(_draws(operation) for program in inner for operation in program.eqns)
     return any(map(_is_key, equation.invars)) and not all(map(_is_key, equation.outvars))
 
 
@@ -322,8 +336,12 @@ def _sampler(equation: JaxprEqn) -> str:
 
 def _readers(program: Jaxpr, variable: Any) -> list[JaxprEqn | None]:
     """Return the operations that read a variable, and None if it is a result of the program."""
-    readers: list[JaxprEqn | None] = [each for each in program.eqns if any(atom is variable for atom in each.invars)]
-    return readers + [None] * any(atom is variable for atom in program.outvars)
+    readers: list[JaxprEqn | None] = [
+        equation for equation in program.eqns if any(atom is variable for atom in equation.invars)
+    ]
+    if any(atom is variable for atom in program.outvars):
+        readers.append(None)
+    return readers
 
 
 def _ordered(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
@@ -355,9 +373,9 @@ def _only_marks(program: Jaxpr, indices: Any) -> bool:
         elif derived.isdisjoint(read):
             continue
         elif name == "scatter":
-            array, places, _ = equation.invars
+            array, targets, _ = equation.invars
             is_by_rows = len(column) - 2 in equation.params["dimension_numbers"].scatter_indices_batching_dims
-            if is_by_rows or places.aval.shape != column or set(read) - {array} != {places} or array in derived:  # type: ignore[attr-defined]
+            if is_by_rows or targets.aval.shape != column or set(read) - {array} != {targets} or array in derived:  # type: ignore[attr-defined]
                 return False
         elif derived.issuperset(read) and (
             name in ("lt", "add", "select_n", "convert_element_type")  # negative indices count from the end

@@ -28,12 +28,13 @@ def is_one_sided(statement: Statement, method: Method) -> bool:
     """
     if statement.constants.smoothness is not None and statement.constants.grad_second_moment is not None:
         return False
-    chosen = evaluation.paths_of(statement, method)
+    paths = evaluation.paths_of(statement, method)
     with claims.as_numpy():
         sides = jax.jit(partial(_sides, statement, method))  # so that it is traced once
-        inputs = evaluation.probe(statement, chosen.num_steps), chosen.keys(0)[0], chosen.signs(0)[0]
-        of_keys = np.array([[traced.ANY * statement.averages_schedules, traced.ANY]])
-        is_random = traced.degrees(sides, inputs, (0, of_keys, traced.ANY * bool(statement.constants.grad_variance)))
+        inputs = evaluation.probe(statement, paths.num_steps), paths.keys(0)[0], paths.signs(0)[0]
+        key_degrees = np.array([[traced.ANY if statement.averages_schedules else 0, traced.ANY]])
+        sign_degree = traced.ANY if statement.constants.grad_variance else 0
+        is_random = traced.degrees(sides, inputs, (0, key_degrees, sign_degree))
         return bool(traced.are_nonnegative(sides, *inputs)[0]) and not is_random[1]
 
 
@@ -41,31 +42,33 @@ def _sides(statement: Statement, method: Method, member: Member, keys: Array, si
     """Return both sides of a run on functions of which only f >= f* is known."""
     family = members.family(statement)
     family = family if family.evaluate is None else evaluation.ANY_FUNCTIONS
-    first = member if family.evaluate else member._replace(function=member.function[:1])
+    first_step_member = member if family.evaluate else member._replace(function=member.function[:1])
     # in the arrays of a whole run, x_0 would seem to depend on all that later steps do
     seen = jax.tree.map(
         lambda early, late: jnp.concatenate([early[:1], late[1:]]),
-        evaluation.roll(statement, method, family, first, jnp.concatenate([keys[:1], keys[-1:]]), signs[:1]),
+        evaluation.roll(
+            statement, method, family, first_step_member, jnp.concatenate([keys[:1], keys[-1:]]), signs[:1]
+        ),
         evaluation.roll(statement, method, family, member, keys, signs),
     )
 
-    def of_views(views: Array, workers: Array) -> tuple[Array, Array]:
+    def evaluate_at_views(views: Array, workers: Array) -> tuple[Array, Array]:
         slopes = views + workers[..., None]
         are_equal = statement.num_workers == 1 or statement.constants.heterogeneity == 0
         return (abs(slopes) if are_equal else slopes).sum(axis=-1), slopes  # a single f_i can be below f*
 
-    told = runs.Functions(lambda points: (abs(points).sum(axis=-1), points), of_views, member.optimum)
-    run = runs.of(seen, statement, method, evaluation.algorithm(statement, method, family), told)
+    evaluators = runs.Functions(lambda points: (abs(points).sum(axis=-1), points), evaluate_at_views, member.optimum)
+    run = runs.of(seen, statement, method, evaluation.algorithm(statement, method, family), evaluators)
     return runs.sides(statement, run)
 
 
 @functools.cache
 def counting(statement: Statement, method: Method) -> np.ndarray:
     """Return bool[...], False at the places where both sides are identical, as in f(x_0) <= f(x_0), unless all are."""
-    chosen = evaluation.paths_of(statement, method)
-    batch = members.random(statement, chosen.num_steps, NUM_COMPARED)
-    found = evaluation.of_members(statement, method, members.family(statement), batch, chosen)
-    differs = differing(found.left.mean(axis=1), found.right.mean(axis=1))
+    paths = evaluation.paths_of(statement, method)
+    batch = members.random(statement, paths.num_steps, NUM_COMPARED)
+    sides = evaluation.of_members(statement, method, members.family(statement), batch, paths)
+    differs = differing(sides.left.mean(axis=1), sides.right.mean(axis=1))
     return differs if differs.any() else ~differs
 
 

@@ -91,10 +91,12 @@ def scaled(member: Member, factor: Any) -> Member:
 
     Its constants L and c are the same, ζ² and σ² are s² times as large.
     """
-    powers = {name: power for name, power in _POWERS.items() if name in member.function._fields}
-    function = member.function._replace(
-        **{name: factor**power * getattr(member.function, name) for name, power in powers.items()}
-    )
+    scaled_fields = {
+        name: factor**power * getattr(member.function, name)
+        for name, power in _POWERS.items()
+        if name in member.function._fields
+    }
+    function = member.function._replace(**scaled_fields)
     noise = member.noise * factor if member.noise.ndim == 1 else jnp.asarray(member.noise).at[0].multiply(factor)
     return Member(function, noise, factor * member.start, factor * member.optimum)
 
@@ -114,10 +116,10 @@ def _lowest(heights: Array) -> Array:
     slope = slopes @ heights
     value = values @ heights
     curvature = jnp.where(heights > 0, heights, 1.0)
-    place = ends - slope / curvature
-    is_within = (heights > 0) & (low <= place) & (place <= high)
-    inside = jnp.where(is_within, value - slope**2 / (2 * curvature), 0.0)
-    return jnp.minimum(jnp.min(value), jnp.min(inside))
+    vertex = ends - slope / curvature
+    is_within = (heights > 0) & (low <= vertex) & (vertex <= high)
+    vertex_value = jnp.where(is_within, value - slope**2 / (2 * curvature), 0.0)
+    return jnp.minimum(jnp.min(value), jnp.min(vertex_value))
 
 
 def ridges(
@@ -143,9 +145,10 @@ def ridges(
     """
     scales = jnp.ones(len(raw_directions)) if scales is None else scales
     c = 0.0 if convexity is None else convexity
-    centred = raw_tilts - jnp.mean(raw_tilts, axis=0)
-    spread_sq = jnp.mean(jnp.sum(centred**2, axis=1))
-    tilts = centred * jnp.sqrt(heterogeneity) / jnp.sqrt(jnp.where(spread_sq > 0, spread_sq, 1.0))
+    centered = raw_tilts - jnp.mean(raw_tilts, axis=0)
+    spread_sq = jnp.mean(jnp.sum(centered**2, axis=1))
+    tilts = centered * jnp.sqrt(heterogeneity) / jnp.sqrt(jnp.where(spread_sq > 0, spread_sq, 1.0))
+
     if convexity is None:
         rotation, triangle = jnp.linalg.qr(raw_directions.T)
         rotation = rotation * jnp.where(jnp.diagonal(triangle) < 0, -1.0, 1.0)  # keep the first direction
@@ -153,9 +156,10 @@ def ridges(
         heights = heights.at[:, jnp.array([0, -1])].set(jnp.clip(heights[:, jnp.array([0, -1])], 0.05, 1.0))
         lowest = scales**2 @ jax.vmap(_lowest)(heights)  # directions are orthogonal: each φ_k has its own minimum
         return Ridges(jnp.zeros(()), rotation.T * smoothness**0.5, heights, scales, tilts, lowest)
+
     is_wide = raw_directions.shape[0] < raw_directions.shape[1]
-    products = raw_directions @ raw_directions.T if is_wide else raw_directions.T @ raw_directions
-    directions = raw_directions * (jnp.maximum(smoothness - c, 1e-300) / jnp.linalg.eigvalsh(products)[-1]) ** 0.5
+    gram = raw_directions @ raw_directions.T if is_wide else raw_directions.T @ raw_directions
+    directions = raw_directions * (jnp.maximum(smoothness - c, 1e-300) / jnp.linalg.eigvalsh(gram)[-1]) ** 0.5
     return Ridges(jnp.asarray(c, float), directions, jnp.clip(raw_heights, 0.0, 1.0), scales, tilts, jnp.zeros(()))
 
 

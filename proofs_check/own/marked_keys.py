@@ -125,24 +125,24 @@ def _bits(key: Array, width: int, shape: tuple[int, ...]) -> Array:
     ordinary = jax.random.bits(_plain(key), (size,), f"uint{width}")
     if not size:
         return ordinary.reshape(shape)
-    number = (mark >> _SHIFT) - 1
-    places = lax.iota(jnp.uint32, size)
-    side = number % 3
-    rate = number // 3 % 4
-    is_graded = number // 12 % 2 == 1
-    grouping = number // 24
+    mode_index = (mark >> _SHIFT) - 1
+    indices = lax.iota(jnp.uint32, size)
+    side = mode_index % 3
+    rate = mode_index // 3 % 4
+    is_graded = mode_index // 12 % 2 == 1
+    grouping = mode_index // 24
 
-    of_key = jax.random.bits(_plain(~key), (), jnp.uint32)
-    choices = jax.random.bits(_plain(jnp.where(grouping == 1, mark, of_key)[None]), (size,), jnp.uint32)
+    key_hash = jax.random.bits(_plain(~key), (), jnp.uint32)
+    choices = jax.random.bits(_plain(jnp.where(grouping == 1, mark, key_hash)[None]), (size,), jnp.uint32)
     choice = jnp.where(grouping == 2, choices[0], choices)
-    is_extreme = (mark >> _SHIFT > 0) & (of_key >> 27 > 0) & (choice % 32 < jnp.asarray(_RATES)[rate])
+    is_extreme = (mark >> _SHIFT > 0) & (key_hash >> 27 > 0) & (choice % 32 < jnp.asarray(_RATES)[rate])
     is_high = jnp.where(side == 2, choice >> 31, side) == 1
 
     dtype = ordinary.dtype
     spare = _SPARE[width]
-    ranks = ((places + of_key % size) % size).astype(dtype)
-    fewest = min(spare + size.bit_length(), width - 1)  # with this shift, the product below does not overflow
-    shifts = (fewest + (choice >> 8) % (width - fewest)).astype(dtype)
+    ranks = ((indices + key_hash % size) % size).astype(dtype)
+    min_shift = min(spare + size.bit_length(), width - 1)  # with this shift, the product below does not overflow
+    shifts = (min_shift + (choice >> 8) % (width - min_shift)).astype(dtype)
     low = (ranks + jnp.where(is_graded, ordinary >> shifts, 0) * np.array(size).astype(dtype)) << spare
     low |= jnp.where(is_graded, ordinary & ((1 << spare) - 1), 0)  # `randint` takes a remainder, which these decide
     return jnp.where(is_extreme, jnp.where(is_high, ~low, low), ordinary).reshape(shape)

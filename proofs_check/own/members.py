@@ -40,8 +40,8 @@ def random(statement: Statement, num_steps: int, number: int, *, seed: int = 0) 
     """
     generator = np.random.default_rng(seed)
     with claims.as_numpy():
-        drawn = [constrained(statement, raw(statement, num_steps, generator, j)) for j in range(number)]
-        return pytrees.stack_on_host(drawn)
+        members = [constrained(statement, raw(statement, num_steps, generator, j)) for j in range(number)]
+        return pytrees.stack_on_host(members)
 
 
 def raw(statement: Statement, num_steps: int, generator: np.random.Generator, kind: int) -> dict[str, Any]:
@@ -58,22 +58,25 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
     drive = max(constants.grad_variance or 0.0, heterogeneity(statement) or 0.0)
     # near the optimum a bound has to hold without the term of the start, if something drives x_t away from it
     start = direction * 10 ** generator.uniform(-3 if drive and kind % 8 == 0 else -1, 1)
+
     if constants.smoothness is None:
         # the same for all workers and steps, for all steps, or neither: what a method accumulates, or averages
         shape = ((1, 1), (1, n), (1, n), (num_steps, n))[kind % 4]
         gradients = np.broadcast_to(2 * generator.standard_normal((*shape, d)), (num_steps, n, d))
         return {"gradients": gradients, "start": start, "log_size": 0.0, "log_start": 0.0}
+
     is_convex = constants.strong_convexity is not None
-    rows = min(d, MOST_DIRECTIONS) + 2 * is_convex  # a convex function can have more than it has parameters
+    rows = min(d, MOST_DIRECTIONS) + (2 if is_convex else 0)  # a convex function can have more than it has parameters
     directions = generator.standard_normal((rows, d))
     log_scales = generator.uniform(-4.0, 1.0, rows)
     num_heights = len(KNOTS) + 1 if is_convex else NUM_WAVY
     heights = generator.uniform(0.0 if is_convex else -1.0, 1.0, (rows, num_heights))
-    noise = generator.standard_normal((1 + d * (d <= MOST_DIRECTIONS), d))
+    noise = generator.standard_normal((1 + d if d <= MOST_DIRECTIONS else 1, d))
     tilts = generator.standard_normal((n, d))
+
     if kind % 4 < 2:  # almost all in the direction of the start, in which the noise is constant
-        directions = 0.01 * directions
-        noise = 0.01 * noise
+        directions *= 0.01
+        noise *= 0.01
         directions[0] = direction
         noise[0] = direction
         heights[:] = 1.0
@@ -83,9 +86,19 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
             first = generator.integers(3, num_heights // 2)
             heights[0, first::2] = -1.0
             log_scales[0] = np.log(np.linalg.norm(start) / generator.uniform(first, num_heights))
+
     usual_sq = (drive or constants.grad_second_moment or constants.smoothness) / constants.smoothness  # of √L x_0
-    free = {"directions": directions, "heights": heights, "log_scales": log_scales, "tilts": tilts, "noise": noise}
-    return {**free, "start": start, "log_size": np.log(usual_sq) / 2, "log_curvature": 0.0, "roundness": -1.0}
+    return {
+        "directions": directions,
+        "heights": heights,
+        "log_scales": log_scales,
+        "tilts": tilts,
+        "noise": noise,
+        "start": start,
+        "log_size": np.log(usual_sq) / 2,
+        "log_curvature": 0.0,
+        "roundness": -1.0,
+    }
 
 
 def unusual(
@@ -97,7 +110,8 @@ def unusual(
     limit their start grows.
     """
     free = raw(statement, num_steps, generator, kind)
-    n, d = (statement.num_workers, statement.dim)
+    n = statement.num_workers
+    d = statement.dim
     vector = _profile(d, generator)
     log_size = decades * np.log(10)
     free["start"] = np.linalg.norm(free["start"]) * (_profile(d, generator) if kind % 4 == 3 else vector)
@@ -105,8 +119,9 @@ def unusual(
         pattern = np.outer(_profile(num_steps, generator), _profile(n, generator))[..., None]
         pattern = np.ones_like(pattern) if kind % 4 < 2 else pattern / np.abs(pattern).max()
         return free | {"gradients": pattern * vector, "log_size": min(log_size, 0.0), "log_start": log_size}
+
     if kind % 4 < 2:
-        free["directions"] = free["directions"] * (4 / d) ** 0.5
+        free["directions"] *= (4 / d) ** 0.5
         free["directions"][0] = free["noise"][0] = vector
     if generator.random() < 0.5:
         free["tilts"] = np.outer(_profile(n, generator), vector) + 1e-3 * free["tilts"]
@@ -122,21 +137,20 @@ def unusual(
 
 def _profile(size: int, generator: np.random.Generator) -> np.ndarray:
     """Return a unit vector, float[size]: one entry, equal ones, alternating ones, two levels, a power law, or any."""
-    places = np.arange(size)
-    number = np.floor(size ** generator.random())
+    indices = np.arange(size)
+    num_high = np.floor(size ** generator.random())
     shapes = (
-        places == 0,
-        places == size - 1,
+        indices == 0,
+        indices == size - 1,
         np.ones(size),
-        (-1.0) ** places,
-        np.where(places < number, 1.0, generator.choice([-1.0, 0.0, size ** -generator.random()])),
-        (1.0 + places) ** -generator.uniform(0, 2),
+        (-1.0) ** indices,
+        np.where(indices < num_high, 1.0, generator.choice([-1.0, 0.0, size ** -generator.random()])),
+        (1.0 + indices) ** -generator.uniform(0, 2),
         generator.standard_normal(size),
     )
     # ties and zeros are broken, since rounding could break them either way
     vector = shapes[generator.integers(len(shapes))] + 1e-5 * generator.standard_normal(size)
-    unit: np.ndarray = vector / np.linalg.norm(vector)
-    return unit
+    return vector / np.linalg.norm(vector)
 
 
 def heterogeneity(statement: Statement) -> float | None:
@@ -162,26 +176,31 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
         norms = jnp.sqrt(jnp.maximum(jnp.sum(free["gradients"] ** 2, axis=-1, keepdims=True), 1.0))
         size = moment**0.5 * jnp.exp(jnp.minimum(free["log_size"], 0.0))
         return Member(size * free["gradients"] / norms, zeros, jnp.exp(free["log_start"]) * free["start"], unknown)
+
     size = jnp.exp(free["log_size"])
-    least = c or 0.0
+    min_curvature = c or 0.0
     limit = heterogeneity(statement)
-    most = least + (L - least) * jnp.exp(jnp.minimum(free["log_curvature"], 0.0))
+    max_curvature = min_curvature + (L - min_curvature) * jnp.exp(jnp.minimum(free["log_curvature"], 0.0))
     function = functions.ridges(
         *(free[name] for name in ("directions", "heights", "tilts")),
-        smoothness=most,
-        convexity=None if c is None else least + (most - least) * jnp.clip(free["roundness"], 0.0, 1 - 1e-6),
+        smoothness=max_curvature,
+        convexity=None
+        if c is None
+        else min_curvature + (max_curvature - min_curvature) * jnp.clip(free["roundness"], 0.0, 1 - 1e-6),
         heterogeneity=L * size**2 * jnp.mean(jnp.sum(free["tilts"] ** 2, axis=1)) if limit is None else limit,
         scales=size * jnp.exp(free["log_scales"]),
     )
+
     noise = zeros
     variance = constants.grad_variance or 0.0
     if variance:
-        first = free["noise"][0] * (variance / jnp.sum(free["noise"][0] ** 2)) ** 0.5
-        others = free["noise"][1:] * (variance * L) ** 0.5 / size
-        noise = jnp.concatenate([first[None], others]) if len(others) else first
+        noise_offset = free["noise"][0] * (variance / jnp.sum(free["noise"][0] ** 2)) ** 0.5
+        noise_matrix = free["noise"][1:] * (variance * L) ** 0.5 / size
+        noise = jnp.concatenate([noise_offset[None], noise_matrix]) if len(noise_matrix) else noise_offset
     member = Member(function, noise, size * free["start"] / L**0.5, unknown if c is None else zeros)
     if moment is None:
         return member
+
     workers = jnp.arange(statement.num_workers)
     slopes = functions.of_workers(functions.RIDGES, member, jnp.tile(member.start, (len(workers), 1)), workers)[1]
     largest = jnp.sqrt(jnp.max(jnp.sum(slopes**2, axis=1)) + 1e-300)

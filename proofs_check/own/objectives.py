@@ -30,11 +30,10 @@ OBJECTIVES = Family("objectives of the proofs", _evaluate)
 
 
 def _evaluate_either(function: tuple[Any, Any, Array], worker: Array, x: Array) -> tuple[Array, Array]:
-    first, second, is_second = function
-    evaluate_first = functions.RIDGES.evaluate
-    assert evaluate_first is not None
-    found = evaluate_first(first, worker, x), _evaluate(second, worker, x)
-    return jax.tree.map(partial(jnp.where, is_second), found[1], found[0])
+    ridges, objective, is_objective = function
+    assert functions.RIDGES.evaluate is not None
+    ridge_result = functions.RIDGES.evaluate(ridges, worker, x)
+    return jax.tree.map(partial(jnp.where, is_objective), _evaluate(objective, worker, x), ridge_result)
 
 
 EITHER = Family("ridge functions or objectives of the proofs", _evaluate_either)
@@ -43,17 +42,25 @@ EITHER = Family("ridge functions or objectives of the proofs", _evaluate_either)
 
 def joined(ridges: Member, objectives: Member) -> Member:
     """Return the members of `EITHER` for a batch of ridge functions, followed by a batch of objectives."""
-    number = len(ridges.start), len(objectives.start)
-    first = jax.tree.map(lambda leaf: np.concatenate([leaf, np.repeat(leaf[:1], number[1], axis=0)]), ridges.function)
-    second = jax.tree.map(
-        lambda leaf: np.concatenate([np.repeat(leaf[:1], number[0], axis=0), leaf]), objectives.function
+    num_ridges = len(ridges.start)
+    num_objectives = len(objectives.start)
+
+    # every member has a function of each family; the unused one is a copy of that family's first
+    padded_ridges = jax.tree.map(
+        lambda leaf: np.concatenate([leaf, np.repeat(leaf[:1], num_objectives, axis=0)]), ridges.function
     )
+    padded_objectives = jax.tree.map(
+        lambda leaf: np.concatenate([np.repeat(leaf[:1], num_ridges, axis=0), leaf]), objectives.function
+    )
+
     if ridges.noise.ndim == 3:  # it may depend on x, and that of the objectives does not
-        constant: Any = np.zeros((number[1], *ridges.noise.shape[1:]))
+        constant: Any = np.zeros((num_objectives, *ridges.noise.shape[1:]))
         constant[:, 0] = objectives.noise
         objectives = objectives._replace(noise=constant)
-    others: list[Any] = [np.concatenate(pair) for pair in zip(ridges[1:], objectives[1:], strict=True)]
-    return Member((first, second, np.repeat([False, True], number)), *others)
+    other_fields: list[Any] = [np.concatenate(pair) for pair in zip(ridges[1:], objectives[1:], strict=True)]
+    return Member(
+        (padded_ridges, padded_objectives, np.repeat([False, True], (num_ridges, num_objectives))), *other_fields
+    )
 
 
 def of_class(statement: Statement) -> tuple[Member, list[str]] | None:
@@ -62,18 +69,20 @@ def of_class(statement: Statement) -> tuple[Member, list[str]] | None:
     c = statement.constants.strong_convexity
     if L is None or statement.dim != two_samples.NUM_COORDINATES:
         return None
+
     batch = []
     names = []
     with float64_on_cpu():
         for name, objective in two_samples.objectives().items():
-            known = objective.constants
-            if known.optimal_value is None or not known.smoothness:
+            constants = objective.constants
+            if constants.optimal_value is None or not constants.smoothness:
                 continue
             if not objective.start.any() and not statement.constants.grad_variance:
                 continue  # it would stay at its optimum
-            scale = L / known.smoothness
-            if c is not None and (known.strong_convexity is None or known.strong_convexity * scale < c):
+            scale = L / constants.smoothness
+            if c is not None and (constants.strong_convexity is None or constants.strong_convexity * scale < c):
                 continue
+
             offset = objective.coefficients.offset
             noise: Any = np.asarray(offset) * (statement.constants.grad_variance or 0.0) ** 0.5 / np.linalg.norm(offset)
             coefficients = jax.tree.map(np.float64, objective.coefficients)._replace(offset=np.zeros_like(offset))

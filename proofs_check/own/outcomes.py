@@ -51,16 +51,16 @@ class Outcomes(NamedTuple):
     def run(self, run: Callable[[Array], Any], keys: Array) -> tuple[Any, Array]:
         """Return `run(keys)` in the outcome whose number the keys have, and its probability. Differentiable."""
         digits = marked_keys.outcome(keys) // self.strides % self.radices
-        places = (digits, np.arange(len(self.identities)))
+        indices = (digits, np.arange(len(self.identities)))
         is_open = np.isnan(self.values[0])
-        values = jnp.asarray(self.values)[places]
+        values = jnp.asarray(self.values)[indices]
         low = jnp.where(is_open, 0.0, values)
         high = jnp.where(is_open, 1.0, values)
         cells = draws.Cells(jnp.asarray(self.identities), low, high, jnp.where(is_open, digits, -1))
         result, cells = draws.within(cells, self.most_shared, run, keys)
         # digits that are left over name an outcome that another row has already
         lengths = jnp.where(cells.digits > 0, 0.0, cells.high - cells.low)
-        return result, jnp.prod(jnp.where(is_open, lengths, jnp.asarray(self.probabilities)[places]))
+        return result, jnp.prod(jnp.where(is_open, lengths, jnp.asarray(self.probabilities)[indices]))
 
 
 class _Group(NamedTuple):
@@ -83,14 +83,16 @@ def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int)
 
     Only those keys count that `marked_keys.numbered` has given the number of an outcome.
     """
+    groups = []
+    num_outcomes = 1
     try:
-        groups, number = [], 1
         for group in _groups(_uses(run, keys, inputs), most):
             if len(group.values) > 1:
                 groups.append(group)
-                number = _at_most(number * len(group.values), most)
+                num_outcomes = _at_most(num_outcomes * len(group.values), most)
     except _TooManyError:
         return None
+
     sizes = np.array([len(group.identities) for group in groups], np.int64)
     radices = np.array([len(group.values) for group in groups], np.int64)
     values, probabilities = np.ones((2, radices.max(initial=1), sizes.sum()))
@@ -100,7 +102,7 @@ def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int)
     identities = np.array([identity for group in groups for identity in group.identities], np.int64)
     strides = (np.cumprod(radices) // radices).repeat(sizes)
     shared = max((group.most_shared for group in groups), default=0)
-    return Outcomes(number, identities, strides, radices.repeat(sizes), values, probabilities, shared)
+    return Outcomes(num_outcomes, identities, strides, radices.repeat(sizes), values, probabilities, shared)
 
 
 def _at_most(number: int, most: int) -> int:
@@ -111,16 +113,16 @@ def _at_most(number: int, most: int) -> int:
 
 def _uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
     """Return the uses in NumPy's arrays; `limits` and `is_needed` are None where they depend on the run."""
-    noted = jax.jit(partial(draws.uses, run))
+    collect_uses = jax.jit(partial(draws.uses, run))
     arguments = (jnp.asarray(True), keys, inputs)
-    degrees = traced.degrees(noted, arguments, (traced.ANY, 0, traced.ANY))
+    degrees = traced.degrees(collect_uses, arguments, (traced.ANY, 0, traced.ANY))
     if any(use.identities for use in degrees):  # then it is not known which numbers are the same
         raise _TooManyError
 
-    def fixed(*arguments: Any) -> Any:
-        return jax.tree.map(lambda degree, array: None if degree else array, degrees, noted(*arguments))
+    def collect_constant_parts(*arguments: Any) -> Any:
+        return jax.tree.map(lambda degree, array: None if degree else array, degrees, collect_uses(*arguments))
 
-    return jax.device_get(jit_fast_compile(fixed)(*arguments)) if degrees else []
+    return jax.device_get(jit_fast_compile(collect_constant_parts)(*arguments)) if degrees else []
 
 
 def _groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
@@ -139,15 +141,15 @@ def _groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
 
 def _limits(uses: Sequence[Use]) -> dict[int, set[Any]]:
     """Return {identity: its limits}, with None for those that depend on the run."""
-    found = defaultdict(set)
+    by_identity = defaultdict(set)
     for use in uses:
         is_read = use.identities > 0
         if use.limits is not None and use.is_needed is not None:
             is_read &= use.is_needed
         limits = itertools.repeat(None) if use.limits is None else use.limits[is_read].tolist()
         for identity, limit in zip(use.identities[is_read].tolist(), limits, strict=False):
-            found[identity].add(limit)
-    return found
+            by_identity[identity].add(limit)
+    return by_identity
 
 
 def _of_thresholds(uses: Sequence[Use], most: int) -> Iterator[_Group]:
@@ -159,13 +161,14 @@ def _of_thresholds(uses: Sequence[Use], most: int) -> Iterator[_Group]:
         else:
             ends = np.array([0.0, *sorted(limit for limit in limits if 0 < limit < 1), 1.0])
             lengths = np.diff(list(map(_as_written, ends)))
-            likely = np.argsort(-lengths, kind="stable")  # so that the first run is a typical one
-            yield _Group([identity], (ends[:-1] + ends[1:])[likely, None] / 2, lengths[likely])
+            by_probability = np.argsort(-lengths, kind="stable")  # so that the first run is a typical one
+            yield _Group([identity], (ends[:-1] + ends[1:])[by_probability, None] / 2, lengths[by_probability])
 
 
 def _as_written(limit: float) -> float:
     """Return 0.001 for the float32 that is nearest to it, and 1/3 for that of 1/3: a claim has these numbers."""
-    if float(single := np.float32(limit)) != limit:
+    single = np.float32(limit)
+    if float(single) != limit:
         return limit
     simple = float(Fraction(limit).limit_denominator(4096))
     return simple if np.float32(simple) == single else float(str(single))
@@ -185,23 +188,25 @@ def _of_orders(uses: Sequence[Use], most: int) -> Iterator[_Group]:
         for row in use.identities[use.identities.any(axis=-1)].tolist()
         if len(set(row)) > 1
     }
+
+    # rows that share a number are not independent, so they are merged
     groups: list[set[int]] = []
     for *_, row in sorted(rows):
         if 0 in row:  # compared with a number of the one schedule
             raise _TooManyError
-        joined = set(row).union(*(group for group in groups if not group.isdisjoint(row)))
-        groups = [*(group for group in groups if group.isdisjoint(row)), joined]
+        merged = set(row).union(*(group for group in groups if not group.isdisjoint(row)))
+        groups = [*(group for group in groups if group.isdisjoint(row)), merged]
+
     for group in groups:
         size = len(group)
-        (kind, k, row), *others = [each for each in rows if each[2][0] in group]
+        (kind, k, row), *others = [entry for entry in rows if entry[2][0] in group]
         if others or kind == "order" or len(row) > size:
             kind = "top"
             k = size
-        number = _at_most((math.comb if kind == "subset" else math.perm)(size, k), most)
-        _at_most(number * size, 16 * most)  # the size of the table
-        largest = np.array(
-            list((itertools.combinations if kind == "subset" else itertools.permutations)(range(size), k))
-        )
-        ranks = np.tile(np.arange(size), (number, 1))
+        num_outcomes = _at_most(math.comb(size, k) if kind == "subset" else math.perm(size, k), most)
+        _at_most(num_outcomes * size, 16 * most)  # the size of the table
+        selections = itertools.combinations if kind == "subset" else itertools.permutations
+        largest = np.array(list(selections(range(size), k)))
+        ranks = np.tile(np.arange(size), (num_outcomes, 1))
         np.put_along_axis(ranks, largest, 2 * size - 1 - np.arange(k), axis=1)
-        yield _Group(sorted(group), (ranks + 0.5) / (2 * size), 1 / number)
+        yield _Group(sorted(group), (ranks + 0.5) / (2 * size), 1 / num_outcomes)

@@ -79,30 +79,32 @@ class Paths(NamedTuple):
 
 
 @partial(jax.jit, static_argnums=0)
-def _keys(chosen: Paths, seeds: Array, batch: Array) -> Array:
-    def of_seed(seed: Array) -> Array:
-        first = jax.random.split(quick_key(seed))
-        fresh = lax.select(batch == 0, first, jax.vmap(jax.random.fold_in, (0, None))(first, batch))
-        schedule = (fresh if chosen.has_own_schedules else first)[0]
-        samples = fresh[1]
+def _keys(paths: Paths, seeds: Array, batch: Array) -> Array:
+    def keys_for_seed(seed: Array) -> Array:
+        root_keys = jax.random.split(quick_key(seed))
+        batch_keys = lax.select(batch == 0, root_keys, jax.vmap(jax.random.fold_in, (0, None))(root_keys, batch))
+        schedule = (batch_keys if paths.has_own_schedules else root_keys)[0]
+        samples = batch_keys[1]
         mode = jnp.where(seed >= RARE, marked_keys.mode(seed - RARE), 0)
-        if chosen.is_exact and chosen.num_outcomes > 1:
-            numbers = jnp.arange(chosen.num_runs) // (chosen.num_runs // chosen.num_outcomes)
-            shared = None if chosen.has_own_schedules else marked_keys.marked(schedule, mode, are_numbered=True)
-            return numbered_keys(chosen.num_steps, numbers, shared)
-        if chosen.has_jax_keys:
+
+        if paths.is_exact and paths.num_outcomes > 1:
+            numbers = jnp.arange(paths.num_runs) // (paths.num_runs // paths.num_outcomes)
+            shared = None if paths.has_own_schedules else marked_keys.marked(schedule, mode, are_numbered=True)
+            return numbered_keys(paths.num_steps, numbers, shared)
+        if paths.has_jax_keys:
             schedule, samples = jax.random.split(jax.random.key(seed))
-            samples = jax.random.split(jax.random.fold_in(samples, batch), chosen.num_runs)
-            return trajectory.step_keys(schedule, samples, num_steps=chosen.num_steps)
-        if chosen.has_own_schedules:
-            schedule = marked_keys.marked(jax.random.split(schedule, chosen.num_runs), 0)
+            samples = jax.random.split(jax.random.fold_in(samples, batch), paths.num_runs)
+            return trajectory.step_keys(schedule, samples, num_steps=paths.num_steps)
+
+        if paths.has_own_schedules:
+            schedule = marked_keys.marked(jax.random.split(schedule, paths.num_runs), 0)
         else:
             schedule = marked_keys.marked(schedule, mode)
-        samples = samples[None] if chosen.is_exact else jax.random.split(samples, chosen.num_runs)
-        keys = trajectory.step_keys(schedule, marked_keys.marked(samples, 0), num_steps=chosen.num_steps)
-        return jnp.broadcast_to(keys, (chosen.num_runs, *keys.shape[1:]))
+        samples = samples[None] if paths.is_exact else jax.random.split(samples, paths.num_runs)
+        keys = trajectory.step_keys(schedule, marked_keys.marked(samples, 0), num_steps=paths.num_steps)
+        return jnp.broadcast_to(keys, (paths.num_runs, *keys.shape[1:]))
 
-    return jax.vmap(of_seed)(seeds)
+    return jax.vmap(keys_for_seed)(seeds)
 
 
 @partial(jax.jit, static_argnames=("num_steps", "has_samples"))
@@ -116,8 +118,10 @@ def numbered_keys(num_steps: int, numbers: Array, schedule: Array | None = None,
         has_samples: False if they are those of the schedule alone.
     """
     roots = jnp.broadcast_to(jax.random.split(quick_key(0))[:, None], (2, len(numbers)))
-    own, samples = marked_keys.marked(roots, jnp.stack([numbers + 1, (numbers + 1) * has_samples]), are_numbered=True)
-    return trajectory.step_keys(own if schedule is None else schedule, samples, num_steps=num_steps)
+    schedules, samples = marked_keys.marked(
+        roots, jnp.stack([numbers + 1, (numbers + 1) * has_samples]), are_numbered=True
+    )
+    return trajectory.step_keys(schedules if schedule is None else schedule, samples, num_steps=num_steps)
 
 
 def horizon(statement: Statement, num_active: int, *, is_random: bool) -> int:
@@ -133,10 +137,10 @@ def horizon(statement: Statement, num_active: int, *, is_random: bool) -> int:
         return statement.num_steps
     if statement.constants.smoothness is None:
         return NUM_STEPS_OF_GRADIENTS
-    fitting = MAX_TOSSES // _coins_per_step(statement, num_active)
+    max_exact_steps = MAX_TOSSES // _coins_per_step(statement, num_active)
     has_only_coins = statement.constants.grad_variance and not is_random and not statement.averages_schedules
     # a horizon of less than three steps would hide delays and periods
-    return min(NUM_STEPS, fitting) if has_only_coins and fitting >= 3 else NUM_STEPS
+    return min(NUM_STEPS, max_exact_steps) if has_only_coins and max_exact_steps >= 3 else NUM_STEPS
 
 
 def _coins_per_step(statement: Statement, num_active: int) -> int:

@@ -103,12 +103,14 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
         if name in ("view_values", "view_slopes"):
             return functions.of_views(views, info.workers)[name == "view_slopes"]
         if name in ("memories", "local_params", "other_params"):
-            return _known(name, flat(getattr(seen, name), 2) if jax.tree.leaves(getattr(seen, name)) else None)
+            tree = getattr(seen, name)
+            return _known(name, flat(tree, 2) if jax.tree.leaves(tree) else None)
         if name == "optimum":
             return _known(name, functions.optimum)
-        trees = {"params": params, "views": views}
-        if name in trees:
-            return trees[name]
+        if name == "params":
+            return params
+        if name == "views":
+            return views
         if name in ("grads", "updates"):
             return flat(getattr(info, name), 2)
         if name in ("weights", "workers", "staleness"):
@@ -123,21 +125,22 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
 def numbers(statement: Statement, method: Method, algorithm: Algorithm, params: Array) -> dict[str, Any]:
     """Return the constants that a run can read by name; None where one is unknown."""
     constants = statement.constants
-    bound = algorithm.consistency_bound(constants._replace(grad_variance=constants.grad_variance or 0.0), params[0])
-    size = method.step_size
-    own = {**method.defaults, **method.given, **method.numbers}
+    variance = constants.grad_variance or 0.0
+    bound = algorithm.consistency_bound(constants._replace(grad_variance=variance), params[0])
+    step_size = method.step_size
+    arguments = {**method.defaults, **method.given, **method.numbers}
     return {
-        **{name: value for name, value in own.items() if isinstance(value, int | float)},
+        **{name: value for name, value in arguments.items() if isinstance(value, int | float)},
         **constants._asdict(),
         "L": constants.smoothness,
         "c": constants.strong_convexity,
-        "variance": constants.grad_variance or 0.0,
-        "grad_variance": constants.grad_variance or 0.0,
+        "variance": variance,
+        "grad_variance": variance,
         "second_moment": constants.grad_second_moment,
         "lowest": 0.0,
-        "step_size": size,
+        "step_size": step_size,
         "num_workers": statement.num_workers,
-        "constant": None if bound is None or size is None else float(bound) ** 0.5 / size,
+        "constant": None if bound is None or step_size is None else float(bound) ** 0.5 / step_size,
     }
 
 
@@ -183,9 +186,11 @@ def check_name(name: str, statement: Statement) -> None:
         *statement.names_of_methods,
     }
     if name not in known:
-        public = sorted(each for each in known if each[0] != "_")
-        close = [LETTERS[name]] if name in LETTERS else difflib.get_close_matches(name, public, n=1)
-        hint = f"did you mean {close[0]!r}?" if close else f"it has {', '.join(ARRAYS)}, and numbers such as step_size"
+        public = sorted(candidate for candidate in known if candidate[0] != "_")
+        matches = [LETTERS[name]] if name in LETTERS else difflib.get_close_matches(name, public, n=1)
+        hint = (
+            f"did you mean {matches[0]!r}?" if matches else f"it has {', '.join(ARRAYS)}, and numbers such as step_size"
+        )
         raise AttributeError(f"a run does not have {name!r}; {hint}")
 
 
