@@ -76,40 +76,46 @@ def render(
     by_id = {outcome.id: outcome for outcome in outcomes}
     is_inside = folder != REPOSITORY and folder.is_relative_to(REPOSITORY)
     prefix = Path(os.path.relpath(REPOSITORY, folder)).as_posix() + "/" if is_inside else ""
+
     families = {
         family: [by_id[id] for id in members if id in by_id] for family, members in proofs_check.families().items()
     }
-    of_own = [by_id[id] for id in own if id in by_id]
-    families = {"your own": of_own} | families
+    user_outcomes = [by_id[id] for id in own if id in by_id]
+    families = {"your own": user_outcomes} | families
     violated = [outcome for members in families.values() for outcome in members if status(outcome) == "violated"]
-    others = {family: [each for each in members if status(each) != "violated"] for family, members in families.items()}
-    is_registered = len(by_id) > len(of_own)
-    has_headings = is_registered or len(by_id) > 1
+    others = {
+        family: [outcome for outcome in members if status(outcome) != "violated"]
+        for family, members in families.items()
+    }
+    has_registered = len(by_id) > len(user_outcomes)
+    has_headings = has_registered or len(by_id) > 1
     sources = dict(own) | {id: articles.registered(id, prefix) for id in by_id if id not in own}
-    tables = [TABLES_LEAD, *(systems.section(table, by_id, prefix) for table in TABLES)] if is_registered else []
+    tables = [TABLES_LEAD, *(systems.section(table, by_id, prefix) for table in TABLES)] if has_registered else []
 
-    def written(groups: Mapping[str, Sequence[Outcome]]) -> str:
-        return "".join(
-            f"<h2>{escape(family.capitalize().replace('_', ' '))}</h2>" * has_headings
-            + "".join(articles.article(outcome, by_id, sources[outcome.id]) for outcome in members)
-            for family, members in groups.items()
-            if members
-        )
+    def render_articles(groups: Mapping[str, Sequence[Outcome]]) -> str:
+        html = ""
+        for family, members in groups.items():
+            if members and has_headings:
+                html += f"<h2>{escape(family.capitalize().replace('_', ' '))}</h2>"
+            for outcome in members:
+                html += articles.article(outcome, by_id, sources[outcome.id])
+        return html
 
-    if not is_registered:
+    if not has_registered:
         others = {"not refuted" if violated else "results": others["your own"]}
     groups = {"violated": violated} | others
     contents = "".join(articles.contents(family, members, sources) for family, members in groups.items() if members)
+    noun = "statements" if len(by_id) > 1 else "statement"
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
-        title="The theory, measured" if is_registered else f"Your statement{'s' * (len(by_id) > 1)}, measured",
-        verdict=_verdict(outcomes, len(of_own)),
+        title="The theory, measured" if has_registered else f"Your {noun}, measured",
+        verdict=_verdict(outcomes, len(user_outcomes)),
         facts=_facts(outcomes, seconds),
         origin=_origin(),
         lead=lead,
-        contents=CONTENTS.format("many" if is_registered else "few", contents) if has_headings else "",
-        violated=written({"violated": violated}),
+        contents=CONTENTS.format("many" if has_registered else "few", contents) if has_headings else "",
+        violated=render_articles({"violated": violated}),
         tables="".join(tables),
-        articles=written(others),
+        articles=render_articles(others),
         loose=plots.LOOSE,
         far=f"{plots.VERY_FAR:g}",
     )
@@ -117,18 +123,21 @@ def render(
 
 def _verdict(outcomes: Sequence[Outcome], num_own: int) -> str:
     """Return the number of statements with each verdict. Buttons show only those; the style sheet does it."""
-    number = num_own if num_own == len(outcomes) else len(proofs_check.statements()) + num_own
+    total = num_own if num_own == len(outcomes) else len(proofs_check.statements()) + num_own
     counts = Counter(map(status, outcomes))
-    share = f"{len(outcomes)}" if len(outcomes) == number else f"{len(outcomes)} of {number}"
+    share = f"{len(outcomes)}" if len(outcomes) == total else f"{len(outcomes)} of {total}"
     wordings = {"violated": "", "undecided": "", "untested": "", "holds": WITHOUT_PROOF if num_own else ""}
     parts = [(name, f"{counts[name]} {badge(name, wording)}") for name, wording in wordings.items() if counts[name]]
     if len(parts) > 1:
         button = '<label><input type="radio" name="show"{}> {}</label>'
-        shown = [button.format(" checked", "all"), *(button.format(f' id="only-{name}"', text) for name, text in parts)]
+        labels = [
+            button.format(" checked", "all"),
+            *(button.format(f' id="only-{name}"', text) for name, text in parts),
+        ]
     else:
-        shown = [text for _, text in parts]
-    noun = "statement" if len(outcomes) == number == 1 else "statements"
-    return f"{share} {noun} about distributed SGD, checked at every step of every run: {' &ensp;'.join(shown)}"
+        labels = [text for _, text in parts]
+    noun = "statement" if len(outcomes) == total == 1 else "statements"
+    return f"{share} {noun} about distributed SGD, checked at every step of every run: {' &ensp;'.join(labels)}"
 
 
 def _facts(outcomes: Sequence[Outcome], seconds: float) -> str:
@@ -136,12 +145,12 @@ def _facts(outcomes: Sequence[Outcome], seconds: float) -> str:
     bugs = [control for outcome in outcomes for control in outcome.controls]
     num_noticed = sum(control.control_tripped is True for control in bugs)
     facts = {
-        f"comparison{'s' * (verdicts[verdict] != 1)} {words}": f"{verdicts[verdict]:,}"
+        f"comparison{'' if verdicts[verdict] == 1 else 's'} {words}": f"{verdicts[verdict]:,}"
         for verdict, words in COUNTED.items()
         if verdicts[verdict] or verdict == "violated"
     }
     facts |= {"planted bugs noticed": f"{num_noticed} of {len(bugs)}"} if bugs else {"bugs planted": "0"}
-    facts |= {"time taken": _duration(seconds)}
+    facts["time taken"] = _duration(seconds)
     tiles = (
         f'<li class="tile"><b>{value}</b><span class="soft small">{name}</span></li>' for name, value in facts.items()
     )

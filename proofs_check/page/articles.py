@@ -72,6 +72,8 @@ def article(outcome: Outcome, by_id: Mapping[str, Outcome], source: Source) -> s
     title, parts = sections(source.text)
     verdict = status(outcome)
     file = f"<code>{escape(source.file)}</code>"
+    file = f'<a class="small" href="{source.link}">{file}</a>' if source.link else f'<span class="small">{file}</span>'
+
     if source.is_own:
         title = source.sentence
         rest = source.text.partition("\n")[2].strip()
@@ -80,12 +82,13 @@ def article(outcome: Outcome, by_id: Mapping[str, Outcome], source: Source) -> s
     else:
         title = title.replace(outcome.id, listing.named(outcome.id), 1)
         text = "".join(_section(part, by_id) for part in parts)
+
     members = sorted(forms(outcome.checks).values(), key=lambda checks: not report.is_violated(checks))
     wording = WITHOUT_PROOF if source.is_own and verdict == "holds" else ""
     return (
         f'<article id="{anchor(outcome.id)}" class="is-{verdict}">'
         f'<div class="head"><h3>{source.shown(title)}</h3>{badge(verdict, wording)}</div>'
-        f"{_linked_file(file, source.link)}{source.counterexample or _finding(outcome, source)}"
+        f"{file}{source.counterexample or _finding(outcome, source)}"
         f'{_covers(outcome.checks)}<div class="text">{text}</div>'
         f'<h4>Measured / claimed</h4><div class="figures">{"".join(map(_figure, members))}</div>'
         f"{_bugs(outcome.controls)}{_hypotheses(outcome.checks)}{_left_out(outcome.checks)}</article>"
@@ -99,18 +102,14 @@ def _finding(outcome: Outcome, source: Source) -> str:
         return f"<p>{report.NO_PROOF} <code>elastic-jax tighten</code> searches for the worst case.</p>"
     if verdict not in ("violated", "undecided"):
         return ""
-    found = [check for check in outcome.checks if check.verdict == verdict]
-    sentence = report.violation if verdict == "violated" else report.doubt
-    return f'<p class="found {verdict}">{escape(sentence(report.closest(found) or found[0]))}</p>'
+    checks = [check for check in outcome.checks if check.verdict == verdict]
+    describe = report.violation if verdict == "violated" else report.doubt
+    return f'<p class="found {verdict}">{escape(describe(report.closest(checks) or checks[0]))}</p>'
 
 
 def _covers(checks: Sequence[Check]) -> str:
     covered = report.covered(checks)
     return f'<p class="soft small">Tried for {escape(covered)}.</p>' if covered else ""
-
-
-def _linked_file(file: str, link: str) -> str:
-    return f'<a class="small" href="{link}">{file}</a>' if link else f'<span class="small">{file}</span>'
 
 
 class Section(NamedTuple):
@@ -163,13 +162,14 @@ def _figure(members: Sequence[Check]) -> str:
     """Return the figure for one form of the statement: verdict counts, the tightest setting, and the plot."""
     tightest = report.closest(members)
     state = form_status(members)
-    told = [f"{len(members)} settings: {report.counts(members)}"] * (len(members) > 1)
-    told += [] if tightest is None else [f"{escape(report.closest_call_of(tightest))}: {place(tightest)}"]
+    lines = [f"{len(members)} settings: {report.counts(members)}"] if len(members) > 1 else []
+    if tightest is not None:
+        lines.append(f"{escape(report.closest_call_of(tightest))}: {place(tightest)}")
     mark = "" if state == "holds" else f" {badge(state)}"
     name = listing.form(members[0].id, members[0].name)
     return (
         f'<figure><figcaption><b>{escape(name)}</b> <span class="badge kind">{report.KINDS[members[0].kind]}'
-        f'</span>{mark}<br><span class="soft">{"<br>".join(told) or report.counts(members)}</span>'
+        f'</span>{mark}<br><span class="soft">{"<br>".join(lines) or report.counts(members)}</span>'
         f"</figcaption>{plots.ratios(members)}</figure>"
     )
 
@@ -199,8 +199,8 @@ def _left_out(checks: Sequence[Check]) -> str:
     groups: dict[str, list[str]] = {}
     for check in checks:
         if check.verdict in ("undecided", "skipped", "vacuous"):
-            named = f"{listing.form(check.id, check.name)}: {check.setting}"
-            groups.setdefault(f"{check.verdict}: {check.reason}", []).append(named)
+            label = f"{listing.form(check.id, check.name)}: {check.setting}"
+            groups.setdefault(f"{check.verdict}: {check.reason}", []).append(label)
     if not groups:
         return ""
     items = "".join(

@@ -42,10 +42,12 @@ def ratios(checks: Sequence[Check]) -> str:
     has_steps = any(check.ratios for check, _ in lines)
     if not has_steps:
         lines = [(check, [(index, ratio)]) for index, (check, [(_, ratio)]) in enumerate(lines)]
-    largest = max(ratio for _, points in lines for _, ratio in points)
+
+    values = [ratio for _, points in lines for _, ratio in points]
+    largest = max(values)
     last = max(step for _, points in lines for step, _ in points)
-    axis = _Axis(largest, max(last, 1), [ratio for _, points in lines for _, ratio in points])
-    body = [axis.drawn("step t" if has_steps else "settings, in order")]
+    axis = _Axis(largest, max(last, 1), values)
+    body = [axis.render("step t" if has_steps else "settings, in order")]
     body += [_line(check, points, axis) for check, points in sorted(lines, key=lambda line: max(r for _, r in line[1]))]
     return _plot(f"measured / claimed in {len(lines)} settings; the largest is {largest:.3g}", "".join(body))
 
@@ -86,18 +88,22 @@ def sides(curves: np.ndarray, marked: int, label: str, *, floor: float | None) -
     def y(value: float) -> float:
         return HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * float((value - low) / ((high - low) or 1.0))
 
-    middle = (low + high) // 2 if is_log else 0.0 if low < -high / 8 and high > -low / 8 else (low + high) / 2
-    ticks = {y(at): f"1e{at + 0.0:.0f}" if is_log else f"{at:.3g}" for at in (low, middle, high)}
+    if is_log:
+        middle = (low + high) // 2
+    else:  # label 0, unless it is close to an end of the axis
+        middle = 0.0 if low < -high / 8 and high > -low / 8 else (low + high) / 2
+    ticks = {y(tick): f"1e{tick + 0.0:.0f}" if is_log else f"{tick:.3g}" for tick in (low, middle, high)}
     if is_log and (curves < 10**low).any():
         ticks[y(low)] = f"≤ {ticks[y(low)]}"
+
     body = [_frame(list(ticks.items()), last, label)]
     for curve, kind in zip(scaled, ("exact", "bound"), strict=True):
-        places = [None if np.isnan(value) else f"{_x(t, last):.1f},{y(value):.1f}" for t, value in enumerate(curve)]
+        points = [None if np.isnan(value) else f"{_x(t, last):.1f},{y(value):.1f}" for t, value in enumerate(curve)]
         # after a gap the pen moves, and draws a line of no length, which shows a value between two gaps
-        moves = (f"L{at}" if before else f"M{at}h0" for before, at in pairwise([None, *places]) if at)
+        moves = (f"L{point}" if before else f"M{point}h0" for before, point in pairwise([None, *points]) if point)
         body.append(f'<path class="line side {kind}" d="{"".join(moves)}"/>')
     rings = (y(value) for value in scaled[:, marked] if not np.isnan(value))
-    body += [f'<circle class="marked" cx="{_x(marked, last):.1f}" cy="{at:.1f}" r="4"/>' for at in rings]
+    body += [f'<circle class="marked" cx="{_x(marked, last):.1f}" cy="{height:.1f}" r="4"/>' for height in rings]
     return _plot(f"both sides of the claim; it is violated at {marked}", "".join(body))
 
 
@@ -112,14 +118,14 @@ def _x(step: float, last: int) -> float:
 def _frame(ticks: Sequence[tuple[float, str]], last: int, label: str) -> str:
     """Return a horizontal line for each (height, text), and the first and the last step with a label between them."""
     lines = "".join(
-        f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{at:.1f}" y2="{at:.1f}"/>'
-        f'<text class="tick" x="{LEFT - 5}" y="{at + 3:.1f}" text-anchor="end">{text}</text>'
-        for at, text in ticks
+        f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{height:.1f}" y2="{height:.1f}"/>'
+        f'<text class="tick" x="{LEFT - 5}" y="{height + 3:.1f}" text-anchor="end">{text}</text>'
+        for height, text in ticks
     )
-    places = ((0, "start", "0"), (last / 2, "middle", label), (last, "end", str(last)))
+    labels = ((0, "start", "0"), (last / 2, "middle", label), (last, "end", str(last)))
     return lines + "".join(
         f'<text class="tick" x="{_x(step, last):.1f}" y="{HEIGHT - BOTTOM + 12}" text-anchor="{anchor}">{text}</text>'
-        for step, anchor, text in places
+        for step, anchor, text in labels
     )
 
 
@@ -144,20 +150,22 @@ class _Axis:
             height = max(ratio, 0.0) / self.high
         return HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * height
 
-    def drawn(self, label: str) -> str:
+    def render(self, label: str) -> str:
         """Return the axes with a few tick labels, and the line at 1, the claimed bound."""
         if self.is_log:
-            every = max(1, int(self.high - self.low) // 3)
-            powers = [power for power in range(self.low, int(self.high) + 1) if power % every == 0]
+            stride = max(1, int(self.high - self.low) // 3)
+            powers = [power for power in range(self.low, int(self.high) + 1) if power % stride == 0]
             ticks = [(10.0**power, f"1e{power}" if power else "1") for power in powers]
         else:
-            ticks = [(0, "0"), (0.5, "0.5"), (1, "1")]
-            if 1.25 < self.high <= FAR:
-                ticks = [(0, "0"), (1, "1"), (self.high / 1.06, f"{self.high / 1.06:.3g}")]
-            if self.high > FAR:  # a label for the top, and none so near to others that it covers them
-                ticks = [(0, "0"), (self.high / 1.06, f"{self.high / 1.06:.3g}")]
+            top = self.high / 1.06
+            if self.high > FAR:  # a label at 1 would overlap that at 0
+                ticks = [(0, "0"), (top, f"{top:.3g}")]
+            elif self.high > 1.25:
+                ticks = [(0, "0"), (1, "1"), (top, f"{top:.3g}")]
+            else:
+                ticks = [(0, "0"), (0.5, "0.5"), (1, "1")]
         claim = f'<line class="claim" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{self.y(1):.1f}" y2="{self.y(1):.1f}"/>'
-        return _frame([(self.y(at), text) for at, text in ticks], self.last, label) + claim
+        return _frame([(self.y(ratio), text) for ratio, text in ticks], self.last, label) + claim
 
 
 def _points(check: Check) -> list[tuple[int, float]]:
@@ -168,10 +176,12 @@ def _points(check: Check) -> list[tuple[int, float]]:
 
 
 def _line(check: Check, points: Sequence[tuple[int, float]], axis: _Axis) -> str:
-    kind = "violated" if check.verdict == "violated" else "exact" if check.is_exact else "sampled"
+    kind = "exact" if check.is_exact else "sampled"
+    if check.verdict == "violated":
+        kind = "violated"
     title = f"<title>{escape(check.setting)}</title>"
-    places = [f"{_x(step, axis.last):.1f},{axis.y(ratio):.1f}" for step, ratio in points]
-    if len(places) == 1:
-        x, y = places[0].split(",")
+    coordinates = [f"{_x(step, axis.last):.1f},{axis.y(ratio):.1f}" for step, ratio in points]
+    if len(coordinates) == 1:
+        x, y = coordinates[0].split(",")
         return f'<circle class="dot {kind}" cx="{x}" cy="{y}" r="2.4">{title}</circle>'
-    return f'<polyline class="line {kind}" points="{" ".join(places)}">{title}</polyline>'
+    return f'<polyline class="line {kind}" points="{" ".join(coordinates)}">{title}</polyline>'

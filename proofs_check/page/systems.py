@@ -50,11 +50,11 @@ def _row(row: Row, by_id: Mapping[str, Outcome], prefix: str) -> str:
             measured.append(f"<p>{escape(id)} {badge('absent')}</p>")
             continue
         measured.append(f'<p><a href="#{anchor(id)}">{escape(id)}</a> {badge(status(by_id[id]))}</p>')
-        measured += [_measured(listing.form(id, name), own) for (name, _), own in forms(by_id[id].checks).items()]
-    held = [check for id in row.ids if id in by_id for check in by_id[id].checks if check.verdict == "holds"]
+        measured += [_measured(listing.form(id, name), checks) for (name, _), checks in forms(by_id[id].checks).items()]
+    passed = [check for id in row.ids if id in by_id for check in by_id[id].checks if check.verdict == "holds"]
     return (
         f'<tr><th scope="row">{escape(row.system)}<span class="soft small">{escape(row.why)}</span>'
-        f'<span class="variants">{_variants(held, prefix)}</span></th>'
+        f'<span class="variants">{_variants(passed, prefix)}</span></th>'
         f'<td class="formula">{escape(row.papers) or "–"}</td><td class="formula">{escape(row.proved) or "–"}</td>'
         f"<td>{''.join(measured)}</td></tr>"
     )
@@ -64,14 +64,12 @@ def _measured(name: str, members: Sequence[Check]) -> str:
     """Return the line for one form of a bound: its largest ratio, as a bar and a number, and where it was measured."""
     tightest = report.closest(members)
     state = form_status(members)
+    bar = "<span></span>"
+    note = ""
     if tightest is None or state == "untested":
         value = badge("untested")
-        bar = "<span></span>"
-        at = ""
     elif tightest.kind == "equality":
         value = "equal"
-        bar = "<span></span>"
-        at = ""
     else:
         ratio = report.ratio_of(tightest)
         is_over = state == "violated"
@@ -79,15 +77,23 @@ def _measured(name: str, members: Sequence[Check]) -> str:
         value = "attained" if is_attained else f"{ratio:.3g}"
         width = f"{100 * min(max(ratio, 0), 1):.1f}%"
         bar = f'<span class="meter{" over" if is_over else ""}" aria-hidden="true"><i style="width:{width}"></i></span>'
-        at = place(tightest) + "; an estimate" * (not tightest.is_exact)
-        at += ", within statistical error" if ratio > 1 + 1e-9 and state == "holds" else ""
-    where = f'<span class="soft">{at}</span>' if at else ""
+        note = place(tightest)
+        if not tightest.is_exact:
+            note += "; an estimate"
+        if ratio > 1 + 1e-9 and state == "holds":
+            note += ", within statistical error"
+
+    where = f'<span class="soft">{note}</span>' if note else ""
     return f'<div class="measured"><span>{escape(name)}</span>{bar}<span class="number">{value}</span>{where}</div>'
 
 
 def _variants(checks: Sequence[Check], prefix: str) -> str:
     """Return links to the code of all variants in these settings."""
-    known = algorithms.variants()
-    names = dict.fromkeys(word for check in checks if (word := check.setting.split(" ")[0]) in known)
-    links = (f'<a href="{prefix}{file_of(known[name].__name__)}"><code>{name}</code></a>' for name in names)
+    variants = algorithms.variants()
+    names = dict.fromkeys(check.setting.split(" ")[0] for check in checks)
+    links = (
+        f'<a href="{prefix}{file_of(variants[name].__name__)}"><code>{name}</code></a>'
+        for name in names
+        if name in variants
+    )
     return " ".join(links)

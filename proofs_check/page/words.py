@@ -26,11 +26,14 @@ def status(outcome: Outcome) -> str:
     A statement is untested if no setting could have violated it, or if a planted bug went unnoticed. In quick runs, for
     which no bugs are planted, the settings alone decide.
     """
-    if (of_checks := form_status(outcome.checks)) != "holds":
-        return of_checks
-    is_quick = not outcome.controls and all(check.control_tripped is None for check in outcome.checks)
-    is_noticed = is_quick or (bool(outcome.controls) and all(control.control_tripped for control in outcome.controls))
-    is_noticed = is_noticed and all(check.control_tripped is not False for check in outcome.checks)
+    if (verdict := form_status(outcome.checks)) != "holds":
+        return verdict
+
+    flags = [check.control_tripped for check in outcome.checks]
+    if outcome.controls:
+        is_noticed = False not in flags and all(control.control_tripped for control in outcome.controls)
+    else:
+        is_noticed = all(flag is None for flag in flags)
     return "holds" if is_noticed else "untested"
 
 

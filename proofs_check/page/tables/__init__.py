@@ -26,9 +26,9 @@ def _table(name: str, title: str, text: str) -> Table:
     about, symbols = lead.split("\n\n")
     parts = []
     for section in sections:
-        heading, _, first, _, *lines = section.splitlines()
+        heading, _, header, _, *lines = section.splitlines()
         parts.append((heading, tuple(map(_row, lines))))
-    system, _, papers, proved, _ = _cells(first)
+    system, _, papers, proved, _ = _cells(header)
     table = Table(title, about, symbols, tuple(parts), (system, papers, proved))
     module = sys.modules[f"{__name__}.{name}"] = ModuleType(f"{__name__}.{name}")
     vars(module)["TABLE"] = globals()[name.upper()] = table
