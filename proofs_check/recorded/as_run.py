@@ -35,8 +35,8 @@ class RecordedRun(runs.Run):
             steps: the steps of the run.
             noise: as `recorded.measure_noise` returns it, for σ² and ζ² that the file does not have.
         """
-        given = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
-        super().__init__(self._find, _evaluate, _Given(given))
+        scalars = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
+        super().__init__(self._find, _evaluate, _Given(scalars))
         self._steps = steps
         self._noise = noise
         self.names_read: set[str] = set()
@@ -77,9 +77,9 @@ class RecordedRun(runs.Run):
         """Return σ² or ζ² from the file, or else the estimate."""
         run = self._steps.run
         noise = self._noise
-        given = run.grad_variance if name == "grad_variance" else run.others.get(name)
-        if given is not None:
-            return float(given)
+        saved = run.grad_variance if name == "grad_variance" else run.others.get(name)
+        if saved is not None:
+            return float(saved)
         if name == "grad_variance" and has_exact_gradients(self._steps):
             return 0.0
         self.estimates_read.add(name)

@@ -97,23 +97,23 @@ def _bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
         return form.skipped(str(unknown))
     if not np.isfinite(claimed):
         return form.skipped("a number that the bound is computed from is not finite")
+
     try:
         measured = float(form.left(run))
     except claims.UnknownError:
         measured = None
-    is_same = form is not GRADIENTS or steps.num_active == 1
-    assumed = conditions(run.L, num_active=steps.num_active, has_same_data=is_same)
+    needs_same_data = form is not GRADIENTS or steps.num_active == 1
+    assumed = conditions(run.L, num_active=steps.num_active, has_same_data=needs_same_data)
     return Bound(form.id, form.what, claimed, measured, assumed, "")
 
 
 def conditions(smoothness: float, *, num_active: int, has_same_data: bool = False) -> str:
     """Return what a theorem assumes beyond what was measured, to follow an "if"."""
-    whose = "f" if num_active == 1 else "the f_i of every worker"
-    bounded = f"the curvature of {whose} is at most L = {smoothness:.3g}"
-    unbiased = "gradients are unbiased"
+    function = "f" if num_active == 1 else "the f_i of every worker"
+    bounded = f"the curvature of {function} is at most L = {smoothness:.3g}"
     if has_same_data:
-        return f"{bounded}, {unbiased} with independent noise, and all workers have the same data"
-    return f"{bounded}, and {unbiased} with independent noise"
+        return f"{bounded}, gradients are unbiased with independent noise, and all workers have the same data"
+    return f"{bounded}, and gradients are unbiased with independent noise"
 
 
 def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) -> Iterator[str]:
@@ -131,8 +131,8 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
         yield "some gradients do not enter x, or not with the weight 1/k"
     if 1 < steps.num_active < steps.num_workers:
         yield f"only {steps.num_active} of {steps.num_workers} workers compute in a step"
-    if (place := _not_sgd(steps, grads, step_size)) is not None:
-        yield f"x does not move by -α times the mean gradient at t = {place}; the theorems are for plain SGD"
+    if (t := _not_sgd(steps, grads, step_size)) is not None:
+        yield f"x does not move by -α times the mean gradient at t = {t}; the theorems are for plain SGD"
     if step_size * run.L * form.divisor > 1 + 1e-6:
         cap = "1/L" if form.divisor == 1 else f"1/({form.divisor}L)"
         yield f"α = {step_size:.3g} is above {cap} = {1 / (form.divisor * run.L):.3g}, with the largest L of the run"

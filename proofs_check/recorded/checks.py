@@ -65,34 +65,36 @@ def outcomes(steps: Steps, *, setting: str = "the recorded run") -> list[Outcome
 def _statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measure]]:
     """Return (id, form, kind, missing arrays, measure) for each statement that concerns the run."""
     run = steps.run
-    no_updates = [] if steps.has_updates else ["updates"]
+    missing_updates = [] if steps.has_updates else ["updates"]
     if run.mixing is not None:
-        no_rows = no_updates + ([] if run.views is not None else ["views"])
-        if not no_rows and steps.num_active != run.mixing.shape[-1]:
-            no_rows = ["a view of every worker in every step"]
-        yield "CO:I1", "x is the mean of the workers", "equality", no_rows, _is_mean
-        yield "CO:I1", "mixing does not move the mean", "equality", no_rows, _keeps_mean
-        yield "CO:I2", "one step", "equality", no_rows, _is_mixed
-        yield "CO:I3", "one step", "upper", no_rows, _spread_contracts
+        missing_rows = missing_updates + ([] if run.views is not None else ["views"])
+        if not missing_rows and steps.num_active != run.mixing.shape[-1]:
+            missing_rows = ["a view of every worker in every step"]
+        yield "CO:I1", "x is the mean of the workers", "equality", missing_rows, _is_mean
+        yield "CO:I1", "mixing does not move the mean", "equality", missing_rows, _keeps_mean
+        yield "CO:I2", "one step", "equality", missing_rows, _is_mixed
+        yield "CO:I3", "one step", "upper", missing_rows, _spread_contracts
         return
+
     if run.memories is None:
-        yield "EC:I1", "one step", "equality", no_updates, _moves_by_updates
+        yield "EC:I1", "one step", "equality", missing_updates, _moves_by_updates
     else:
-        yield "EC:I11", "one step, with the memories", "equality", no_updates, _moves_by_updates
-        yield "EC:P7", "one step", "upper", no_updates, _memory_contracts
+        yield "EC:I11", "one step, with the memories", "equality", missing_updates, _moves_by_updates
+        yield "EC:P7", "one step", "upper", missing_updates, _memory_contracts
         if run.contraction_factor is not None:
-            yield "EC:E7", "b(γ) M", "upper", no_updates, _is_within_memories
-    no_ages = [name for name in ("views", "staleness") if getattr(run, name) is None]
+            yield "EC:E7", "b(γ) M", "upper", missing_updates, _is_within_memories
+
+    missing_ages = [name for name in ("views", "staleness") if getattr(run, name) is None]
     if run.overlapped_writes is not None:
-        missing = no_updates + no_ages
+        missing = missing_updates + missing_ages
         yield "EC:I6", "views miss only parts of recent writes", "equality", missing, _view_has_writes
         yield "EC:P5", "in every run", "upper", missing, _is_within_window
         yield "EC:E3", "τ M", "upper", missing, _is_within_writes
         return
     if run.views is not None or run.staleness is not None:
-        yield "EC:I2", "views are x of `staleness` steps ago", "equality", no_ages, _view_has_age
+        yield "EC:I2", "views are x of `staleness` steps ago", "equality", missing_ages, _view_has_age
     if run.staleness is not None:
-        yield "EC:E2", "s M", "upper", no_updates, _is_within_ages
+        yield "EC:E2", "s M", "upper", missing_updates, _is_within_ages
 
 
 def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
@@ -102,9 +104,9 @@ def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
     yield Hypothesis("weights sum to at most 1", total <= 1 + 1e-5, f"they sum to {total:.4g}")
     if run.grad_second_moment is not None:
         longest = steps.longest_gradient
-        given = run.grad_second_moment**0.5
-        holds = longest is None or longest <= given + float(steps.rounding(updates=given))
-        yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {given:.4g}")
+        limit = run.grad_second_moment**0.5
+        holds = longest is None or longest <= limit + float(steps.rounding(updates=limit))
+        yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {limit:.4g}")
 
 
 def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
@@ -128,9 +130,10 @@ def _judged(steps: Steps, measure: Measure, names: tuple[str, str, str, str], hy
     check = record.judge(*names, hypotheses, lambda: _compared(steps, *sides()[:3]), steps=steps.run.num_steps)
     if check.verdict == "skipped":
         return check
+
     measured, claimed, rounding, effects = sides()
-    number = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
-    check = check._replace(covers=f"{number} of the steps of this run: {steps.sizes}")
+    num_covered = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
+    check = check._replace(covers=f"{num_covered} of the steps of this run: {steps.sizes}")
     if effects.any():
         check = check._replace(resolution=float(np.min(claimed[effects > 0] / effects[effects > 0], initial=np.inf)))
     if check.verdict == "violated" and measure is _memory_contracts and steps.run.contraction_factor is None:
@@ -155,8 +158,8 @@ def _equal(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Side
 def _closest(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
     """Return the worker with the largest excess beyond rounding or, if there is none, the largest measured value."""
     excess = measured - claimed - rounding
-    place = int(np.argmax(excess if np.any(excess > 0) else measured))
-    return Sides(float(measured[place]), float(claimed[place]), float(rounding[place]))
+    worker = int(np.argmax(excess if np.any(excess > 0) else measured))
+    return Sides(float(measured[worker]), float(claimed[worker]), float(rounding[worker]))
 
 
 def _moves_by_updates(steps: Steps, t: int) -> Sides:
@@ -164,9 +167,9 @@ def _moves_by_updates(steps: Steps, t: int) -> Sides:
     old = steps.params(t)
     new = steps.params(t + 1)
     weights = steps.weights(t)[:, None]
-    updates = steps.updates(t)
-    error = new - old - (weights * updates).sum(axis=0)
-    moves = np.abs(weights * updates).sum(axis=0)
+    weighted_updates = weights * steps.updates(t)
+    error = new - old - weighted_updates.sum(axis=0)
+    moves = np.abs(weighted_updates).sum(axis=0)
     allowed = steps.rounding(params=np.abs(old) + np.abs(new), updates=moves)
     if steps.run.overlapped_writes is not None:  # x_t may be computed as x_0 plus a sum, whose terms are that large
         allowed += steps.rounding(params=steps.params(0))
@@ -189,11 +192,11 @@ def _memory_contracts(steps: Steps, t: int) -> Sides:
     """‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
     before, after = _memories(steps, t)
     updates = steps.updates(t)
-    given = steps.run.contraction_factor
-    lost = 1.0 if given is None else 1 - given
+    contraction = steps.run.contraction_factor
+    lost = 1.0 if contraction is None else 1 - contraction
     rounding = steps.rounding(memories=np.abs(before) + np.abs(after), updates=updates)
-    measured, whole, slack = np.linalg.norm([after, before + updates, rounding], axis=2)
-    return _closest(measured, lost**0.5 * whole, slack)
+    measured, uncompressed, slack = np.linalg.norm([after, before + updates, rounding], axis=2)
+    return _closest(measured, lost**0.5 * uncompressed, slack)
 
 
 def _view_has_age(steps: Steps, t: int) -> Sides:
@@ -207,9 +210,12 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
         return Sides(float("inf"), 0.0)
     if np.all(ages > t):
         return LEFT_OUT
+
+    # older views are from before the recording
     views = views[ages <= t]
-    expected = run.params[t - ages[ages <= t]].astype(np.float64)
-    later = run.params[t + 1 - ages[ages <= t]].astype(np.float64)
+    read_steps = t - ages[ages <= t]
+    expected = run.params[read_steps].astype(np.float64)
+    later = run.params[read_steps + 1].astype(np.float64)
     return _equal(views - expected, steps.rounding(views=views, params=expected), later - expected)
 
 
@@ -248,20 +254,20 @@ def _is_within_writes(steps: Steps, t: int) -> Sides:
 
 def _memory_constant(steps: Steps) -> float:
     """Return b(γ); the memory of each worker is at most b(γ) α M."""
-    kept = steps.run.contraction_factor
-    assert kept is not None
-    return float(minkowski_constant(1 - kept))
+    contraction = steps.run.contraction_factor
+    assert contraction is not None
+    return float(minkowski_constant(1 - contraction))
 
 
 def _is_within_memories(steps: Steps, t: int) -> Sides:
     """‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories; n/k times that if workers take turns."""
     memories = steps.run.memories
-    held = _memory_constant(steps)
+    factor = _memory_constant(steps)
     assert memories is not None
     share = float(steps.weights(t).max()) * memories.shape[1]
-    claimed = share * (held * steps.longest_update)
+    claimed = share * (factor * steps.longest_update)
     # the rounding error of each step is in the memory, like an update
-    rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + held)
+    rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + factor)
     return Sides(float(np.linalg.norm(constant.held_back(steps, t))), claimed, float(rounding))
 
 
@@ -309,9 +315,9 @@ def _spread_contracts(steps: Steps, t: int) -> Sides:
         return LEFT_OUT
     assert steps.run.mixing is not None
     matrix = steps.run.mixing[t].astype(np.float64)
-    size = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
+    spectral_norm = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
     spread = constant.spread(steps.rows(t))
-    moved = constant.spread(steps.updates(t))
-    claimed = size * spread + (1.0 if steps.combines_first else size) * moved
+    update_spread = constant.spread(steps.updates(t))
+    claimed = spectral_norm * spread + (1.0 if steps.combines_first else spectral_norm) * update_spread
     rounding = float(np.linalg.norm(_mixing_error(steps, t, steps.mixed(t)[2])))
     return Sides(constant.spread(steps.rows(t + 1)), claimed, rounding)

@@ -39,13 +39,16 @@ def measure(steps: Steps) -> Measured | None:
         return None
     sizes = np.ones(run.num_steps) if run.step_size is None else np.asarray(run.step_size, np.float64)
     by_step = steps.over(lambda t: distances(steps, t).max() / (sizes[t] if sizes[t] > 0 else np.inf))
-    finite = by_step[: int(np.argmin(np.append(np.isfinite(by_step), False)))]
-    quarter = len(finite) // 4
-    early, late = (finite[quarter : 2 * quarter].max(), finite[-quarter:].max()) if quarter >= 2 else (0.0, 0.0)
-    where = int(np.argmax(np.where(np.isfinite(by_step), by_step, -1.0)))
+
+    finite_prefix = by_step[: int(np.argmin(np.append(np.isfinite(by_step), False)))]
+    quarter = len(finite_prefix) // 4
+    early, late = (
+        (finite_prefix[quarter : 2 * quarter].max(), finite_prefix[-quarter:].max()) if quarter >= 2 else (0.0, 0.0)
+    )
+    worst_step = int(np.argmax(np.where(np.isfinite(by_step), by_step, -1.0)))
     return Measured(
-        largest=float(by_step[where]),
-        where=where,
+        largest=float(by_step[worst_step]),
+        where=worst_step,
         growth=float(late / early) if early > 0 else None,
         by_step=tuple(float(f"{value:.4g}") for value in by_step),
         has_step_size=run.step_size is not None,

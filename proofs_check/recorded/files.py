@@ -145,19 +145,20 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
     known = {key: np.asarray(value) for key, value in arrays.items() if key in AXES}
     others = tuple(sorted(arrays.keys() - AXES.keys()))
     for other in others:
-        if near := difflib.get_close_matches(other, AXES.keys() - {*known, *WITHOUT_LOCKS}, n=1, cutoff=0.8):
-            raise ValueError(f"{name} has {other!r}; did you mean {near[0]!r}?")
+        if matches := difflib.get_close_matches(other, AXES.keys() - {*known, *WITHOUT_LOCKS}, n=1, cutoff=0.8):
+            raise ValueError(f"{name} has {other!r}; did you mean {matches[0]!r}?")
     if "params" not in known:
         raise ValueError(f"{name} does not have `params`, [T + 1, d]; it has {', '.join(sorted(arrays)) or 'nothing'}")
     for key, value in known.items():
         if value.dtype.kind not in "fiub" and not jnp.issubdtype(value.dtype, jnp.floating):  # such as bfloat16
             raise ValueError(f"{key} in {name} has dtype {value.dtype}; it must hold numbers")
+
     sizes = _sizes(known, name)
     shape = sizes["T"], sizes["k"]
     defaults = {"weights": np.broadcast_to(1 / shape[1], shape), "workers": np.broadcast_to(np.arange(shape[1]), shape)}
     fitted = {key: _fit(key, value, sizes, name) for key, value in known.items()}
-    kept = {other: np.asarray(arrays[other]) for other in others}
-    run = Recording(**{**defaults, **fitted}, ignored=others, others=kept)
+    other_arrays = {other: np.asarray(arrays[other]) for other in others}
+    run = Recording(**{**defaults, **fitted}, ignored=others, others=other_arrays)
     _check_shared_memory(run, name)
     return run
 
@@ -176,14 +177,14 @@ def _check_shared_memory(run: Recording, name: str) -> None:
             f"{name} has overlapped_writes, which are for a shared memory; it must have one update in each step, which "
             "is what was written, and neither memories nor mixing"
         )
+
     ages = run.staleness[:, 0]
-    ones = np.ones_like(overlaps)
     ranges = [("staleness", ages, np.arange(run.num_steps), "t"), ("overlapped_writes", overlaps, ages, "staleness")]
     if run.write_collided is not None:
-        ranges.append(("write_collided", run.write_collided, ones, "true"))
-    for key, values, most, what in ranges:
-        for t in np.flatnonzero((values < 0) | (values > most))[:1]:
-            raise ValueError(f"{key} in {name} is {values[t]} at t = {t}; it must be in [0, {what} = {most[t]}]")
+        ranges.append(("write_collided", run.write_collided, np.ones_like(overlaps), "true"))
+    for key, values, limits, label in ranges:
+        for t in np.flatnonzero((values < 0) | (values > limits))[:1]:
+            raise ValueError(f"{key} in {name} is {values[t]} at t = {t}; it must be in [0, {label} = {limits[t]}]")
 
 
 def _sizes(known: dict[str, np.ndarray], name: str) -> dict[str, int]:
@@ -192,12 +193,12 @@ def _sizes(known: dict[str, np.ndarray], name: str) -> dict[str, int]:
     if params.ndim < 1 or len(params) < 2:
         raise ValueError(f"params in {name} has shape {params.shape}; it must be [T + 1, d] with x_0, ..., x_T, T >= 1")
     sizes = {"T": len(params) - 1, "T + 1": len(params), "d": int(np.prod(params.shape[1:], dtype=int)), "k": 1}
-    stacked = [known[key] for key in ("updates", "grads", "views") if key in known]
-    counted = [known[key] for key in ("weights", "staleness", "workers") if key in known and known[key].ndim == 2]
-    if stacked and stacked[0].shape[1:] != params.shape[1:]:
-        sizes["k"] = stacked[0].shape[1] if stacked[0].ndim > 1 else 1
-    elif counted and not stacked:
-        sizes["k"] = counted[0].shape[1]
+    vectors = [known[key] for key in ("updates", "grads", "views") if key in known]
+    scalars = [known[key] for key in ("weights", "staleness", "workers") if key in known and known[key].ndim == 2]
+    if vectors and vectors[0].shape[1:] != params.shape[1:]:
+        sizes["k"] = vectors[0].shape[1] if vectors[0].ndim > 1 else 1
+    elif scalars and not vectors:
+        sizes["k"] = scalars[0].shape[1]
     if "mixing" in known and known["mixing"].ndim:
         return sizes | {"n": known["mixing"].shape[-1]}
     memories = known.get("memories")
@@ -209,15 +210,16 @@ def _fit(key: str, value: np.ndarray, sizes: dict[str, int], name: str) -> Any:
     axes = AXES[key]
     shape = tuple(sizes[axis] for axis in axes)
     description = " x ".join(f"{axis} = {sizes[axis]}" for axis in axes) or "one number"
-    wrong = ValueError(f"{key} in {name} has shape {value.shape}; with these params it must be {description}")
+    shape_error = ValueError(f"{key} in {name} has shape {value.shape}; with these params it must be {description}")
     if not axes:
         if value.size != 1:
-            raise wrong
+            raise shape_error
         return float(value.reshape(()))
     if "d" in axes:
         if value.size != np.prod(shape) or value.shape[:1] != shape[:1]:
-            raise wrong
+            raise shape_error
         return value.reshape(shape)
+
     if key in WITHOUT_LOCKS and value.shape == (*shape, 1):  # with the axis k, like `staleness`
         value = value[:, 0]
     if value.ndim == 1 and axes == ("T", "k"):
@@ -227,7 +229,8 @@ def _fit(key: str, value: np.ndarray, sizes: dict[str, int], name: str) -> Any:
     try:
         fitted = np.broadcast_to(value, shape)
     except ValueError as error:
-        raise wrong from error
+        raise shape_error from error
+
     if key not in WHOLE:
         return fitted
     if not np.array_equal(fitted, np.round(fitted.astype(np.float64))):

@@ -44,9 +44,10 @@ def measure_noise(steps: Steps) -> Noise | str:
         return f"they need the gradients of all workers, at least two, in a step; this run has {n} in each"
     if num_equal_steps(steps) == run.num_steps:
         return EQUAL
+
     products = []
     spreads = []
-    old = None
+    previous = None
     for t in range(run.num_steps):
         if not _has_common_view(steps, t):
             continue
@@ -54,13 +55,14 @@ def measure_noise(steps: Steps) -> Noise | str:
         if not np.isfinite(grads).all():
             return f"a gradient is not finite at t = {t}"
         deviations = grads - grads.mean(axis=0)
-        if old is not None:
-            products.append(np.vdot(old, deviations) / n)
+        if previous is not None:
+            products.append(np.vdot(previous, deviations) / n)
             spreads.append(np.vdot(deviations, deviations) / (n - 1))
-        old = deviations
+        previous = deviations
+
     if len(products) < NUM_BLOCKS:
-        number = len(products) + (old is not None)
-        return f"they need {NUM_BLOCKS + 1} steps in which all workers have the same view; this run has {number}"
+        num_usable = len(products) + (previous is not None)
+        return f"they need {NUM_BLOCKS + 1} steps in which all workers have the same view; this run has {num_usable}"
     heterogeneity = np.asarray(products)
     variance = np.asarray(spreads) - heterogeneity * n / (n - 1)
     return Noise(_over_blocks(variance), _over_blocks(heterogeneity), len(products))

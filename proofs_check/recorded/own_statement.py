@@ -58,7 +58,10 @@ def _judged(statement: Statement, steps: Steps, noise: Noise | str, setting: str
     check = check._replace(covers=_covers(statement, steps, run))
     if check.verdict != "violated":
         return check
-    doubt = next(_doubts(statement, steps, run), "") or (_ADDS_UP if compare(adds_up=True).holds else "")
+
+    doubt = next(_doubts(statement, steps, run), "")
+    if not doubt and compare(adds_up=True).holds:
+        doubt = _ADDS_UP
     if not doubt:
         return check
     return check._replace(
@@ -82,7 +85,9 @@ def _covers(statement: Statement, steps: Steps, run: RecordedRun) -> str:
     """Return the sizes of the run, and what is taken on trust."""
     text = f"one run with {steps.sizes}, taken to be one of METHODS"
     if statement.constants.smoothness is not None:
-        text += " on a function of the class" + ", with f* = 0" * ("values" in run.names_read)
+        text += " on a function of the class"
+        if "values" in run.names_read:
+            text += ", with f* = 0"
     if statement.dimension is None and steps.run.params.shape[1] != statement.dim:
         text += f"; without DIMENSION, `prove` and `tighten` judge it for d = {statement.dim}"
     return text
@@ -102,11 +107,11 @@ def _doubts(statement: Statement, steps: Steps, run: RecordedRun) -> Iterator[st
     moment = recorded.grad_second_moment
     if moment is not None and longest > moment**0.5 + steps.rounding(grads=longest):
         yield "a gradient is longer than the file's M, which then limits only their mean"
+
     L = recorded.smoothness
-    c = recorded.strong_convexity
     for name, letter, value, sign in (
         ("smoothness", "L", None if L is None else float(L.max()), 1),
-        ("strong_convexity", "c", c, -1),
+        ("strong_convexity", "c", recorded.strong_convexity, -1),
         ("grad_second_moment", "M²", longest**2, 1),
     ):
         stated = getattr(constants, name)

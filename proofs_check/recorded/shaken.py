@@ -53,7 +53,7 @@ class _Shaken(RecordedRun):
         self._pattern = pattern
         self._adds_up = adds_up
         self._has_function = has_function
-        self._changed: dict[str, Any] = {}
+        self._perturbed: dict[str, Any] = {}
 
     @cached_property
     def distances_sq(self) -> Array:
@@ -63,20 +63,20 @@ class _Shaken(RecordedRun):
         return jnp.asarray((distances + self._signs(distances.shape) * errors) ** 2)
 
     def _find(self, name: str) -> Any:
-        if name not in self._changed:
+        if name not in self._perturbed:
             value = super()._find(name)
             is_float = jnp.issubdtype(jnp.result_type(value), jnp.floating)
             # other numbers are mostly arguments, and may be used as indices
             is_rounded = is_float and (np.ndim(value) or name in ("step_size", "second_moment", "grad_second_moment"))
-            self._changed[name] = jnp.asarray(self._change(name, np.asarray(value))) if is_rounded else value
-        return self._changed[name]
+            self._perturbed[name] = jnp.asarray(self._perturb(name, np.asarray(value))) if is_rounded else value
+        return self._perturbed[name]
 
-    def _change(self, name: str, values: np.ndarray) -> np.ndarray:
+    def _perturb(self, name: str, values: np.ndarray) -> np.ndarray:
         # f - f* is a difference, whose terms do not fall with it
         sizes = np.fmax.accumulate(np.abs(values)) if name == "values" else values
         errors = self._steps.rounding(**{"grads" if name.endswith("second_moment") else name: sizes})
         if name in _OF_PARAMS and self._has_function:
-            errors = errors + self._inherited(name, values).reshape(-1, *[1] * (values.ndim - 1))
+            errors = errors + self._propagated_error(name, values).reshape(-1, *[1] * (values.ndim - 1))
         changed: np.ndarray = values + self._signs(values.shape) * errors
         if name not in ("params", "views"):
             return changed
@@ -88,7 +88,7 @@ class _Shaken(RecordedRun):
     def _signs(self, shape: tuple[int, ...]) -> np.ndarray:
         if self._pattern < 2:
             return np.full(shape, (-1.0) ** self._pattern)
-        return np.random.default_rng([self._pattern, len(self._changed)]).choice([-1.0, 1.0], shape)
+        return np.random.default_rng([self._pattern, len(self._perturbed)]).choice([-1.0, 1.0], shape)
 
     @cached_property
     def _params(self) -> np.ndarray:
@@ -100,8 +100,8 @@ class _Shaken(RecordedRun):
         errors = self._adds_up * float(self._steps.limits("params").eps) * np.abs(self._params)
         return np.cumsum(errors, axis=0) - errors[0]
 
-    def _inherited(self, name: str, values: np.ndarray) -> np.ndarray:
-        """Return the error that the array has from that of x_t in each step, by its steepest change up to then."""
+    def _propagated_error(self, name: str, values: np.ndarray) -> np.ndarray:
+        """Return the error that x_t passes on to the array in each step, using the array's steepest slope so far."""
         errors = np.linalg.norm(self._steps.rounding(params=self._params) + self._drift, axis=1)[: len(values)]
         changes = np.linalg.norm(np.diff(values.reshape(len(values), -1), axis=0), axis=1)
         moves = np.linalg.norm(np.diff(self._params[: len(values)], axis=0), axis=1)

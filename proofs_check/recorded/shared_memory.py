@@ -58,19 +58,19 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
     assert run.views is not None
     assert run.staleness is not None
     assert run.overlapped_writes is not None
-    firsts = np.arange(run.num_steps) - run.staleness[:, 0]
+    read_starts = np.arange(run.num_steps) - run.staleness[:, 0]
     overlaps = run.overlapped_writes
     memory = run.params[0].astype(np.float64)
     num_ended = 0
     drift = np.zeros_like(memory)
-    collided = _Doubtful.of(len(memory))
-    for t in np.lexsort((overlaps, firsts)).tolist():
-        for r in range(num_ended, firsts[t]):
+    collided = _Doubtful.empty(len(memory))
+    for t in np.lexsort((overlaps, read_starts)).tolist():
+        for r in range(num_ended, read_starts[t]):
             memory = memory + write(r)
             if run.write_collided is not None and run.write_collided[r]:
                 collided = collided.plus(-write(r))
             drift = drift + eps * (np.abs(memory) + np.abs(write(r)) + collided.high - collided.low)
-        num_ended = firsts[t]
+        num_ended = read_starts[t]
         view = run.views[t, 0].astype(np.float64)
 
         doubtful = collided
@@ -87,8 +87,8 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
             num_lost = int(np.sum(np.abs(seen) > 2 * rounding))
             memory = memory + seen + np.clip(np.nan_to_num(error), -rounding, rounding)
             drift = np.zeros_like(memory)
-            collided = _Doubtful.of(len(memory))
-        window = collided.length + sum(float(np.linalg.norm(each)) for each in unseen)
+            collided = _Doubtful.empty(len(memory))
+        window = collided.length + sum(float(np.linalg.norm(update)) for update in unseen)
         yield Read(t, error, rounding, memory + sum(unseen) - view, collided.number + len(unseen), window, num_lost)
 
 
@@ -105,7 +105,7 @@ class _Doubtful(NamedTuple):
     high: np.ndarray
 
     @staticmethod
-    def of(size: int) -> _Doubtful:
+    def empty(size: int) -> _Doubtful:
         """Return no terms, for vectors of this size."""
         return _Doubtful((), 0, 0.0, np.zeros(size), np.zeros(size))
 

@@ -21,12 +21,11 @@ STEADY = 1.3
 
 def lines(run: Recording, measured: Measured | None) -> list[str]:
     """Return sentences about B, and about arrays in the file that were ignored."""
-    sentences = []
     if measured is None:
-        sentences.append("B is unknown: the file does not have views, staleness or memories.")
+        sentences = ["B is unknown: the file does not have views, staleness or memories."]
     else:
         what = "B = max ‖x - v‖ / α" if measured.has_step_size else "max ‖x - v‖ (B needs step_size)"
-        sentences.append(f"{what} = {measured.largest:.4g}, at step {measured.where}; {_growth(measured.growth)}.")
+        sentences = [f"{what} = {measured.largest:.4g}, at step {measured.where}; {_growth(measured.growth)}."]
     if run.ignored:
         sentences.append(f"Ignored arrays with unknown names: {', '.join(run.ignored)}.")
     return sentences
@@ -42,50 +41,50 @@ def coverage(steps: Steps, checks: Sequence[Check], own: Sequence[Check] = ()) -
 def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
     """Return likely causes of a misleading result, in the recorded program or in its arrays, each with its remedy."""
     run = steps.run
-    found = []
+    messages = []
     violated = {check.id for check in checks if check.verdict == "violated"}
     if (num_equal := num_equal_steps(steps)) >= min(NUM_BLOCKS, run.num_steps):
-        found.append(
+        messages.append(
             f"all workers have the same gradient in {num_equal} of {run.num_steps} steps. If `grads` were recorded "
             "after they were averaged, as p.grad is after backward() in DistributedDataParallel, they do not show σ² "
             "and ζ². Record each worker's own gradient, e.g. with p.register_hook. For a run without noise, save "
             "grad_variance=0."
         )
     if steps.first_overflow < run.num_steps:
-        found.append(
+        messages.append(
             f"numbers overflow or are not finite at t = {steps.first_overflow}. From there on, steps with infinite or "
             "undefined sides are left out; the others are checked."
         )
     if "EC:P7" in violated:
-        found.append(
+        messages.append(
             "contraction_factor is a claim about every message. A random compressor, such as random-k, has its factor "
             "only on average; leave it out then."
         )
     if run.overlapped_writes is None:
         if steps.num_active == 1 and run.memories is None and violated & {"EC:I1", "EC:I2"}:
-            found.append(
+            messages.append(
                 "if workers share memory without locks (Hogwild), reads overlap writes, and a view need not be any "
                 "x_t. To check such a run against the bound for shared memory, save overlapped_writes, and as params "
                 "the running sum of x_0 and the updates; see docs/recorded_runs.md."
             )
-        return found
+        return messages
     if "EC:I1" in violated:
-        found.append(
+        messages.append(
             "params must be the running sum of x_0 and the writes, in the order in which they began. Copies of the "
             "shared memory have parts of other writes."
         )
     if "EC:I6" in violated and run.write_collided is None:
-        found.append(
+        messages.append(
             "if additions to the shared memory are not atomic, as in PyTorch, two writes at the same time can lose "
             "entries. Save write_collided to allow for that."
         )
     if steps.num_lost and "EC:I6" not in violated:
-        found.append(
+        messages.append(
             f"at least {steps.num_lost} entries of writes that collided were lost. x is taken without them, so B and "
             "the bounds do not include this loss. The convergence theorems assume atomic additions, which a lock for "
             "writes provides."
         )
-    return found
+    return messages
 
 
 def warning_lines(found: Sequence[str]) -> list[str]:
@@ -107,8 +106,7 @@ def noise_lines(noise: Noise | str, bounds: Sequence[Bound]) -> list[str]:
     else:
         variance, heterogeneity = map(bands.as_text, (noise.grad_variance, noise.heterogeneity))
         sentences = [f"σ² = {variance} and ζ² = {heterogeneity}, from {noise.num_pairs} pairs of steps."]
-    sentences += [bound.as_text() for bound in bounds]
-    return sentences
+    return sentences + [bound.as_text() for bound in bounds]
 
 
 def noise_as_data(noise: Noise | str, bounds: Sequence[Bound]) -> dict[str, Any]:
@@ -119,8 +117,12 @@ def noise_as_data(noise: Noise | str, bounds: Sequence[Bound]) -> dict[str, Any]
     else:
         ends = ("value", "low", "high")
         variance, heterogeneity = (dict(zip(ends, map(float, band), strict=True)) for band in noise[:2])
-        pairs = noise.num_pairs
-        estimates = {"grad_variance": variance, "heterogeneity": heterogeneity, "num_pairs": pairs, "reason": ""}
+        estimates = {
+            "grad_variance": variance,
+            "heterogeneity": heterogeneity,
+            "num_pairs": noise.num_pairs,
+            "reason": "",
+        }
     return {"noise": estimates, "bounds": [bound._asdict() for bound in bounds]}
 
 

@@ -85,9 +85,9 @@ class Steps:
         """Return `finfo` of the array with this name, which in mixed precision can be coarser than that of the run."""
         if name not in self._known_limits:
             sources = _SOURCES.get("grads" if name == "updates" and self.run.updates is None else name, (name,))
-            arrays = [getattr(self.run, each, self.run.others.get(each)) for each in sources]
-            found = [self._finest, *(_own_limits(array) for array in arrays if array is not None)]
-            self._known_limits[name] = max(found, key=lambda limits: float(limits.eps))
+            arrays = [getattr(self.run, source, self.run.others.get(source)) for source in sources]
+            candidates = [self._finest, *(_own_limits(array) for array in arrays if array is not None)]
+            self._known_limits[name] = max(candidates, key=lambda limits: float(limits.eps))
         return self._known_limits[name]
 
     def rounding(self, **terms: Any) -> np.ndarray:
@@ -250,9 +250,10 @@ def largest_finite(values: np.ndarray) -> float:
 
 def worst(errors: np.ndarray, allowed: np.ndarray) -> tuple[float, float]:
     """Return the difference that is largest compared with its rounding error, and that error. (NaN, 0) for NaN."""
-    errors, allowed = np.abs(errors).ravel(), np.broadcast_to(allowed, errors.shape).ravel()
+    allowed = np.broadcast_to(allowed, errors.shape).ravel()
+    errors = np.abs(errors).ravel()
     if not np.isfinite(errors).all():
         return float("nan"), 0.0
     badness = errors - allowed if np.any(errors > allowed) else errors / np.maximum(allowed, 1e-300)
-    place = int(np.argmax(badness))
-    return float(errors[place]), float(allowed[place])
+    index = int(np.argmax(badness))
+    return float(errors[index]), float(allowed[index])
