@@ -8,7 +8,6 @@ import re
 import unicodedata
 import warnings
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -35,47 +34,77 @@ def is_table(path: Path) -> bool:
 def load_path(path: Path, *, target: str | None, regression: bool | None, test_every: int | None) -> Dataset:
     """Load a table, see `data.load`."""
     table = Table(path)
-    wanted = TARGET if target is None else Column((target.strip().casefold(),))
-    if table.locate(wanted) is None:
+    target_column = TARGET if target is None else Column((target.strip().casefold(),))
+    if table.locate(target_column) is None:
         raise ValueError(
-            f"{path} has no heading {' or '.join(wanted.names)}, and begins with {files.brief(table.head[0])}; name "
-            "the column to predict with target= or --target"
+            f"{path} has no heading {' or '.join(target_column.names)}, and begins with {files.brief(table.head[0])}; "
+            "name the column to predict with target= or --target"
         )
-    named = table.find(wanted, WORKER)
-    numeric = {
-        place for _, row in itertools.islice(table.rows(), 1000) for place, cell in enumerate(row) if _is_value(cell)
+
+    # The features are all other columns that have a number in their first 1,000 rows.
+    target_and_worker = table.find(target_column, WORKER)
+    numeric_indices = {
+        index for _, row in itertools.islice(table.rows(), 1000) for index, cell in enumerate(row) if _is_value(cell)
     }
-    others = {place: name for place, name in enumerate(table.headings) if all(place not in one.places for one in named)}
-    features = {place: name for place, name in others.items() if place in numeric and name not in ROW_NUMBERS}
+    other_headings = {
+        index: name
+        for index, name in enumerate(table.headings)
+        if all(index not in column.places for column in target_and_worker)
+    }
+    features = {
+        index: name for index, name in other_headings.items() if index in numeric_indices and name not in ROW_NUMBERS
+    }
     if not features:
         raise ValueError(f"{path} has no column of numbers besides its target")
-    if unused := [name for place, name in others.items() if place not in features and (name or place in numeric)]:
+    unused = [
+        name for index, name in other_headings.items() if index not in features and (name or index in numeric_indices)
+    ]
+    if unused:
         warnings.warn(f"{path}: the columns {files.brief(unused)} are left out, as text or row numbers", stacklevel=2)
-    named = [one if one.places[0] in numeric else one._replace(kind=str, valid="a name") for one in named]
-    columns = [*named, *(Column((name,), valid="a number", places=[place]) for place, name in features.items())]
-    values = table.read([one._replace(word=lambda cell: TRUTH.get(cell.lower(), math.nan)) for one in columns])
+
+    target_and_worker = [
+        column if column.places[0] in numeric_indices else column._replace(kind=str, valid="a name")
+        for column in target_and_worker
+    ]
+    columns = [
+        *target_and_worker,
+        *(Column((name,), valid="a number", places=[index]) for index, name in features.items()),
+    ]
+    values = table.read([column._replace(word=lambda cell: TRUTH.get(cell.lower(), math.nan)) for column in columns])
     words, ranks = np.unique(np.array(list(table.words), object), return_inverse=True)
     _warn_of_misspellings(path, words)
-    targets, *workers = (ranks[own] if one.kind is str else own for one, own in zip(named, values, strict=False))
-    inputs = np.column_stack(
-        [as_float32(f"{path}: {name}", own) for name, own in zip(features.values(), values[len(named) :], strict=True)]
+    targets, *workers = (
+        ranks[cells] if column.kind is str else cells for column, cells in zip(target_and_worker, values, strict=False)
     )
-    options: dict[str, Any] = {"test_every": test_every, "workers": workers[0] if workers else None}
-    if named[0].kind is not str:
-        dataset = from_parts(path.name, [inputs], [targets], regression=regression, **options)
-        if regression is None:
-            tell_classes(path, dataset, is_integer=True)
-        return dataset
-    if regression:
+    inputs = np.column_stack(
+        [
+            as_float32(f"{path}: {name}", cells)
+            for name, cells in zip(features.values(), values[len(target_and_worker) :], strict=True)
+        ]
+    )
+
+    targets_are_names = target_and_worker[0].kind is str
+    if targets_are_names and regression:
         raise ValueError(f"regression = True, but the targets in {path} are names")
-    dataset = from_parts(path.name, [inputs], [targets], regression=False, **options)
-    return with_workers(dataset._replace(classes=words[dataset.classes]), dataset.workers)
+    dataset = from_parts(
+        path.name,
+        [inputs],
+        [targets],
+        test_every=test_every,
+        regression=False if targets_are_names else regression,
+        workers=workers[0] if workers else None,
+    )
+    if targets_are_names:
+        return with_workers(dataset._replace(classes=words[dataset.classes]), dataset.workers)
+    if regression is None:
+        tell_classes(path, dataset, is_integer=True)
+    return dataset
 
 
 def _warn_of_misspellings(path: Path, words: np.ndarray) -> None:
-    firsts: dict[str, str] = {}
+    first_spellings: dict[str, str] = {}
     for word in words:
-        first = firsts.setdefault(unicodedata.normalize("NFKC", word).casefold().strip(".*\0"), word)
+        first = first_spellings.setdefault(unicodedata.normalize("NFKC", word).casefold().strip(".*\0"), word)
         if first != word:
             warnings.warn(f"{path}: {first!r} and {word!r} look alike, but count as different names", stacklevel=3)
             return

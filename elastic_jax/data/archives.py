@@ -48,14 +48,17 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     """
     files.check_local("path", path)
     try:
-        with path.open("rb") as file, np.load(file) as stored:  # np.load leaves a damaged file open
-            names = _names(path, stored.files)
-            arrays = {name: _numbers(path, name, stored) for name in names.values()}
+        with path.open("rb") as file, np.load(file) as archive:  # np.load leaves a damaged file open
+            names = _names(path, archive.files)
+            arrays = {name: _numbers(path, name, archive) for name in names.values()}
     except (OSError, EOFError, MemoryError, NotImplementedError, zipfile.BadZipFile, zlib.error) as error:
         raise ValueError(f"{path} is damaged, or does not fit in memory ({error})") from error
-    if unused := [name for name in stored.files if name not in arrays]:
-        held = "" if ("test", "x") in names or not test_every else f", and one in {test_every} examples is held out"
-        warnings.warn(f"{path}: {', '.join(unused)} left out{held}; it should have {EXPECTED}", stacklevel=2)
+    if unused := [name for name in archive.files if name not in arrays]:
+        held_out_note = (
+            "" if ("test", "x") in names or not test_every else f", and one in {test_every} examples is held out"
+        )
+        warnings.warn(f"{path}: {', '.join(unused)} left out{held_out_note}; it should have {EXPECTED}", stacklevel=2)
+
     inputs = []
     targets = []
     for part in dict.fromkeys(part for part, _ in names):
@@ -72,6 +75,7 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
             raise ValueError(f"{path}: an example of {x} has a different shape from those of the training part")
     if not len(targets[0]):
         raise ValueError(f"{path} has no training examples")
+
     dataset = from_parts(path.name, inputs, targets, test_every=test_every, regression=regression)
     if regression is None:
         tell_classes(path, dataset, is_integer=np.issubdtype(targets[0].dtype, np.integer))
@@ -83,23 +87,27 @@ def _names(path: Path, available: list[str]) -> dict[tuple[str, str], str]:
     names: dict[tuple[str, str], str] = {}
     for name in available:
         part = next((part for part in ("train", "test") if part in name.lower()), "")
-        rest = re.sub(r"[^a-z]", "", name.lower().replace(part, "", 1))
-        for kind in (kind for kind, known in KINDS.items() if rest in known):
+        stem = re.sub(r"[^a-z]", "", name.lower().replace(part, "", 1))
+        for kind in (kind for kind, synonyms in KINDS.items() if stem in synonyms):
             if (part, kind) in names:
                 raise ValueError(f"{path} has both {names[part, kind]} and {name}; it must have only one of them")
             names[part, kind] = name
-    parts = ("train", "test") if ("train", "x") in names else ("",)
-    chosen = {(part, kind): names.get((part, kind)) for part in parts for kind in KINDS}
-    if chosen.get(("test", "x")) is None and chosen.get(("test", "y")) is None:
-        chosen = {key: name for key, name in chosen.items() if key[0] != "test"}
-    if None in chosen.values():
+
+    if ("train", "x") not in names:
+        parts = [""]
+    elif ("test", "x") in names or ("test", "y") in names:
+        parts = ["train", "test"]
+    else:
+        parts = ["train"]
+    required = [(part, kind) for part in parts for kind in KINDS]
+    if any(key not in names for key in required):
         raise ValueError(f"{path} has the arrays {', '.join(available) or '(none)'}; it must have {EXPECTED}")
-    return {key: name for key, name in chosen.items() if name is not None}
+    return {key: names[key] for key in required}
 
 
-def _numbers(path: Path, name: str, stored: Any) -> np.ndarray:
+def _numbers(path: Path, name: str, archive: Any) -> np.ndarray:
     try:
-        array = stored[name]
+        array = archive[name]
     except (ValueError, SyntaxError) as error:  # Python objects, or a damaged header
         raise ValueError(f"{path}: {name} cannot be read ({error})") from error
     if array.dtype.kind not in "biuf":
@@ -109,10 +117,10 @@ def _numbers(path: Path, name: str, stored: Any) -> np.ndarray:
     return array.astype(np.int8) if array.dtype == bool else array
 
 
-def _channels_last(what: str, inputs: np.ndarray) -> np.ndarray:
+def _channels_last(description: str, inputs: np.ndarray) -> np.ndarray:
     """Convert inputs to uint8 or float32, and images to [m, height, width, channels]."""
     if inputs.dtype != np.uint8:
-        inputs = as_float32(what, np.atleast_1d(inputs))
+        inputs = as_float32(description, np.atleast_1d(inputs))
     if inputs.ndim == 3:
         return inputs[..., None]
     channels = (1, 3, 4)

@@ -59,16 +59,17 @@ def load(name: str, root: Path) -> Dataset:
     """Load CIFAR-10 ("cifar10") or CIFAR-100 ("cifar100"): 50,000 and 10,000 images uint8[32, 32, 3]."""
     variant = VARIANTS[name]
     folder = find_folder(name, root, variant.folders, partial(_holds, variant=variant))
-    how = fetch_hint(name, root)
+    hint = fetch_hint(name, root)
     suffix = ".bin" if _holds(folder, variant, suffixes=(".bin",)) else ""
-    parts = [read(folder / f"{stem}{suffix}", variant, how) for stem in variant.train_files]
-    test_images, test_labels = read(folder / f"{variant.test_file}{suffix}", variant, how)
-    train_images = np.concatenate([images for images, _ in parts])
-    train_labels = np.concatenate([labels for _, labels in parts])
+
+    parts = [read(folder / f"{stem}{suffix}", variant, hint) for stem in variant.train_files]
+    test_images, test_labels = read(folder / f"{variant.test_file}{suffix}", variant, hint)
+    train_images, train_labels = map(np.concatenate, zip(*parts, strict=True))
+
     counts = (len(train_labels), len(test_labels))
     if counts != variant.num_examples:
         raise ValueError(
-            f"{folder}: {counts} training and test images, must be {variant.num_examples}: a file is truncated; {how}"
+            f"{folder}: {counts} training and test images, must be {variant.num_examples}: a file is truncated; {hint}"
         )
     return Dataset(name, train_images, train_labels, test_images, test_labels, variant.label_limits[-1])
 
@@ -88,41 +89,44 @@ def read(path: Path, variant: Variant, how: str = "replace the file") -> tuple[n
     files.check_local("path", path)
     if not path.is_file():
         raise FileNotFoundError(f"{path} does not exist; {how}")
-    planes, labels = (_read_binary if path.suffix == ".bin" else _read_pickle)(path, variant, how)
+
+    reader = _read_binary if path.suffix == ".bin" else _read_pickle
+    planes, labels = reader(path, variant, how)
     for column, limit in zip(labels.T, variant.label_limits[-labels.shape[1] :], strict=True):
         check_labels(column, limit, path, how)
     images = planes.reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
     return np.ascontiguousarray(images), labels[:, -1].astype(np.int32)
 
 
-def _read_binary(path: Path, variant: Variant, how: str) -> tuple[np.ndarray, np.ndarray]:
+def _read_binary(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, np.ndarray]:
     num_labels = len(variant.label_limits)
-    row = num_labels + IMAGE_BYTES
+    row_bytes = num_labels + IMAGE_BYTES
     size = path.stat().st_size
-    if size == 0 or size % row:
-        raise ValueError(f"{path} is truncated or corrupt: {size} bytes, must be a multiple of {row}; {how}")
-    rows = np.fromfile(path, np.uint8).reshape(-1, row)
+    if size == 0 or size % row_bytes:
+        raise ValueError(f"{path} is truncated or corrupt: {size} bytes, must be a multiple of {row_bytes}; {hint}")
+    rows = np.fromfile(path, np.uint8).reshape(-1, row_bytes)
     return rows[:, num_labels:], rows[:, :num_labels]
 
 
-def _read_pickle(path: Path, variant: Variant, how: str) -> tuple[np.ndarray, np.ndarray]:
-    batch = pickles.load(path, how)
+def _read_pickle(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, np.ndarray]:
+    batch = pickles.load(path, hint)
     entries = {_text(key): value for key, value in batch.items()} if isinstance(batch, dict) else {}
     if "data" not in entries or variant.label_key not in entries:
-        raise ValueError(f"{path} must contain 'data' and {variant.label_key!r}, but has {sorted(entries)}; {how}")
+        raise ValueError(f"{path} must contain 'data' and {variant.label_key!r}, but has {sorted(entries)}; {hint}")
+
     data = entries["data"]
     labels = entries[variant.label_key]
     if not isinstance(data, np.ndarray) or data.ndim != 2 or data.shape[1] != IMAGE_BYTES:
-        raise ValueError(f"{path} is corrupt: 'data' is not an array of shape [m, {IMAGE_BYTES}]; {how}")
+        raise ValueError(f"{path} is corrupt: 'data' is not an array of shape [m, {IMAGE_BYTES}]; {hint}")
     is_list = isinstance(labels, list) and all(type(label) is int for label in labels)
     if not is_list and not (isinstance(labels, np.ndarray) and labels.ndim == 1):
-        raise ValueError(f"{path} is corrupt: {variant.label_key!r} is not a list of integers; {how}")
+        raise ValueError(f"{path} is corrupt: {variant.label_key!r} is not a list of integers; {hint}")
     if not len(data) or len(labels) != len(data):
-        raise ValueError(f"{path} is corrupt: {len(data)} images and {len(labels)} labels; {how}")
+        raise ValueError(f"{path} is corrupt: {len(data)} images and {len(labels)} labels; {hint}")
     try:
         return data, np.asarray(labels, np.int64)[:, None]
     except OverflowError:
-        raise ValueError(f"{path} is corrupt: a label has more than 63 bits; {how}") from None
+        raise ValueError(f"{path} is corrupt: a label has more than 63 bits; {hint}") from None
 
 
 def _text(key: object) -> str:

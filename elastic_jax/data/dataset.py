@@ -50,6 +50,8 @@ class Dataset(NamedTuple):
 
 
 class _Owned(Dataset):
+    """A data set that also stores the worker of each example; unlike a named tuple, its subclass takes attributes."""
+
     _workers: np.ndarray
 
 
@@ -71,11 +73,15 @@ def for_validation(dataset: Dataset, num_validation: int | None = None) -> Datas
     arguments.instance("dataset", dataset, Dataset, 'e.g. data.load("digits")')
     inputs = dataset.train_inputs
     targets = dataset.train_targets
-    number = len(inputs) if num_validation is None else arguments.integer("num_validation", num_validation, low=0)
-    if not number:
+    num_requested = (
+        len(inputs) if num_validation is None else arguments.integer("num_validation", num_validation, low=0)
+    )
+    if not num_requested:
         return dataset
-    held, rest = np.split(np.random.default_rng(0).permutation(len(inputs)), [min(number, len(inputs) // 5)])
-    split = Dataset(dataset.name, inputs[rest], targets[rest], inputs[held], targets[held], *dataset[5:])
+
+    order = np.random.default_rng(0).permutation(len(inputs))
+    held_out, rest = np.split(order, [min(num_requested, len(inputs) // 5)])
+    split = Dataset(dataset.name, inputs[rest], targets[rest], inputs[held_out], targets[held_out], *dataset[5:])
     return with_workers(split, dataset.workers, rest)
 
 
@@ -86,20 +92,21 @@ def check(dataset: Any) -> Dataset:
     """
     arguments.instance("dataset", dataset, Dataset, 'e.g. data.load("digits")')
     arguments.integer("dataset.num_classes", dataset.num_classes, low=0)
-    for part, fewest in (("train", 1), ("test", 0)):
+    for part, min_examples in (("train", 1), ("test", 0)):
         inputs, targets = (
             arguments.instance(f"dataset.{field}", getattr(dataset, field), np.ndarray, "numpy.asarray makes one")
             for field in (f"{part}_inputs", f"{part}_targets")
         )
         arguments.numeric(f"dataset.{part}_inputs", inputs)
         arguments.numeric(f"dataset.{part}_targets", targets)
-        if not inputs.ndim or inputs.shape[:1] != targets.shape[:1] or len(inputs) < fewest:
+        if not inputs.ndim or inputs.shape[:1] != targets.shape[:1] or len(inputs) < min_examples:
             raise ValueError(
                 f"dataset.{part}_inputs has shape {list(inputs.shape)} and its targets {list(targets.shape)}; "
-                f"both must be [m, ...] with the same m >= {fewest}"
+                f"both must be [m, ...] with the same m >= {min_examples}"
             )
         if dataset.num_classes > 1 and targets.ndim == 1:
             _check_classes(f"dataset.{part}_targets", targets, dataset.num_classes)
+
     is_native = all(array.dtype.isnative for array in dataset[1:5])
     return dataset if is_native else Dataset(*map(native, dataset))
 
@@ -146,12 +153,16 @@ def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable
         raise FileNotFoundError(f"{name}: the folder {root} does not exist; {fetch_hint(name, root)}")
     if not root.is_dir():
         raise NotADirectoryError(f"{name}: {root} is a file; it must be the folder that holds {folders[0]}")
+
     candidates = [*(root / folder for folder in folders), root]
-    around = [entry for folder in candidates if folder.is_dir() for entry in sorted(folder.iterdir()) if entry.is_dir()]
-    deeper = [place for entry in around for place in (entry, *(entry / folder for folder in folders))]
-    for candidate in [*candidates, *deeper]:
+    subfolders = [
+        entry for folder in candidates if folder.is_dir() for entry in sorted(folder.iterdir()) if entry.is_dir()
+    ]
+    nested_candidates = [path for entry in subfolders for path in (entry, *(entry / folder for folder in folders))]
+    for candidate in [*candidates, *nested_candidates]:
         if candidate.is_dir() and is_here(candidate):
             return candidate
+
     contents = "; ".join(f"{folder} holds {_listing(folder)}" for folder in candidates if folder.is_dir())
     raise FileNotFoundError(
         f"{name} is not in {root}; {fetch_hint(name, root)} (it may also be in a folder {' or '.join(folders)} there; "
@@ -221,15 +232,16 @@ def from_parts(
         The data set. Labels are numbered 0, 1, ... in ascending order, and `classes` contains the original ones. For
         regression, `num_classes` is 0 and targets are float32.
     """
-    everything = np.concatenate(list(targets))
-    are_few = bool((everything == np.round(everything)).all()) and len(np.unique(everything)) <= MAX_CLASSES
-    has_classes = are_few if regression is None else not regression
+    all_targets = np.concatenate(list(targets))
+    look_like_labels = bool((all_targets == np.round(all_targets)).all()) and len(np.unique(all_targets)) <= MAX_CLASSES
+    has_classes = look_like_labels if regression is None else not regression
+
     if len(inputs) == 1:
-        is_test = np.zeros(len(everything), bool)
+        is_test = np.zeros(len(all_targets), bool)
         if test_every is not None:
             every = arguments.integer("test_every", test_every, low=2)
-            groups = everything if has_classes and are_few else np.zeros(len(everything))
-            # worker by worker, or one of five that take turns would lose all its examples
+            groups = all_targets if has_classes and look_like_labels else np.zeros(len(all_targets))
+            # Sort by worker: if five workers alternate in the file, every fifth example belongs to the same one.
             order = slice(None) if workers is None else np.argsort(workers, kind="stable")
             is_test[order] = stratified_test(groups[order], every=every)
             if workers is not None:
@@ -237,10 +249,11 @@ def from_parts(
         inputs = [inputs[0][~is_test], inputs[0][is_test]]
         targets = [targets[0][~is_test], targets[0][is_test]]
         workers = None if workers is None else workers[~is_test]
+
     if not has_classes:
         train_numbers, test_numbers = (as_float32(f"{name}: the target", values) for values in targets)
         return with_workers(Dataset(name, inputs[0], train_numbers, inputs[1], test_numbers, 0), workers)
-    labels = np.unique(everything)
+    labels = np.unique(all_targets)
     train_labels, test_labels = (np.searchsorted(labels, values).astype(np.int32) for values in targets)
     return with_workers(Dataset(name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels), workers)
 
@@ -252,24 +265,28 @@ def as_float32(what: str, values: np.ndarray) -> np.ndarray:
     return values.astype(np.float32)
 
 
-def _check_range(what: str, low: np.ndarray, high: np.ndarray) -> None:
-    size = np.maximum(-low, high)
-    single = np.finfo(np.float32)
-    if np.any(size > single.max):
-        raise ValueError(f"{what} has numbers of size {size.max():.3g}, which are not finite in float32; rescale them")
-    if np.any((low < high) & (high - low < 100 * single.eps * size)):
-        warnings.warn(f"{what} varies too little for its size, so float32 blurs it; subtract its mean", stacklevel=2)
+def _check_range(description: str, low: np.ndarray, high: np.ndarray) -> None:
+    magnitude = np.maximum(-low, high)
+    float32_info = np.finfo(np.float32)
+    if np.any(magnitude > float32_info.max):
+        raise ValueError(
+            f"{description} has numbers of size {magnitude.max():.3g}, which are not finite in float32; rescale them"
+        )
+    if np.any((low < high) & (high - low < 100 * float32_info.eps * magnitude)):
+        warnings.warn(
+            f"{description} varies too little for its size, so float32 blurs it; subtract its mean", stacklevel=2
+        )
 
 
 def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> None:
     """Warn of how whole targets were read, unless they are two, or are integers that count from 0 without a gap."""
-    number = dataset.num_classes
+    num_classes = dataset.num_classes
     targets = dataset.train_targets
-    are_numbered = is_integer and np.array_equal(np.asarray(dataset.classes), np.arange(number))
-    if (number > 2 and not are_numbered) or (not number and np.all(targets == np.round(targets))):
+    are_numbered = is_integer and np.array_equal(np.asarray(dataset.classes), np.arange(num_classes))
+    if (num_classes > 2 and not are_numbered) or (not num_classes and np.all(targets == np.round(targets))):
         warnings.warn(
-            f"{path}: its integer targets are used as {f'{number} classes' if number else 'quantities'}; if they are "
-            "quantities, pass regression=True, and if they are classes, regression=False",
+            f"{path}: its integer targets are used as {f'{num_classes} classes' if num_classes else 'quantities'}; "
+            "if they are quantities, pass regression=True, and if they are classes, regression=False",
             UserWarning,
             stacklevel=3,
         )
@@ -285,5 +302,7 @@ def check_labels(labels: np.ndarray, num_classes: int, path: Path, how: str) -> 
 
 def _listing(folder: Path) -> str:
     names = sorted(entry.name for entry in folder.iterdir())
-    shown = ", ".join(names[:6]) + (f" and {len(names) - 6} more" if len(names) > 6 else "")
-    return shown or "nothing"
+    listing = ", ".join(names[:6])
+    if len(names) > 6:
+        listing += f" and {len(names) - 6} more"
+    return listing or "nothing"

@@ -30,8 +30,8 @@ def write(content: Path, folder: Path) -> None:
         ValueError: if the text is shorter than `MIN_BYTES`.
     """
     with gzip.open(content / "usr/share/dictd/gcide.dict.dz") as file:
-        text = "".join(f"{paragraph}\n" for paragraph in paragraphs(file.read().decode("utf-8", errors="replace")))
-    encoded = text.encode()
+        text = file.read().decode("utf-8", errors="replace")
+    encoded = "".join(f"{paragraph}\n" for paragraph in paragraphs(text)).encode()
     if len(encoded) < MIN_BYTES:
         raise ValueError(f"the dictionary has {len(encoded)} bytes, must have {MIN_BYTES}; its layout has changed")
     (folder / TEXT).write_bytes(encoded)

@@ -34,5 +34,4 @@ def _read() -> tuple[np.ndarray, np.ndarray]:
         return rows[:, :-1], rows[:, -1]
     from sklearn.datasets import load_digits  # a version that keeps its file elsewhere
 
-    pixels, targets = load_digits(return_X_y=True)
-    return pixels, targets
+    return load_digits(return_X_y=True)

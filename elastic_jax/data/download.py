@@ -54,33 +54,35 @@ def download(
     part = path.with_name(path.name + ".part")
     task = progress.add_task(path.name, total=None)
     num_failed = 0
-    is_repeated = False
-    furthest = _size(part)  # a server that cannot resume sends the same bytes again, which is not progress
+    has_restarted = False
+    most_bytes = _size(part)  # a server that cannot resume sends the same bytes again, which is not progress
+
     while True:
-        was_continued = part.exists()
+        was_resumed = part.exists()
         try:
             _receive(url, part, lambda done, total: progress.update(task, completed=done, total=total))
         except (OSError, http.client.HTTPException) as error:
             reason = str(error) or type(error).__name__
             if isinstance(error, urllib.error.HTTPError):
                 reason = f"the server answers {error.code} {error.reason}"
-            num_failed = 0 if _size(part) > furthest else num_failed + 1
-            furthest = max(furthest, _size(part))
+            num_failed = 0 if _size(part) > most_bytes else num_failed + 1
+            most_bytes = max(most_bytes, _size(part))
             if num_failed >= num_tries or not _is_transient(error):
-                kept = f"; {part.stat().st_size} bytes are kept in {part}" if part.exists() else ""
-                raise ConnectionError(f"{url}: {reason}{kept}") from error
+                partial_note = f"; {_size(part)} bytes are kept in {part}" if part.exists() else ""
+                raise ConnectionError(f"{url}: {reason}{partial_note}") from error
             time.sleep(wait * 2 ** max(0, num_failed - 1))
             continue
-        wrong = verify(part)
-        if wrong is None:
+
+        defect = verify(part)
+        if defect is None:
             os.replace(part, path)
             return
         part.unlink()
         # A resumed download may have started as a different file, so try once more from scratch.
-        if not was_continued or is_repeated:
-            raise ValueError(f"{url}: {wrong}; the file was removed")
-        is_repeated = True
-        furthest = 0
+        if not was_resumed or has_restarted:
+            raise ValueError(f"{url}: {defect}; the file was removed")
+        has_restarted = True
+        most_bytes = 0
 
 
 def _size(path: Path) -> int:
@@ -111,6 +113,7 @@ def _receive(url: str, part: Path, report: Callable[[int, int | None], None]) ->
             raise ConnectionError("the partial download was longer than the file, and was removed") from error
         report(done, done)
         return
+
     with response:
         if response.status == 206:
             content_range = response.headers.get("Content-Range", "")

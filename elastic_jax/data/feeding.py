@@ -125,6 +125,7 @@ def grain_batches(
     num_threads = arguments.integer("num_threads", num_threads, low=0)
     parts = partition(len(source), num_workers=num_workers, split=split, labels=labels, alpha=alpha, seed=seed)
     seed = arguments.integer("seed", seed, low=0, high=2**32 - 1 - num_workers)
+
     workers = [
         grain.MapDataset.source(_Shard(source, part))
         .shuffle(seed=seed + worker)
@@ -163,37 +164,39 @@ def torch_batches(loader: Any, *, num_workers: int) -> Iterator[PyTree]:
     """
     num_workers = arguments.worker_count(num_workers)
     is_shared = not isinstance(loader, list | tuple)
-    loaders = {"loader": loader} if is_shared else {f"loader[{place}]": own for place, own in enumerate(loader)}
+    loaders = {"loader": loader} if is_shared else {f"loader[{worker}]": source for worker, source in enumerate(loader)}
     if not is_shared and len(loader) != num_workers:
         raise ValueError(
             f"loader has {len(loader)} loaders; it must have num_workers = {num_workers}, or be a single one"
         )
-    for name, own in loaders.items():
-        if not hasattr(own, "__iter__") or isinstance(own, Iterator):
+    for name, source in loaders.items():
+        if not hasattr(source, "__iter__") or isinstance(source, Iterator):
             raise TypeError(
-                f"{name} = {arguments.describe(own)}; it must be a DataLoader, which every epoch reads again, "
+                f"{name} = {arguments.describe(source)}; it must be a DataLoader, which every epoch reads again, "
                 "e.g. DataLoader(dataset, batch_size=...)"
             )
-    streams = [_epochs(name, own) for name, own in loaders.items()]
-    return (
-        map(partial(_deal, num_workers=num_workers), streams[0])
-        if is_shared
-        else map(_in_rows, zip(*streams, strict=True))
-    )
+
+    streams = [_epochs(name, source) for name, source in loaders.items()]
+    if is_shared:
+        return map(partial(_deal, num_workers=num_workers), streams[0])
+    return map(_in_rows, zip(*streams, strict=True))
 
 
 def _epochs(name: str, loader: Any) -> Iterator[PyTree]:
     """Yield all full batches of a loader as NumPy arrays, epoch by epoch; errors call it `name`."""
-    size = 0
+    full_size = 0
     for epoch in itertools.count():
-        for part in {id(part): part for part in _parts(loader) if hasattr(part, "set_epoch")}.values():
+        # A sampler can be reached twice, directly and through the batch sampler.
+        unique_parts = {id(part): part for part in _parts(loader) if hasattr(part, "set_epoch")}
+        for part in unique_parts.values():
             part.set_epoch(epoch)
+
         is_empty = True
         for batch in loader:
             arrays = jax.tree.map(np.asarray, dict(batch) if isinstance(batch, Mapping) else batch)
             num_examples = count(arrays, f"a batch of {name}")
-            size = size or num_examples
-            if num_examples >= size:
+            full_size = full_size or num_examples
+            if num_examples >= full_size:
                 is_empty = False
                 yield arrays
         if is_empty:
@@ -278,14 +281,16 @@ class Batches(Iterator[PyTree]):
             workers: for each leaf of the examples, int[s, k]: the rows of each batch.
             out: for each leaf [at least s, k, b, ...], into whose first s entries the rows are written.
         """
-        wanted = np.concatenate(workers, axis=1)
-        chosen = self._order[self._firsts[wanted] + self._draw(first, wanted)]
-        by_leaf = np.split(chosen, np.cumsum([each.shape[1] for each in workers[:-1]], dtype=int), axis=1)
-        for leaf, places, rows in zip(jax.tree.leaves(self._examples), by_leaf, out, strict=True):
+        all_workers = np.concatenate(workers, axis=1)
+        all_indices = self._order[self._firsts[all_workers] + self._draw(first, all_workers)]
+        indices_by_leaf = np.split(
+            all_indices, np.cumsum([leaf_workers.shape[1] for leaf_workers in workers[:-1]], dtype=int), axis=1
+        )
+        for leaf, indices, rows in zip(jax.tree.leaves(self._examples), indices_by_leaf, out, strict=True):
             if leaf.flags.c_contiguous and leaf.flags.aligned and leaf.dtype == rows.dtype:  # else `take` copies it all
-                np.take(leaf, places, axis=0, out=rows[: len(places)], mode="clip")
+                np.take(leaf, indices, axis=0, out=rows[: len(indices)], mode="clip")
             else:
-                rows[: len(places)] = leaf[places]
+                rows[: len(indices)] = leaf[indices]
 
     def _generator(self, index: int) -> np.random.PCG64:
         # The last 1 is needed because NumPy treats the seeds [seed, 0] and seed alike, and seed has drawn the
@@ -294,7 +299,7 @@ class Batches(Iterator[PyTree]):
         return np.random.PCG64(np.array(seeds, np.uint32) if max(seeds) < 2**32 else seeds)  # the same, but faster
 
     def _draw_all(self, index: int) -> np.ndarray:
-        """Return the places of a batch's examples in their shards, int64[n, b]."""
+        """Return the indices of a batch's examples in their shards, int64[n, b]."""
         random = np.random.Generator(self._generator(index))
         return random.integers(0, self._sizes, (len(self._sizes), self._batch_size))
 
@@ -304,27 +309,30 @@ class Batches(Iterator[PyTree]):
         NumPy turns 32 random bits r into ⌊r · size / 2³²⌋, unless r · size mod 2³² < 2³² mod size: then it draws again,
         which moves all later draws. So the bits of earlier workers are needed only to see that this does not happen.
         """
-        row_of, sizes, limits = self._drawing
-        rows = row_of[workers]
-        taken = np.empty((*workers.shape, self._batch_size), np.int64)
-        moved = []
-        for j, num in enumerate(((rows.max(axis=1) + 1) * self._batch_size).tolist()):
-            bits = self._generator(first + j).random_raw((num + 1) // 2).astype("<u8", copy=False).view("<u4")[:num]
-            taken[j] = bits.reshape(-1, self._batch_size).take(rows[j], axis=0)
-            bits *= sizes[:num]
-            if np.count_nonzero(bits < limits[:num]):
-                moved.append(j)
-        places: np.ndarray = taken * self._sizes[workers] >> 32
-        for j in moved:
-            places[j] = self._draw_all(first + j)[workers[j]]
-        return places
+        worker_rows, sizes, rejection_limits = self._draw_tables
+        rows = worker_rows[workers]
+        worker_bits = np.empty((*workers.shape, self._batch_size), np.int64)
+        batches_to_redraw = []
+        draws_per_batch = (rows.max(axis=1) + 1) * self._batch_size
+        for j, num_draws in enumerate(draws_per_batch.tolist()):
+            words = self._generator(first + j).random_raw((num_draws + 1) // 2)  # 64 bits each, enough for two draws
+            bits = words.astype("<u8", copy=False).view("<u4")[:num_draws]
+            worker_bits[j] = bits.reshape(-1, self._batch_size).take(rows[j], axis=0)
+            bits *= sizes[:num_draws]
+            if np.count_nonzero(bits < rejection_limits[:num_draws]):
+                batches_to_redraw.append(j)
+
+        indices: np.ndarray = worker_bits * self._sizes[workers] >> 32
+        for j in batches_to_redraw:
+            indices[j] = self._draw_all(first + j)[workers[j]]
+        return indices
 
     @cached_property
-    def _drawing(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """The row of each worker among the random bits, and size and 2³² mod size for each of their numbers."""
-        draws = self._sizes[:, 0] > 1  # a shard of one example takes no bits, and any give it the place 0
-        sizes = np.repeat([*self._sizes[draws, 0], 1], self._batch_size)
-        return np.cumsum(draws) - draws, sizes.astype(np.uint32), (2**32 % sizes).astype(np.uint32)
+    def _draw_tables(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """The row of each worker among the random bits, and for each draw the shard's size and 2³² mod size."""
+        uses_bits = self._sizes[:, 0] > 1  # a shard of one example needs no random bits: its index is always 0
+        sizes = np.repeat([*self._sizes[uses_bits, 0], 1], self._batch_size)
+        return np.cumsum(uses_bits) - uses_bits, sizes.astype(np.uint32), (2**32 % sizes).astype(np.uint32)
 
     def get_state(self) -> dict[str, int]:
         """Return the current position, in the format of grain's iterators."""

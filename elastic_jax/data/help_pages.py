@@ -64,13 +64,13 @@ def write(content: Path, folder: Path) -> None:
     """
     pairs = list(raw_pairs(content))
     num_pages = len({pair.page for pair in pairs})
-    kept = cleaned(pairs)
-    if num_pages < MIN_PAGES or len(kept) < MIN_PAIRS:
+    sentences = cleaned(pairs)
+    if num_pages < MIN_PAGES or len(sentences) < MIN_PAIRS:
         raise ValueError(
-            f"{content} has {num_pages} pages with {len(kept)} pairs, must be at least {MIN_PAGES} with {MIN_PAIRS}; "
-            "the layout of the pages has changed"
+            f"{content} has {num_pages} pages with {len(sentences)} pairs, must be at least {MIN_PAGES} "
+            f"with {MIN_PAIRS}; the layout of the pages has changed"
         )
-    lines = "".join("\t".join(pair) + "\n" for pair in kept)
+    lines = "".join("\t".join(pair) + "\n" for pair in sentences)
     (folder / PAIRS).write_text(lines, encoding="utf-8", newline="\n")
 
 
@@ -81,9 +81,9 @@ def raw_pairs(content: Path) -> Iterator[Pair]:
             raise FileNotFoundError(2, "no such folder", str(content / language))
     for path in sorted((content / ENGLISH).rglob("*.html")):
         name = path.relative_to(content / ENGLISH)
-        other = content / GERMAN / name
-        if other.is_file():
-            texts = (file.read_text(encoding="utf-8") for file in (path, other))
+        german_path = content / GERMAN / name
+        if german_path.is_file():
+            texts = (file.read_text(encoding="utf-8") for file in (path, german_path))
             for source, target in aligned(*map(blocks, texts)):
                 yield Pair(name.with_suffix("").as_posix(), source, target)
 
@@ -94,14 +94,13 @@ def blocks(page: str) -> list[Block]:
     end = _END.search(page, max(begin, 0))
     if begin < 0 or end is None:
         return []
-    return [
-        Block(
-            match[1],
-            found[1] if (found := _ID.search(match[2])) else None,
-            "" if _CODE.search(match[2]) else clean(match[3]),
-        )
-        for match in _BLOCK.finditer(page, begin, end.start())
-    ]
+
+    page_blocks = []
+    for tag, attributes, markup in _BLOCK.findall(page, begin, end.start()):
+        id_match = _ID.search(attributes)
+        text = "" if _CODE.search(attributes) else clean(markup)
+        page_blocks.append(Block(tag, id_match[1] if id_match else None, text))
+    return page_blocks
 
 
 def clean(markup: str) -> str:
@@ -114,16 +113,18 @@ def aligned(sources: list[Block], targets: list[Block]) -> list[tuple[str, str]]
     """Return the matching pairs of texts of one page."""
     if [block[:2] for block in sources] == [block[:2] for block in targets]:
         return [(source.text, target.text) for source, target in zip(sources, targets, strict=True)]
-    singles = [
-        {id: block for block in side if (id := block.id) is not None and ids[id] == 1}
-        for side in (sources, targets)
-        for ids in [Counter(block.id for block in side)]
-    ]
+
+    targets_by_id = _index_by_unique_id(targets)
     return [
-        (source.text, target.text)
-        for id, source in singles[0].items()
-        if (target := singles[1].get(id)) is not None and target.tag == source.tag
+        (source.text, targets_by_id[id].text)
+        for id, source in _index_by_unique_id(sources).items()
+        if id in targets_by_id and targets_by_id[id].tag == source.tag
     ]
+
+
+def _index_by_unique_id(page_blocks: list[Block]) -> dict[str, Block]:
+    counts = Counter(block.id for block in page_blocks)
+    return {block.id: block for block in page_blocks if block.id is not None and counts[block.id] == 1}
 
 
 def cleaned(pairs: list[Pair]) -> list[Pair]:
@@ -145,12 +146,11 @@ def cleaned(pairs: list[Pair]) -> list[Pair]:
 
 def is_sentence(pair: Pair) -> bool:
     """Return True if a pair meets the conditions of `cleaned`."""
-    source = pair.source
-    target = pair.target
-    lengths = sorted([len(source), len(target)])
+    sides = (pair.source, pair.target)
+    shorter, longer = sorted(map(len, sides))
     return (
-        all(any(map(str.isalpha, side)) for side in (source, target))
-        and all(len(side.split()) <= MAX_WORDS for side in (source, target))
-        and lengths[1] <= MAX_RATIO * lengths[0]
-        and source != target
+        all(any(map(str.isalpha, side)) for side in sides)
+        and all(len(side.split()) <= MAX_WORDS for side in sides)
+        and longer <= MAX_RATIO * shorter
+        and pair.source != pair.target
     )

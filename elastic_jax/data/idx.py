@@ -41,10 +41,13 @@ _CHUNK = 1 << 20
 
 def load(name: str, root: Path) -> Dataset:
     """Load MNIST or Fashion-MNIST: 60,000 and 10,000 images uint8[28, 28, 1] with 10 labels."""
-    others = {root / folder for other, folders in FOLDERS.items() if other != name for folder in folders}
-    folder = find_folder(name, root, FOLDERS[name], lambda place: _holds_idx(place, name if place in others else None))
-    how = fetch_hint(name, root)
-    train_images, train_labels, test_images, test_labels = (read(_path(folder, stem), how) for stem in FILES)
+    other_folders = {root / folder for other, folders in FOLDERS.items() if other != name for folder in folders}
+    folder = find_folder(
+        name, root, FOLDERS[name], lambda path: _holds_idx(path, name if path in other_folders else None)
+    )
+    hint = fetch_hint(name, root)
+    train_images, train_labels, test_images, test_labels = (read(_path(folder, stem), hint) for stem in FILES)
+
     for stem, images, labels, expected in (
         (FILES[0], train_images, train_labels, NUM_EXAMPLES[0]),
         (FILES[2], test_images, test_labels, NUM_EXAMPLES[1]),
@@ -53,14 +56,15 @@ def load(name: str, root: Path) -> Dataset:
         if images.shape[1:] != IMAGE_SHAPE or labels.ndim != 1:
             raise ValueError(
                 f"{path}: images of shape {list(images.shape[1:])} and labels of shape {list(labels.shape)}, "
-                f"must be {list(IMAGE_SHAPE)} and one axis; is this another data set? {how}"
+                f"must be {list(IMAGE_SHAPE)} and one axis; is this another data set? {hint}"
             )
         if len(images) != len(labels) or len(images) != expected:
             raise ValueError(
-                f"{path}: {len(images)} images and {len(labels)} labels, must be {expected} of each; {how}"
+                f"{path}: {len(images)} images and {len(labels)} labels, must be {expected} of each; {hint}"
             )
-        check_labels(labels, 10, path, how)
-    _check_is(name, _path(folder, FILES[1]), train_labels, how)
+        check_labels(labels, 10, path, hint)
+    _check_is(name, _path(folder, FILES[1]), train_labels, hint)
+
     return Dataset(
         name=name,
         train_inputs=train_images[..., None],
@@ -96,23 +100,24 @@ def read(path: str | Path, how: str = "replace the file") -> np.ndarray:
         raise ValueError(f"{path} is truncated or corrupt ({error}); {how}") from error
 
 
-def _read(file: BinaryIO, path: Path, how: str) -> np.ndarray:
+def _read(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
     magic = file.read(4)
     if len(magic) < 4 or magic[:2] != b"\0\0":
-        raise ValueError(f"{path} is not an IDX file: it begins with {magic!r}, must be two zero bytes; {how}")
+        raise ValueError(f"{path} is not an IDX file: it begins with {magic!r}, must be two zero bytes; {hint}")
     kind = magic[2]
     num_axes = magic[3]
     if kind != 8 or not 1 <= num_axes <= 4:
         raise ValueError(
-            f"{path}: IDX type {kind:#04x} with {num_axes} axes; must be unsigned bytes (0x08) with 1 to 4; {how}"
+            f"{path}: IDX type {kind:#04x} with {num_axes} axes; must be unsigned bytes (0x08) with 1 to 4; {hint}"
         )
     header = file.read(4 * num_axes)
     if len(header) < 4 * num_axes:
-        raise ValueError(f"{path} is truncated: it ends inside its header; {how}")
+        raise ValueError(f"{path} is truncated: it ends inside its header; {hint}")
     shape = struct.unpack(f">{num_axes}I", header)
+
     # Read in pieces and never beyond the declared end, because a damaged header can declare exabytes, and a compressed
     # file can contain them.
-    remaining = math.prod(shape) + 1
+    remaining = math.prod(shape) + 1  # the extra byte detects a file that is too long
     pieces = []
     while remaining and (piece := file.read(min(remaining, _CHUNK))):
         pieces.append(piece)
@@ -120,10 +125,10 @@ def _read(file: BinaryIO, path: Path, how: str) -> np.ndarray:
     content = b"".join(pieces)
     if remaining != 1:
         state = "truncated" if remaining else "corrupt"
-        held = len(content) if remaining else f"more than {len(content) - 1}"
+        actual_size = len(content) if remaining else f"more than {len(content) - 1}"
         raise ValueError(
-            f"{path} is {state}: {held} bytes of data, its header promises {math.prod(shape)} for shape "
-            f"{list(shape)}; {how}"
+            f"{path} is {state}: {actual_size} bytes of data, its header promises {math.prod(shape)} for shape "
+            f"{list(shape)}; {hint}"
         )
     return np.frombuffer(content, np.uint8).reshape(shape)
 
@@ -144,7 +149,7 @@ def _named(folder: Path, stem: str) -> list[Path]:
     return [entry for entry in entries if entry.name.lower().removesuffix(".gz").replace(".idx", "-idx") == stem]
 
 
-def _holds_idx(folder: Path, name: str | None = None) -> bool:
+def _holds_idx(folder: Path, name: str | None) -> bool:
     """Return True if a folder has files with these names; with `name`, they must belong to this data set."""
     if not any(_path(folder, stem).exists() for stem in FILES):
         return False
@@ -156,10 +161,10 @@ def _holds_idx(folder: Path, name: str | None = None) -> bool:
     return True
 
 
-def _check_is(name: str, path: Path, labels: np.ndarray, how: str) -> None:
+def _check_is(name: str, path: Path, labels: np.ndarray, hint: str) -> None:
     """Distinguish MNIST from Fashion-MNIST, which share names and shapes, by the hash of the 60 kB of labels."""
     header = struct.pack(">HBBI", 0, 8, 1, len(labels))
-    content = hashlib.sha256(header + labels.tobytes()).hexdigest()
-    for other, known in checksums.CONTENT_SHA256.items():
-        if other != name and known.get(FILES[1]) == content:
-            raise ValueError(f"{path} belongs to {other}, not to {name}; {how}")
+    labels_hash = hashlib.sha256(header + labels.tobytes()).hexdigest()
+    for other, hashes in checksums.CONTENT_SHA256.items():
+        if other != name and hashes.get(FILES[1]) == labels_hash:
+            raise ValueError(f"{path} belongs to {other}, not to {name}; {hint}")

@@ -29,17 +29,19 @@ def load(name: str, root: Path, how: str | None = None, *, with_test: bool = Tru
 
     `with_test` is that of `data.load`. If only the test file is missing, there is a warning and no test part.
     """
-    known = checksums.LIBSVM[name]
+    published = checksums.LIBSVM[name]
     how = how or fetch_hint(name, root)
-    folder = next((f for f in (root / "libsvm", root) if (f / known.files[0]).is_file()), root / "libsvm")
-    paths = [folder / file for file in known.files[: 2 if with_test else 1]]
+    folder = next((f for f in (root / "libsvm", root) if (f / published.files[0]).is_file()), root / "libsvm")
+    paths = [folder / file for file in published.files[: 2 if with_test else 1]]
     if paths[0].is_file() and not paths[-1].is_file():
         warnings.warn(f"{paths.pop()} does not exist, so the test part is empty; {how}", UserWarning, stacklevel=3)
         with_test = False
-    dataset = _dataset(paths, name, how, known.num_features, test_every=5 if with_test else None)
-    halves = len(dataset.train_targets), len(dataset.test_targets)
-    counts = halves if len(paths) == 2 else (sum(halves),)
-    if counts != (expected := known.num_examples[: len(paths)]):
+
+    dataset = _dataset(paths, name, how, published.num_features, test_every=5 if with_test else None)
+    part_sizes = len(dataset.train_targets), len(dataset.test_targets)
+    counts = part_sizes if len(paths) == 2 else (sum(part_sizes),)
+    expected = published.num_examples[: len(paths)]
+    if counts != expected:
         raise ValueError(f"{paths[0]}: {counts} examples, must be {expected}: truncated, or another file; {how}")
     return dataset
 
@@ -83,6 +85,7 @@ def load_path(
         num_features = arguments.positive_integer("num_features", num_features)
     if regression is not None:
         arguments.flag("regression", regression)
+
     paths = [path] if test is None else [path, test]
     name = path.name if name is None else name
     dataset = _dataset(paths, name, how, num_features, test_every=test_every, regression=regression)
@@ -91,12 +94,12 @@ def load_path(
     return dataset
 
 
-def _dataset(paths: list[Path], name: str, how: str, num_features: int | None, **options: Any) -> Dataset:
+def _dataset(paths: list[Path], name: str, hint: str, num_features: int | None, **options: Any) -> Dataset:
     """Build the data set from the training examples of the first file and the test examples of the second, if any.
 
     `options` are those of `from_parts`.
     """
-    inputs, targets = _read(paths, num_features, how)
+    inputs, targets = _read(paths, num_features, hint)
     if len(paths) == 2 and not targets[1].any() and 0 not in targets[0]:
         warnings.warn(
             f"{paths[1]} does not have targets (all are 0); its examples are ignored", UserWarning, stacklevel=3
@@ -106,23 +109,24 @@ def _dataset(paths: list[Path], name: str, how: str, num_features: int | None, *
     return from_parts(name, inputs, targets, **options)
 
 
-def _read(paths: list[Path], num_features: int | None, how: str) -> tuple[list[np.ndarray], list[np.ndarray]]:
+def _read(paths: list[Path], num_features: int | None, hint: str) -> tuple[list[np.ndarray], list[np.ndarray]]:
     """Read the features float32[m, d] and targets float64[m] of each file."""
     from sklearn.datasets import load_svmlight_files  # slow to import and rarely needed
 
     for file in paths:
         if not file.is_file():
-            raise FileNotFoundError(f"{file} does not exist; {how}")
+            raise FileNotFoundError(f"{file} does not exist; {hint}")
     try:
         contents = [texts.unpacked(file) for file in paths]
     except ValueError as error:
-        raise _refused(paths, error, how) from error
+        raise _refused(paths, error, hint) from error
     for file, content in zip(paths, contents, strict=True):
         if (kind := files.kind(content)) is not None:
             raise ValueError(
                 f"{file} is not LIBSVM text but {kind}. Save your own examples with numpy.savez(FILE, x=inputs, "
                 "y=targets), and load that file"
             )
+
     try:
         try:
             streams = [io.BytesIO(text.replace(b"\r", b"\n")) for text in contents]  # only a line feed ends a comment
@@ -130,17 +134,18 @@ def _read(paths: list[Path], num_features: int | None, how: str) -> tuple[list[n
         except ValueError:  # not in strict format: rewrite it line by line
             loaded = load_svmlight_files([io.BytesIO(_tidy(file)) for file in paths], n_features=num_features)
     except (ValueError, OverflowError, OSError, EOFError) as error:
-        raise _refused(paths, error, how) from error
-    inputs = [_dense(matrix, file, how) for matrix, file in zip(loaded[::2], paths, strict=True)]
+        raise _refused(paths, error, hint) from error
+
+    inputs = [_dense(matrix, file, hint) for matrix, file in zip(loaded[::2], paths, strict=True)]
     targets = list(loaded[1::2])
     for file, features, values in zip(paths, inputs, targets, strict=True):
         if not len(values) or not np.isfinite(features).all() or not np.isfinite(values).all():
-            raise ValueError(f"{file} is corrupt: it has {len(values)} examples, or values that are not finite; {how}")
+            raise ValueError(f"{file} is corrupt: it has {len(values)} examples, or values that are not finite; {hint}")
     return inputs, targets
 
 
-def _refused(paths: list[Path], error: Exception, how: str) -> ValueError:
-    return ValueError(f"{' or '.join(map(str, paths))} is truncated or not in LIBSVM format ({error}); {how}")
+def _refused(paths: list[Path], error: Exception, hint: str) -> ValueError:
+    return ValueError(f"{' or '.join(map(str, paths))} is truncated or not in LIBSVM format ({error}); {hint}")
 
 
 def _tidy(path: Path) -> bytes:
@@ -170,15 +175,15 @@ def _test_beside(path: Path) -> Path | None:
     """Return the test file for a training file, in any compression, or None."""
     plain = path.name.removesuffix(path.suffix) if path.suffix in PACKED else path.name
     names = [f"{path.name}.t", *(f"{plain}.t{suffix}" for suffix in ("", path.suffix, *PACKED))]
-    return next((path.with_name(name) for name in names if path.with_name(name).is_file()), None)
+    return next((file for file in map(path.with_name, names) if file.is_file()), None)
 
 
-def _dense(matrix: Any, path: Path, how: str) -> np.ndarray:
-    size = 4 * matrix.shape[0] * matrix.shape[1]
-    if size > MAX_DENSE_BYTES:
+def _dense(matrix: Any, path: Path, hint: str) -> np.ndarray:
+    num_bytes = 4 * matrix.shape[0] * matrix.shape[1]
+    if num_bytes > MAX_DENSE_BYTES:
         raise ValueError(
-            f"{path}: {matrix.shape[0]} x {matrix.shape[1]} dense float32 are {size / 2**30:.1f} GiB, must "
-            f"be at most {MAX_DENSE_BYTES >> 30}; if its largest index is wrong, {how}"
+            f"{path}: {matrix.shape[0]} x {matrix.shape[1]} dense float32 are {num_bytes / 2**30:.1f} GiB, must "
+            f"be at most {MAX_DENSE_BYTES >> 30}; if its largest index is wrong, {hint}"
         )
     if matrix.nnz:
         _check_range(f"{path}: a feature", matrix.min(axis=0).toarray(), matrix.max(axis=0).toarray())

@@ -81,10 +81,12 @@ def _load(
                 f"there is no file {name} here or in {folder}; pass a CSV, numpy.savez or LIBSVM file, or one "
                 f"of {', '.join(names())}"
             )
+
     name = arguments.one_of("name", name, names())
     for argument, value in {"regression": regression, "target": target}.items():
         if value is not None:
             raise ValueError(f"{argument} = {value!r} does not apply to {name!r}; it is for your own files")
+
     if name == "digits":
         return digits.load()
     if name == translation.HELP:

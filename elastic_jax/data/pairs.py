@@ -42,24 +42,26 @@ def load(path: Path, how: str = "replace the file") -> Split:
     path = files.expanded(path)
     if not path.exists():
         raise FileNotFoundError(f"{path} does not exist; {how}")
+
     lines = texts.lines(texts.read(path))
     pairs = []
-    places = [0, 1, 2]
+    columns = [0, 1, 2]
     width = 3
-    top = next((number for number, line in enumerate(lines[:100], start=1) if _places(line)), 0)
+    heading_line = next((number for number, line in enumerate(lines[:100], start=1) if _places(line)), 0)
     for number, line in enumerate(lines, start=1):
         fields = line.split("\t")
         if all(field.startswith('"') and field.endswith('"') for field in fields):  # as R writes tables
             fields = [field[1:-1].replace('""', '"') for field in fields]
-        cells = [fields[place] for place in places if place < len(fields) and fields[place].strip()]
-        if named := _places(line):
-            places = named
+        cells = [fields[column] for column in columns if column < len(fields) and fields[column].strip()]
+        if heading_columns := _places(line):
+            columns = heading_columns
             width = len(line.rstrip().split("\t"))
         elif len(cells) == 3 and not "".join(fields[width:]).strip():
             pairs.append(Pair(*cells))
-        elif number > top and line.strip() and not line.lstrip().startswith("#"):
+        elif number > heading_line and line.strip() and not line.lstrip().startswith("#"):
             problem = f"{len(fields)} fields, must be page, source and target, separated by tabs"
             raise ValueError(f"{path}, line {number}: {problem}; {how}")
+
     sides = split(pairs)
     if not sides.train or not sides.test:
         raise ValueError(
@@ -79,8 +81,10 @@ def split(pairs: list[Pair]) -> Split:
     """Split the pairs; the result does not depend on their order, the machine or Python's hashes."""
     ordered = sorted(pairs, key=lambda pair: (_hash(pair.source), pair))
     train = [pair for pair in ordered if not is_held_out(pair.page)]
-    known = {letters(pair.source) for pair in train}
-    return Split(train, [pair for pair in ordered if is_held_out(pair.page) and letters(pair.source) not in known])
+    train_sources = {letters(pair.source) for pair in train}
+    return Split(
+        train, [pair for pair in ordered if is_held_out(pair.page) and letters(pair.source) not in train_sources]
+    )
 
 
 def is_held_out(page: str) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import pickle
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 
@@ -30,7 +30,7 @@ def load(path: Path, how: str = "replace the file") -> Any:
     files.check_local("path", path)
     try:
         with path.open("rb") as file:
-            return _finish(_Reader(file).load())
+            return _finish(_Reader(file, encoding="bytes").load())
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except pickle.UnpicklingError as error:
@@ -123,9 +123,6 @@ _KNOWN = {
 
 
 class _Reader(pickle.Unpickler):
-    def __init__(self, file: BinaryIO) -> None:
-        super().__init__(file, encoding="bytes")
-
     def find_class(self, module: str, name: str) -> Any:
         """Return the placeholder for module.name; raise an error for names that byte arrays do not need."""
         if (module, name) not in _KNOWN:

@@ -76,18 +76,19 @@ def shard(
     n = len(parts)
     longest = int(sizes.max())
 
-    def on_device(rows: np.ndarray) -> PyTree:
+    def gather_to_device(rows: np.ndarray) -> PyTree:
         # unlike `jnp.asarray`, this compiles nothing; it may use the memory of the given array, which is a new one
         return jax.tree.map(lambda leaf: jax.device_put(native(leaf[rows])), examples)
 
     padding = n * longest / num_examples - 1
     padding_bytes = padding * sum(leaf.nbytes for leaf in jax.tree.leaves(examples))
-    is_little = padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES)
-    if is_little or not packing.is_requested.get():
-        return Shards(on_device(np.stack([np.resize(part, longest) for part in parts])), jax.device_put(sizes))
+    is_padding_small = padding <= MOST_PADDING or (n <= FEW_WORKERS and padding_bytes <= SMALL_PADDING_BYTES)
+    if is_padding_small or not packing.is_requested.get():
+        return Shards(gather_to_device(np.stack([np.resize(part, longest) for part in parts])), jax.device_put(sizes))
+
     firsts = np.cumsum(sizes, dtype=np.int32) - sizes
     owners = np.repeat(np.arange(n, dtype=np.int32), sizes)
-    leaves = (*jax.device_put((sizes, firsts, owners)), on_device(np.concatenate(parts)))
+    leaves = (*jax.device_put((sizes, firsts, owners)), gather_to_device(np.concatenate(parts)))
     return packing.Packed((n, num_examples, longest), leaves)
 
 
@@ -154,18 +155,22 @@ def partition(
     min_size = arguments.integer("min_size", min_size, low=1, high=num_examples // num_workers)
     if split != "dirichlet" and alpha is not None:
         raise ValueError(f"alpha = {alpha!r} is given with split = {split!r}; it is only for split = 'dirichlet'")
+
     order = np.arange(num_examples) if split in ("in_order", "by_worker") else rng.permutation(num_examples)
     if split in ("iid", "in_order"):
         return np.array_split(order, num_workers)
+
     label = _labels(labels, num_examples, split)
     order = order[np.argsort(label[order], kind="stable")]
     if split == "by_label":
         return np.array_split(order, num_workers)
+
     groups = np.split(order, np.flatnonzero(np.diff(label[order])) + 1)
     if split == "by_worker":
         if len(groups) != num_workers:
             raise ValueError(f"num_workers = {num_workers}; it must be {len(groups)}, as many as own the examples")
         return groups
+
     if alpha is None:
         raise ValueError("alpha = None with split = 'dirichlet'; it must be a number in [1e-3, 1e6], e.g. 0.5")
     alpha = arguments.real("alpha", alpha, low=1e-3, high=1e6)
@@ -180,12 +185,11 @@ def partition(
 
 def labels_of(dataset: Dataset, split: str) -> np.ndarray:
     """Return the `labels` [m] by which `partition` splits the training examples of a data set."""
-    if dataset.workers is None:
-        if split == "by_worker":
+    if split == "by_worker":
+        if dataset.workers is None:
             raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}")
-    elif split == "by_worker":
         return dataset.workers
-    else:
+    if dataset.workers is not None:
         warnings.warn(f"split = {split!r} ignores the workers in {dataset.name}; 'by_worker' uses them", stacklevel=4)
     return dataset.train_targets
 
@@ -193,10 +197,7 @@ def labels_of(dataset: Dataset, split: str) -> np.ndarray:
 def count(examples: PyTree, name: str = "examples") -> int:
     """Return m, the common length of the first axis of all `examples`; raise an error if the lengths differ."""
     arguments.numeric(name, examples)  # do not read the values, which may be on disk
-    shapes = {
-        name + jax.tree_util.keystr(path): np.shape(leaf)
-        for path, leaf in jax.tree_util.tree_flatten_with_path(examples)[0]
-    }
+    shapes = {name + jax.tree_util.keystr(path): np.shape(leaf) for path, leaf in jax.tree.leaves_with_path(examples)}
     lengths = {shape[0] if shape else 0 for shape in shapes.values()}
     if len(lengths) != 1 or 0 in lengths:
         listing = ", ".join(f"{where} of shape {list(shape)}" for where, shape in shapes.items())
@@ -223,16 +224,16 @@ def _labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
 
 def _filled(parts: list[np.ndarray], min_size: int) -> list[np.ndarray]:
     """Return `parts` with at least `min_size` examples each: fill small ones with the last examples of the largest."""
-    by_size = [(-len(part), worker) for worker, part in enumerate(parts)]
-    heapq.heapify(by_size)
+    max_heap = [(-len(part), worker) for worker, part in enumerate(parts)]
+    heapq.heapify(max_heap)
     for worker in range(len(parts)):
         while (missing := min_size - len(parts[worker])) > 0:
-            size, richest = heapq.heappop(by_size)
-            if -size != len(parts[richest]):  # outdated entry: the part has changed since
+            negative_size, largest = heapq.heappop(max_heap)
+            if -negative_size != len(parts[largest]):  # outdated entry: the part has changed since
                 continue
-            given = min(missing, -size - min_size)
-            parts[worker] = np.concatenate([parts[worker], parts[richest][-given:]])
-            parts[richest] = parts[richest][:-given]
-            for changed in (worker, richest):
-                heapq.heappush(by_size, (-len(parts[changed]), changed))
+            num_moved = min(missing, -negative_size - min_size)
+            parts[worker] = np.concatenate([parts[worker], parts[largest][-num_moved:]])
+            parts[largest] = parts[largest][:-num_moved]
+            for changed in (worker, largest):
+                heapq.heappush(max_heap, (-len(parts[changed]), changed))
     return parts

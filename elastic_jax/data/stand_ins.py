@@ -43,18 +43,19 @@ def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
 
     def decorate(load: Load) -> Load:
         @functools.wraps(load)
-        def loaded(*given: Any, **named: Any) -> Any:
+        def load_or_substitute(*args: Any, **kwargs: Any) -> Any:
             try:
-                return load(*given, **named)
+                return load(*args, **kwargs)
             except FileNotFoundError:
-                bound = inspect.signature(load).bind(*given, **named)
+                bound = inspect.signature(load).bind(*args, **kwargs)
                 bound.apply_defaults()
-                if not _allowed or (made := make(**bound.arguments)) is None:
+                stand_in = make(**bound.arguments) if _allowed else None
+                if stand_in is None:
                     raise
                 _allowed[-1].add(bound.arguments["name"])
-                return made
+                return stand_in
 
-        return cast(Load, loaded)
+        return cast(Load, load_or_substitute)
 
     return decorate
 
@@ -65,11 +66,11 @@ def dataset(name: Any, **_: Any) -> Dataset | None:
     if name in IMAGES:
         num_train, shape, num_classes = IMAGES[name]
         inputs: Any = random.integers(256, size=(num_train + 10_000, *shape), dtype=np.uint8)
-    elif known := checksums.LIBSVM.get(name):
-        total = sum(known.num_examples)
+    elif published := checksums.LIBSVM.get(name):
+        total = sum(published.num_examples)
         num_classes = 2
-        num_train = known.num_examples[0] if len(known.num_examples) > 1 else total - total // 5
-        inputs = (random.random((total, known.num_features), np.float32) < 0.1).astype(np.float32)
+        num_train = published.num_examples[0] if len(published.num_examples) > 1 else total - total // 5
+        inputs = (random.random((total, published.num_features), np.float32) < 0.1).astype(np.float32)
     else:
         return None
     labels = np.arange(len(inputs), dtype=np.int32) % num_classes

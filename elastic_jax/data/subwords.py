@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import itertools
 import os
 import re
 from collections.abc import Sequence
@@ -69,9 +70,12 @@ class Subwords:
         pieces = [piece for text in texts for piece in _by_words(text)]
         parts = [pieces[start : start + STREAMED] for start in range(0, len(pieces), STREAMED)]
         rows = (row for part in parts for row in self.encode([text for text, _ in part], has_end=True))
-        ends = (is_last for _, is_last in pieces)
+        # Every piece is encoded with `END`, but only the last piece of a text keeps it.
         return np.concatenate(
-            [np.asarray(row if is_last else row[:-1], np.uint16) for row, is_last in zip(rows, ends, strict=True)]
+            [
+                np.asarray(row if is_last else row[:-1], np.uint16)
+                for row, (_, is_last) in zip(rows, pieces, strict=True)
+            ]
         )
 
     def decode(self, rows: np.ndarray) -> list[str]:
@@ -84,8 +88,8 @@ class Subwords:
 def rows(tokens: Sequence[Sequence[int]], length: int) -> np.ndarray:
     """Return lists of at most `length` tokens as int32[m, length], followed by `PADDING`."""
     padded = np.full((len(tokens), length), PADDING, np.int32)
-    for row, own in zip(padded, tokens, strict=True):
-        row[: len(own)] = own
+    for row, sequence in zip(padded, tokens, strict=True):
+        row[: len(sequence)] = sequence
     return padded
 
 
@@ -95,8 +99,8 @@ def cached(texts: Sequence[str], num_subwords: int, folder: Path, **options: Any
     The file's name has a hash of the texts: other texts have another vocabulary. `options` are those of `train`.
     """
     files.check_local("folder", folder)
-    content = hashlib.sha256("\n".join(texts).encode()).hexdigest()
-    path = folder / f"bpe_{num_subwords}_{content[:12]}.model"
+    text_hash = hashlib.sha256("\n".join(texts).encode()).hexdigest()
+    path = folder / f"bpe_{num_subwords}_{text_hash[:12]}.model"
     if path.is_file():
         return Subwords(path.read_bytes())
     model = train(texts, num_subwords, **options)
@@ -157,12 +161,16 @@ def _in_pieces(texts: Sequence[str], most_characters: int | None) -> Sequence[st
     """Return the texts, split into pieces if a relevant part of them is too long for SentencePiece."""
     is_long = [4 * len(text) > _LONGEST and len(text.encode(errors="replace")) > _LONGEST for text in texts]
     num_characters = sum(map(len, texts))
-    if sum(len(text) for text, own in zip(texts, is_long, strict=True) if own) <= _NEGLIGIBLE * num_characters:
+    if sum(map(len, itertools.compress(texts, is_long))) <= _NEGLIGIBLE * num_characters:
         return texts
+
     pieces = [
-        piece for text, own in zip(texts, is_long, strict=True) for piece in (_PIECE.findall(text) if own else [text])
+        piece
+        for text, needs_split in zip(texts, is_long, strict=True)
+        for piece in (_PIECE.findall(text) if needs_split else [text])
     ]
-    return pieces[:: 1 + num_characters // (most_characters or num_characters + 1)]
+    stride = 1 + num_characters // most_characters if most_characters else 1
+    return pieces[::stride]
 
 
 def _sentencepiece() -> Any:

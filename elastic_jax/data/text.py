@@ -73,17 +73,21 @@ def load_text(
     num_subwords = arguments.integer("num_subwords", num_subwords, low=8, high=1 << 16)
     length = arguments.positive_integer("length", length)
     limits = check_limit("num_train", num_train), check_limit("num_test", num_test)
+
     path = find_file(name, default_root(root), GCIDE, dictionary.TEXT, "a text file")
     lines = [line for line in texts.read(path).splitlines() if line.strip()]
     if not lines:
         raise ValueError(f"{path} is empty; it must hold a text")
+
     num_characters = sum(map(len, lines)) + len(lines)
-    learnt = lines[:: 1 + num_characters // MOST_LEARNT]
-    words = subwords.cached(learnt, num_subwords, path.parent, may_be_fewer=True, most_characters=MOST_LEARNT)
-    tokens = _encoded(lines, words, num_subwords, path.parent)
+    sampled_lines = lines[:: 1 + num_characters // MOST_LEARNT]
+    vocabulary = subwords.cached(
+        sampled_lines, num_subwords, path.parent, may_be_fewer=True, most_characters=MOST_LEARNT
+    )
+    tokens = _encoded(lines, vocabulary, num_subwords, path.parent)
     title = str(name if name == GCIDE else path.stem)
-    dataset = _windows(tokens, limits, title=title, source=str(path), num_tokens=len(words), length=length)
-    return Text(dataset, words, num_characters / len(tokens))
+    dataset = _windows(tokens, limits, title=title, source=str(path), num_tokens=len(vocabulary), length=length)
+    return Text(dataset, vocabulary, num_characters / len(tokens))
 
 
 def from_tokens(
@@ -112,13 +116,13 @@ def from_tokens(
         >>> print(dataset.train_inputs.shape, dataset.train_inputs[0], dataset.train_targets[0])
         (100, 8) [0 1 2 3 4 5 6 7] [1 2 3 4 5 6 7 8]
     """
-    checked = arguments.array("tokens", tokens)
-    if checked.ndim != 1 or checked.dtype.kind not in "iu":
-        raise ValueError(f"tokens = {arguments.describe(checked)}; it must be a vector of integers, the whole text")
+    token_array = arguments.array("tokens", tokens)
+    if token_array.ndim != 1 or token_array.dtype.kind not in "iu":
+        raise ValueError(f"tokens = {arguments.describe(token_array)}; it must be a vector of integers, the whole text")
     num_tokens = arguments.integer("num_tokens", num_tokens, low=2, high=2**31 - 1)
     limits = check_limit("num_train", num_train), check_limit("num_test", num_test)
     length = arguments.positive_integer("length", length)
-    dataset = _windows(checked, limits, title="text", source="tokens", num_tokens=num_tokens, length=length)
+    dataset = _windows(token_array, limits, title="text", source="tokens", num_tokens=num_tokens, length=length)
     for rows in dataset[1:5]:
         if rows.min() < 0 or rows.max() >= num_tokens:
             raise ValueError(
@@ -143,20 +147,23 @@ def _windows(
             f"{source} has {len(tokens)} tokens, {max(num_rows, 0)} windows of {length}; it must have more than "
             f"{BLOCK * (EVERY - 1)} windows: use a longer text or a smaller length"
         )
+
     inputs, targets = (tokens[start : start + num_rows * length].reshape(num_rows, length) for start in (0, 1))
     is_test = np.arange(num_rows) // BLOCK % EVERY == EVERY - 1
-    chosen = [_spread(np.flatnonzero(side), limit) for side, limit in zip((~is_test, is_test), limits, strict=True)]
-    train, test = ([rows[where].astype(np.int32) for rows in (inputs, targets)] for where in chosen)
+    part_indices = [
+        _spread(np.flatnonzero(mask), limit) for mask, limit in zip((~is_test, is_test), limits, strict=True)
+    ]
+    train, test = ([rows[indices].astype(np.int32) for rows in (inputs, targets)] for indices in part_indices)
     return Dataset(title, train[0], train[1], test[0], test[1], num_tokens)
 
 
-def _encoded(lines: list[str], words: Subwords, num_subwords: int, folder: Path) -> np.ndarray:
+def _encoded(lines: list[str], vocabulary: Subwords, num_subwords: int, folder: Path) -> np.ndarray:
     """Return the tokens of all lines, each followed by `END`, uint16[...]; read them from `folder` if saved there."""
-    content = hashlib.sha256("\n".join(lines).encode()).hexdigest()
-    path = folder / f"tokens_{num_subwords}_{content[:12]}.npy"
+    text_hash = hashlib.sha256("\n".join(lines).encode()).hexdigest()
+    path = folder / f"tokens_{num_subwords}_{text_hash[:12]}.npy"
     if path.is_file():
         return np.asarray(np.load(path, allow_pickle=False))
-    tokens = words.stream(lines)
+    tokens = vocabulary.stream(lines)
     if os.access(folder, os.W_OK):
         files.write_shared(path, lambda draft: np.save(draft, tokens))
     return tokens

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -41,11 +42,11 @@ def _stand_in(
     """Return as many random pairs as the help pages have with the default arguments."""
     if name != HELP:
         return None
-    words = stand_ins.Numbers(num_subwords)
+    vocabulary = stand_ins.Numbers(num_subwords)
     counts = zip((num_train, num_test), (30_103, 1_963), strict=True)
     train, test = (stand_ins.tokens((min(limit or whole, whole), max_length), num_subwords) for limit, whole in counts)
-    pairs = ([Pair("", text, text) for text in words.decode(rows)] for rows in (train, test))
-    return Translation(Dataset(HELP, train, train, test, test, num_subwords), cast(Subwords, words), *pairs)
+    pairs = ([Pair("", text, text) for text in vocabulary.decode(rows)] for rows in (train, test))
+    return Translation(Dataset(HELP, train, train, test, test, num_subwords), cast(Subwords, vocabulary), *pairs)
 
 
 @stand_ins.in_dry_runs(_stand_in)
@@ -85,33 +86,42 @@ def load_translation(
     num_subwords = arguments.integer("num_subwords", num_subwords, low=8, high=1 << 16)
     max_length = arguments.integer("max_length", max_length, low=2)
     limits = check_limit("num_train", num_train), check_limit("num_test", num_test)
+
     root = default_root(root)
     kinds = "a file of pairs or a folder with files of WMT"
     path = find_file(name, root, HELP, help_pages.PAIRS, kinds, is_found=Path.exists)
     if path.is_dir():
         folder = path
-        halves = wmt.load(path, _languages(languages, test_set), test_set)
+        split = wmt.load(path, _languages(languages, test_set), test_set)
     else:
         folder = path.parent
-        halves = pairs.load(path, fetch_hint(HELP, root) if name == HELP else "replace the file")
-    learnt = halves.train[:: -(-len(halves.train) // MOST_LEARNT)]
-    words = subwords.cached([text for pair in learnt for text in (pair.source, pair.target)], num_subwords, folder)
-    train, test = (_encoded(side, words, max_length, limit) for side, limit in zip(halves, limits, strict=True))
-    for which, side in (("training", train), ("test", test)):
+        split = pairs.load(path, fetch_hint(HELP, root) if name == HELP else "replace the file")
+
+    sampled_pairs = split.train[:: math.ceil(len(split.train) / MOST_LEARNT)]
+    vocabulary = subwords.cached(
+        [text for pair in sampled_pairs for text in (pair.source, pair.target)], num_subwords, folder
+    )
+    train, test = (_encoded(side, vocabulary, max_length, limit) for side, limit in zip(split, limits, strict=True))
+    for part_name, side in (("training", train), ("test", test)):
         if not side.pairs:
-            raise ValueError(f"max_length = {max_length} leaves no {which} pairs of {path}; it must be larger")
+            raise ValueError(f"max_length = {max_length} leaves no {part_name} pairs of {path}; it must be larger")
+
     inputs, test_inputs = _as_long(train.sources, test.sources)
     targets, test_targets = _as_long(train.targets, test.targets)
     title = name if name == HELP else path.stem
-    dataset = Dataset(str(title), inputs, targets, test_inputs, test_targets, len(words))
-    return Translation(dataset, words, train.pairs, test.pairs)
+    dataset = Dataset(str(title), inputs, targets, test_inputs, test_targets, len(vocabulary))
+    return Translation(dataset, vocabulary, train.pairs, test.pairs)
 
 
 def _languages(languages: tuple[str, str], test_set: str | None) -> tuple[str, str]:
     """Return the languages, after checking them and the name of the test set."""
     if not isinstance(test_set, str | None):
         raise TypeError(f"test_set = {test_set!r}; it must be the start of the name of a test set, e.g. 'newstest2014'")
-    if isinstance(languages, (tuple, list)) and len(languages) == 2 and all(isinstance(own, str) for own in languages):
+    if (
+        isinstance(languages, (tuple, list))
+        and len(languages) == 2
+        and all(isinstance(code, str) for code in languages)
+    ):
         return languages[0], languages[1]
     raise TypeError(f"languages = {languages!r}; it must be the languages of source and target, e.g. ('en', 'de')")
 
@@ -125,23 +135,24 @@ class _Encoded(NamedTuple):
     targets: list[np.ndarray]
 
 
-def _encoded(side: Sequence[Pair], words: Subwords, max_length: int, limit: int | None) -> _Encoded:
+def _encoded(side: Sequence[Pair], vocabulary: Subwords, max_length: int, limit: int | None) -> _Encoded:
     """Return the first `limit` pairs that are not longer than `max_length`, see `load_translation`."""
-    kept = _Encoded([], [], [])
+    encoded = _Encoded([], [], [])
     for start in range(0, len(side), AT_ONCE):
         part = side[start : start + AT_ONCE]
-        sources = words.encode([pair.source for pair in part], has_end=False)
-        targets = words.encode([pair.target for pair in part], has_end=True)
+        sources = vocabulary.encode([pair.source for pair in part], has_end=False)
+        targets = vocabulary.encode([pair.target for pair in part], has_end=True)
         longest = np.array([max(map(len, both)) for both in zip(sources, targets, strict=True)])
-        chosen = np.flatnonzero(longest <= max_length)[: None if limit is None else limit - len(kept.pairs)]
+        num_needed = None if limit is None else limit - len(encoded.pairs)
+        chosen = np.flatnonzero(longest <= max_length)[:num_needed]
         if len(chosen):
-            kept.pairs.extend(part[place] for place in chosen)
-            for parts, tokens in ((kept.sources, sources), (kept.targets, targets)):
-                own = [tokens[place] for place in chosen]
-                parts.append(subwords.rows(own, max(map(len, own))))
-        if len(kept.pairs) == limit:
+            encoded.pairs.extend(part[index] for index in chosen)
+            for parts, tokens in ((encoded.sources, sources), (encoded.targets, targets)):
+                sequences = [tokens[index] for index in chosen]
+                parts.append(subwords.rows(sequences, max(map(len, sequences))))
+        if len(encoded.pairs) == limit:
             break
-    return kept
+    return encoded
 
 
 def _as_long(*sides: list[np.ndarray]) -> list[np.ndarray]:

@@ -69,23 +69,25 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
     """
     folder = files.expanded(folder, "folder")
     source, target = languages
-    trained = [files for files in _plain(folder, languages) if _is_for_training(files, folder)]
-    if not trained:
+    training_files = [files for files in _plain(folder, languages) if _is_for_training(files, folder)]
+    if not training_files:
         raise FileNotFoundError(
             f"{folder} has no training text: two files whose names differ only in their ends .{source} and "
             f".{target}, as in europarl-v7.de-en.en and europarl-v7.de-en.de"
         )
-    tests = sorted([*_marked(folder, languages), *(test for test in _plain(folder, languages) if _is_test(test))])
-    chosen = [test for test in tests if test.name.startswith(test_set or "")]
-    if not chosen:
-        known = f"it has {', '.join(test.name for test in tests)}" if tests else "it has none"
+
+    tests = sorted([*_marked(folder, languages), *filter(_is_test, _plain(folder, languages))])
+    matching_tests = [test for test in tests if test.name.startswith(test_set or "")]
+    if not matching_tests:
+        available = f"it has {', '.join(test.name for test in tests)}" if tests else "it has none"
         raise FileNotFoundError(
             f"{folder} has no test set {test_set or ''} from {source} to {target}, as in "
             f"{TEST}2014-ende-src.{source}.sgm with {TEST}2014-ende-ref.{target}.sgm, or in "
-            f"{TEST}2021.{source}-{target}.xml; {known}"
+            f"{TEST}2021.{source}-{target}.xml; {available}"
         )
-    train = sorted((pair for files in trained for pair in _pairs(files)), key=_place)
-    return Split(train, _pairs(chosen[-1]))
+
+    train = sorted((pair for files in training_files for pair in _pairs(files)), key=_place)
+    return Split(train, _pairs(matching_tests[-1]))
 
 
 def _plain(folder: Path, languages: tuple[str, str]) -> list[Files]:
@@ -93,12 +95,12 @@ def _plain(folder: Path, languages: tuple[str, str]) -> list[Files]:
     source, target = languages
     pairs_of_files = []
     for path in sorted(folder.rglob("*")):
-        packed = path.suffix if path.suffix in PACKED else ""
-        name = path.name.removesuffix(packed)
+        compression_suffix = path.suffix if path.suffix in PACKED else ""
+        name = path.name.removesuffix(compression_suffix)
         stem = name.removesuffix(f".{source}")
-        other = path.with_name(f"{stem}.{target}{packed}")
-        if stem != name and other.is_file():
-            pairs_of_files.append(Files(stem, path, other))
+        target_path = path.with_name(f"{stem}.{target}{compression_suffix}")
+        if stem != name and target_path.is_file():
+            pairs_of_files.append(Files(stem, path, target_path))
     return pairs_of_files
 
 
@@ -112,9 +114,9 @@ def _marked(folder: Path, languages: tuple[str, str]) -> list[Files]:
     ]
     for path in sorted(folder.rglob(f"{TEST}*-src.{source}.sgm")):
         stem = path.name.removesuffix(f"-src.{source}.sgm")
-        other = path.with_name(f"{stem}-ref.{target}.sgm")
-        if other.is_file():
-            test_sets.append(Files(stem, path, other))
+        target_path = path.with_name(f"{stem}-ref.{target}.sgm")
+        if target_path.is_file():
+            test_sets.append(Files(stem, path, target_path))
     return test_sets
 
 
@@ -151,15 +153,18 @@ def _referenced(path: Path) -> Iterator[tuple[str, str]]:
             root = ElementTree.fromstring(texts.read(path).strip())
     except ElementTree.ParseError as error:
         raise ValueError(f"{path} is damaged, or not XML ({error}); get it from its archive again") from error
+
     for document in root.iter("doc"):
         if "testsuite" in document.attrib:
             continue
-        translations = sorted(document.iter("ref"), key=lambda own: own.get("translator", ""))
+        translations = sorted(document.iter("ref"), key=lambda element: element.get("translator", ""))
         references: dict[str | None, str] = {}
-        for segment in (segment for own in translations for segment in own.iter("seg")):
-            references[segment.get("id")] = references.get(segment.get("id")) or _text(segment)
-        for segment in (segment for own in document.iter("src") for segment in own.iter("seg")):
-            yield _text(segment), references.get(segment.get("id"), "")
+        for translation in translations:
+            for segment in translation.iter("seg"):
+                references[segment.get("id")] = references.get(segment.get("id")) or _text(segment)
+        for source in document.iter("src"):
+            for segment in source.iter("seg"):
+                yield _text(segment), references.get(segment.get("id"), "")
 
 
 def _text(segment: ElementTree.Element) -> str:
