@@ -26,37 +26,41 @@ def find(
     measures: Mapping[str, Any],
     prepare: Callable[[Params], Any] | None,
 ) -> Iterator[str]:
-    """Yield a warning for each faulty one of {name: measure or None}; the first step reports a loss that fails."""
+    """Yield a warning for each faulty measure in {name: measure or None}.
+
+    A loss that cannot be traced yields nothing, because the first training step reports its error.
+    """
     shapes = _shapes(init, jax.random.key(0))
     if shapes is None or not all(arrays.has_float_dtype(leaf) for leaf in jax.tree.leaves(shapes)):
         return  # the algorithm's `init` refuses them
-    traced = forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
-    if traced is None:
+    loss_trace = forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
+    if loss_trace is None:
         return
-    forward_pass.check_state(traced, shapes, batch, stacklevel=4)
+    forward_pass.check_state(loss_trace, shapes, batch, stacklevel=4)
+
     prepared = shapes if prepare is None else _shapes(prepare, shapes)
-    size = jax.tree.leaves(batch)[0].shape[0]
+    batch_size = jax.tree.leaves(batch)[0].shape[0]
     for name, measure in measures.items():
-        measured: Any = measure and forward_pass.trace(measure, prepared, batch)
-        values = measured.result if measured and isinstance(measured.result, Mapping) else {}
+        measure_trace: Any = measure and forward_pass.trace(measure, prepared, batch)
+        values = measure_trace.result if measure_trace and isinstance(measure_trace.result, Mapping) else {}
         is_unweighted = "loss" in values and not isinstance(values["loss"], Weighted)
-        if measured and (layer := forward_pass.training_layer(measured)):
+        if measure_trace and (layer := forward_pass.training_layer(measure_trace)):
             yield (
                 f"{name} has {layer} in training mode, so its values are not those of the trained model. Switch it "
                 "with model.eval() in nnx, train=False in linen, or eqx.nn.inference_mode(model)"
             )
-        elif measured and prepare is None and forward_pass.normalises_by_batch(traced):
+        elif measure_trace and prepare is None and forward_pass.normalises_by_batch(loss_trace):
             yield f"{name} uses running statistics that training never updates. {forward_pass.STATISTICS}"
-        elif is_unweighted and isinstance(traced.result, Weighted):
+        elif is_unweighted and isinstance(loss_trace.result, Weighted):
             yield f"the loss gives its weight, but {name} does not: return {{'loss': Weighted(float[b], weights [b])}}"
         elif name == "measure" and not takes_key and prepare is None:
-            if fault := _means.fault(loss, traced, shapes, examples, measure=measure, is_sum_meant=size == 1):
+            if fault := _means.fault(loss, loss_trace, shapes, examples, measure=measure, is_sum_meant=batch_size == 1):
                 yield fault
-        # where values cannot be compared, as those of a random loss, programs can
+        # The values cannot be compared here, e.g. because the loss is random, so compare the traced programs.
         elif (
             is_unweighted
-            and forward_pass.divides_by_data(traced, ())
-            and forward_pass.divides_by_data(measured, (size,))
+            and forward_pass.divides_by_data(loss_trace, ())
+            and forward_pass.divides_by_data(measure_trace, (batch_size,))
         ):
             yield f"the loss divides by a total of its batch, but {name} by one of each example. {_means.WEIGHTS}"
 
@@ -64,7 +68,7 @@ def find(
 def _shapes(function: Callable[..., PyTree], argument: Any) -> PyTree:
     """Return the shapes of a function's result; None if it fails."""
     try:
-        return jax.eval_shape(partial(function), argument)  # not an old trace
+        return jax.eval_shape(partial(function), argument)  # a new partial bypasses JAX's cache of traces
     except Exception:  # it may draw with NumPy, or read a file
         try:
             return jax.eval_shape(partial(jax.tree.map, jnp.asarray), function(argument))

@@ -45,14 +45,15 @@ def shards_and_oracle(
         The shards, the oracle and the checked batch size.
     """
     size = check_batch_size(given["batch_size"], len(examples[0]), given["num_workers"])
-    if isinstance(given["dataset"], data.Dataset) and given["dataset"].workers is not None:
-        labels = splits.labels_of(given["dataset"], given["split"])
+    dataset = given["dataset"]
+    if isinstance(dataset, data.Dataset) and dataset.workers is not None:
+        labels = splits.labels_of(dataset, given["split"])
     shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _OF_SPLIT})
     return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _OF_ORACLE}), size
 
 
 def shared(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of the `locals()` of a network's `build` that it passes on to `supervised.build`."""
+    """Select the arguments for `supervised.build` from the `locals()` of a network's `build`."""
     return {name: given[name] for name in ("dataset", "batch_size", *_OF_SPLIT, *_OF_ORACLE)}
 
 

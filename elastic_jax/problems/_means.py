@@ -7,7 +7,6 @@ w_j is 1, unless the loss returns an `oracles.Weighted`. Only then can the loss 
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
@@ -81,15 +80,14 @@ def fault(
         measure: the user's, if any. It is at fault only if it gives the loss of each example alone, without a weight.
         is_sum_meant: True if a sum is as good as a mean, as for batches of one example.
     """
-    rows = _pairs(examples)
-    pairs = pytrees.take(examples, rows)
-    tried = xla.jit_fast_compile(lambda x, pairs: lax.map(partial(_tried, loss, measure, x), pairs))
-    found = None
-    with contextlib.suppress(Exception):  # the loss may need a batch of another size
-        found = jax.tree.map(lambda leaf: np.asarray(leaf, np.float64), tried(_random(shapes), pairs))
-    if found is None:
+    pairs = pytrees.take(examples, _pairs(examples))
+    probe_pairs = xla.jit_fast_compile(lambda x, pairs: lax.map(partial(_tried, loss, measure, x), pairs))
+    try:
+        results = jax.tree.map(partial(np.asarray, dtype=np.float64), probe_pairs(_random(shapes), pairs))
+    except Exception:  # the loss may need a batch of another size
         return None
-    mixed, doubled, expected, alone, measured = found
+
+    mixed, doubled, expected, alone, measured = results
     scale = np.max(np.abs(doubled), where=np.isfinite(doubled), initial=0.0)
     tolerance = max(TOLERANCE, 4 * _engine.forward_pass.resolution(traced))
 
@@ -118,16 +116,22 @@ def fault(
 def _tried(loss: Callable[..., Any], measure: Any, params: Params, pair: PyTree) -> tuple[Any, ...]:
     """Return the loss of (a, b); of (a, a) and (b, b); the mean of these; the loss of a and of b; what is measured."""
 
-    def of_rows(*rows: list[int]) -> Any:
+    def batch_losses(*rows: list[int]) -> Any:
         return lax.map(partial(loss, params), jax.tree.map(lambda leaf: leaf[np.array(rows)], pair))
 
-    def value(result: Any) -> Array:
+    def drop_weight(result: Any) -> Array:
         return result.value if isinstance(result, Weighted) else result
 
-    results = of_rows([0, 1], [1, 0], [0, 0], [1, 1])
+    results = batch_losses([0, 1], [1, 0], [0, 0], [1, 1])
     mixed, doubled = (pytrees.take(results, part) for part in (slice(2), slice(2, 4)))
-    measured = None if measure is None else value(measure(params, pair)["loss"])
-    return of_values(mixed).value, value(doubled), of_values(doubled).value, value(of_rows([0], [1])), measured
+    measured = None if measure is None else drop_weight(measure(params, pair)["loss"])
+    return (
+        of_values(mixed).value,
+        drop_weight(doubled),
+        of_values(doubled).value,
+        drop_weight(batch_losses([0], [1])),
+        measured,
+    )
 
 
 def _pairs(examples: PyTree) -> np.ndarray:
@@ -138,7 +142,7 @@ def _pairs(examples: PyTree) -> np.ndarray:
     leaves = jax.tree.leaves(examples)
     with np.errstate(all="ignore"):
         sums = [leaf.real.sum(axis=tuple(range(1, leaf.ndim)), dtype=np.float64) for leaf in leaves]
-    extremes = [(each.argmin(), each.argmax()) for each in sums]
+    extremes = [(leaf_sums.argmin(), leaf_sums.argmax()) for leaf_sums in sums]
     return np.array([*extremes, *np.random.default_rng(0).integers(len(leaves[0]), size=(NUM_RANDOM_PAIRS, 2))])
 
 
@@ -146,10 +150,10 @@ def _random(shapes: Params) -> Params:
     """Return parameters at which layers keep the size of their inputs; vectors are positive, as scales must be."""
     random = np.random.default_rng(0)
 
-    def of_leaf(leaf: Any) -> np.ndarray:
+    def random_leaf(leaf: Any) -> np.ndarray:
         count = min(math.prod(leaf.shape), 10_007)  # repeated in large leaves
         fan_in = max(math.prod(leaf.shape[:-1]), 1)
         values = random.normal(0, fan_in**-0.5, count) if leaf.ndim > 1 else random.uniform(0.1, 0.9, count)
         return np.resize(values.astype(leaf.dtype), leaf.shape)
 
-    return jax.tree.map(of_leaf, shapes)
+    return jax.tree.map(random_leaf, shapes)

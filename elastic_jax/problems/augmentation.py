@@ -30,6 +30,7 @@ def crop_and_flip(key: Array, images: Array, *, padding: int = 4) -> Array:
     if images.ndim != 4:
         raise ValueError(f"images = {arguments.describe(images)}; they must have four axes, [b, height, width, c]")
     padding = arguments.integer("padding", padding, low=0)
+
     key_corner, key_flip = jax.random.split(key)
     count = images.shape[0]
     padded = jnp.pad(images, ((0, 0), (padding, padding), (padding, padding), (0, 0)))

@@ -42,9 +42,10 @@ def signature() -> str:
 
 def _check_texts(name: str, texts: Any) -> None:
     if not isinstance(texts, Sequence) or isinstance(texts, str) or not all(isinstance(text, str) for text in texts):
-        shown = repr(texts)
-        shown = shown if len(shown) < LONGEST else f"{shown[:LONGEST]} ..."
-        raise TypeError(f"{name} = {shown} is not a list of texts, such as ['one sentence', 'another']")
+        preview = repr(texts)
+        if len(preview) >= LONGEST:
+            preview = f"{preview[:LONGEST]} ..."
+        raise TypeError(f"{name} = {preview} is not a list of texts, such as ['one sentence', 'another']")
 
 
 def _metric() -> Any:

@@ -134,28 +134,32 @@ def from_module(
     arguments.instance("module", module, nn.Module, "a flax.linen module that maps inputs [b, ...] to logits")
     num_calibration = arguments.positive_integer("num_calibration", num_calibration)
     seed = arguments.integer("seed", seed, low=0)
+
     inputs = dataset.train_inputs
     mean, std = channel_moments(inputs)
     bound: dict[str, Any] = {"module": module, "mean": mean, "std": std}
-    one = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
+    input_spec = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
     if not descriptions.is_ours(type(module)):  # an equal module may have read other global variables
         flax_modules._init.clear_cache()  # type: ignore[attr-defined]
         normalization._trace_once.cache_clear()
-    normalization.check(module, one)
+    normalization.check(module, input_spec)
+
     calibration: Any = ()
-    if normalization.has_batch_statistics(module, one):
+    if normalization.has_batch_statistics(module, input_spec):
         total = min(num_calibration, len(inputs))
         size = min(CALIBRATION_BATCH_SIZE, total)
-        chosen = np.random.default_rng(seed).permutation(len(inputs))[: total - total % size]
-        calibration = inputs[chosen].reshape(-1, size, *inputs.shape[1:])
-    in_training: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
+        indices = np.random.default_rng(seed).permutation(len(inputs))[: total - total % size]
+        calibration = inputs[indices].reshape(-1, size, *inputs.shape[1:])
+
+    precision: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
     has_decay = arguments.non_negative_real("weight_decay", weight_decay) > 0
     decay: dict[str, Any] = {"weight_decay": weight_decay} if has_decay else {}
     if arguments.flag("is_augmented", is_augmented) and inputs.ndim != 4:
         raise ValueError(f"is_augmented = True needs images [m, height, width, c]; inputs have shape {inputs.shape}")
+
     return supervised.build(
-        init=partial(flax_modules.init, module=module, inputs=(one,)),
-        loss=partial(augmented_loss if is_augmented else loss, **bound, **in_training, **decay),
+        init=partial(flax_modules.init, module=module, inputs=(input_spec,)),
+        loss=partial(augmented_loss if is_augmented else loss, **bound, **precision, **decay),
         takes_key=is_augmented,
         measure=partial(penalised, **bound, **decay) if decay else partial(measure, **bound),
         test_measure=partial(measure, **bound) if decay else None,
@@ -171,8 +175,8 @@ def from_network(module: nn.Module, given: Mapping[str, Any]) -> base.Problem:
 
     The image models pass `locals()`, which contains their own arguments, too.
     """
-    taken = inspect.signature(from_module).parameters.keys() & given.keys()
-    return from_module(module, **{name: given[name] for name in taken})
+    accepted_names = inspect.signature(from_module).parameters.keys() & given.keys()
+    return from_module(module, **{name: given[name] for name in accepted_names})
 
 
 def check(dataset: data.Dataset | None) -> data.Dataset:

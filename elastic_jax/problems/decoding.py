@@ -59,8 +59,7 @@ def greedy(params: Params, sources: Any, *, module: Transformer, max_length: int
     rows = np.asarray(sources)
     if rows.ndim != 2 or not np.issubdtype(rows.dtype, np.integer):
         raise ValueError(f"sources has shape {list(rows.shape)} and dtype {rows.dtype}; it must be integers [m, s]")
-    if not len(rows):
-        return np.zeros((0, max_length), np.int32)
+
     order = np.argsort(sequences.lengths(rows), kind="stable")
     translations = np.zeros((len(rows), max_length), np.int32)
     for begin in range(0, len(rows), batch_size):
@@ -88,64 +87,64 @@ class Writing(NamedTuple):
 def _write(params: Params, sources: Array, *, module: Transformer, max_length: int) -> Array:
     memory = flax_modules.apply(module, {"params": params}, sources, method="encode")
     is_word = sources != PADDING
-    of_source = [_keys_and_values(params[f"decoder_{i}"][TO_SOURCE], memory) for i in range(module.num_layers)]
+    source_caches = [_keys_and_values(params[f"decoder_{i}"][TO_SOURCE], memory) for i in range(module.num_layers)]
     shape = (len(sources), max_length, module.num_heads, module.width // module.num_heads)
-    nothing = jnp.zeros(shape, memory.dtype)
-    table = jnp.asarray(transformer.positions(max_length, module.width), memory.dtype)
+    empty_cache = jnp.zeros(shape, memory.dtype)
+    encodings = jnp.asarray(transformer.positions(max_length, module.width), memory.dtype)
 
-    def goes_on(state: Writing) -> Array:
+    def should_continue(state: Writing) -> Array:
         return (state.place < max_length) & jnp.any(~_has_ended(state.last))
 
-    def write(state: Writing) -> Writing:
-        hidden = module.width**0.5 * params["embedding"]["embedding"][state.last] + table[state.place][None]
+    def decode_token(state: Writing) -> Writing:
+        hidden = module.width**0.5 * params["embedding"]["embedding"][state.last] + encodings[state.place][None]
         is_past = jnp.broadcast_to(jnp.arange(max_length, dtype=jnp.int32) <= state.place, state.written.shape)
         past = []
-        for i, before in enumerate(state.past):
+        for i, cache in enumerate(state.past):
             layer = params[f"decoder_{i}"]
             normed = _norm(layer["LayerNorm_0"], hidden)
-            now = _keys_and_values(layer[TO_ITSELF], normed)
-            past.append(jax.tree.map(partial(_put, place=state.place), before, now))
+            new_entry = _keys_and_values(layer[TO_ITSELF], normed)
+            past.append(jax.tree.map(partial(_put, position=state.place), cache, new_entry))
             hidden = hidden + _attend(layer[TO_ITSELF], normed, past[-1], is_past)
             normed = _norm(layer["LayerNorm_1"], hidden)
-            hidden = hidden + _attend(layer[TO_SOURCE], normed, of_source[i], is_word)
+            hidden = hidden + _attend(layer[TO_SOURCE], normed, source_caches[i], is_word)
             inner = nn.relu(_dense(layer["Dense_0"], _norm(layer["LayerNorm_2"], hidden)))
             hidden = hidden + _dense(layer["Dense_1"], inner)
+
         hidden = _norm(params["decoder_norm"], hidden)
         logits = hidden @ (params["embedding"]["embedding"].T if module.is_tied else params["last"]["kernel"])
         # sentences consist of words and END, so PADDING and START are excluded
         token = jnp.argmax(logits.at[:, jnp.array([PADDING, START])].set(-jnp.inf), axis=-1).astype(jnp.int32)
         token = jnp.where(_has_ended(state.last), PADDING, token)
-        return Writing(state.place + 1, token, _put(state.written, token, place=state.place), past)
+        return Writing(state.place + 1, token, _put(state.written, token, position=state.place), past)
 
     start = Writing(
         place=jnp.zeros((), jnp.int32),
         last=jnp.full(len(sources), START, jnp.int32),
         written=jnp.full((len(sources), max_length), PADDING, jnp.int32),
-        past=[(nothing, nothing)] * module.num_layers,
+        past=[(empty_cache, empty_cache)] * module.num_layers,
     )
-    return lax.while_loop(goes_on, write, start).written
+    return lax.while_loop(should_continue, decode_token, start).written
 
 
 def _has_ended(last: Array) -> Array:
     return (last == END) | (last == PADDING)
 
 
-def _put(rows: Array, now: Array, *, place: Array) -> Array:
-    return lax.dynamic_update_index_in_dim(rows, now, place, 1)
+def _put(rows: Array, update: Array, *, position: Array) -> Array:
+    return lax.dynamic_update_index_in_dim(rows, update, position, 1)
 
 
 def _keys_and_values(attention: Params, hidden: Array) -> tuple[Array, Array]:
     """[b, ..., width] -> two of [b, ..., heads, features]."""
-    keys, values = (_project(attention[name], hidden) for name in ("key", "value"))
-    return keys, values
+    return _project(attention["key"], hidden), _project(attention["value"], hidden)
 
 
-def _attend(attention: Params, queries: Array, seen: tuple[Array, Array], is_seen: Array) -> Array:
+def _attend(attention: Params, queries: Array, cache: tuple[Array, Array], mask: Array) -> Array:
     """Attend from queries [b, width] to keys and values [b, s, heads, features] where bool[b, s] -> [b, width]."""
     query = _project(attention["query"], queries)
-    keys, values = seen
+    keys, values = cache
     scores = jnp.einsum("bhf,bshf->bhs", query, keys) / query.shape[-1] ** 0.5
-    weights = jax.nn.softmax(jnp.where(is_seen[:, None], scores, jnp.finfo(scores.dtype).min), axis=-1)
+    weights = jax.nn.softmax(jnp.where(mask[:, None], scores, jnp.finfo(scores.dtype).min), axis=-1)
     heads = jnp.einsum("bhs,bshf->bhf", weights, values)
     return jnp.einsum("bhf,hfw->bw", heads, attention["out"]["kernel"]) + attention["out"]["bias"][None]
 
@@ -161,5 +160,4 @@ def _dense(dense: Params, hidden: Array) -> Array:
 
 
 def _norm(norm: Params, hidden: Array) -> Array:
-    normed: Array = flax_modules.apply(nn.LayerNorm(), {"params": norm}, hidden)
-    return normed
+    return flax_modules.apply(nn.LayerNorm(), {"params": norm}, hidden)

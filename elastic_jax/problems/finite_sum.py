@@ -62,13 +62,13 @@ def _grads(problem: Problem, params: Params, examples: PyTree) -> Params:
     """Return the gradient of each of the examples [m, ...]."""
     value_and_grad = problem.oracle.keywords["value_and_grad"]  # type: ignore[attr-defined]  # of oracles.from_loss
 
-    def of_example(example: PyTree) -> Params:
+    def example_grad(example: PyTree) -> Params:
         batch = pytrees.batch_of_one(example)
         if oracles.batch_size(problem.oracle) is None:
             batch = Shards(batch, jnp.ones((), jnp.int32))
         return value_and_grad(params, batch, num_microbatches=1)[1]
 
-    return jax.vmap(of_example)(examples)
+    return jax.vmap(example_grad)(examples)
 
 
 def moments(problem: Problem, params: Params) -> Moments:
@@ -77,6 +77,7 @@ def moments(problem: Problem, params: Params) -> Moments:
     if isinstance(problem.data, Packed):
         grads = stacked.wide(_grads(problem, params, problem.data.pool))
         return _moments_of_pool(grads, problem.data, batch_size)
+
     grads = stacked.wide(enumerate_grads(problem, params))
     sizes = problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
@@ -94,26 +95,26 @@ def moments(problem: Problem, params: Params) -> Moments:
 def _moments_of_pool(grads: Params, shards: Packed, batch_size: float) -> Moments:
     """Return the moments from the gradients [m, ...] of all examples."""
 
-    def by_worker(values: Array) -> Array:
+    def mean_per_worker(values: Array) -> Array:
         totals = jax.ops.segment_sum(values, shards.owners, shards.shape[0], indices_are_sorted=True)
         return jax.vmap(jnp.divide)(totals, shards.sizes.astype(totals.dtype))
 
-    mean = jax.tree.map(by_worker, grads)
+    mean = jax.tree.map(mean_per_worker, grads)
     norms_sq = jax.vmap(stacked.norm_sq)
     offsets = jax.tree.map(lambda leaf, centre: leaf - centre[shards.owners], grads, mean)
-    variance = by_worker(norms_sq(offsets)) / batch_size
+    variance = mean_per_worker(norms_sq(offsets)) / batch_size
     return Moments(mean, variance, variance + norms_sq(mean))
 
 
 def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
     """Return the exact f(params), float[]: the mean over workers of the mean loss over their examples."""
 
-    def of_example(example: PyTree) -> Array:
+    def example_loss(example: PyTree) -> Array:
         return loss(params, pytrees.batch_of_one(example))
 
     if isinstance(shards, Packed):
-        return _means.of_workers(jax.vmap(of_example)(shards.pool), shards)
-    losses = stacked.wide(jax.vmap(jax.vmap(of_example))(shards.examples))
+        return _means.of_workers(jax.vmap(example_loss)(shards.pool), shards)
+    losses = stacked.wide(jax.vmap(jax.vmap(example_loss))(shards.examples))
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
 
@@ -131,39 +132,45 @@ def minimise(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.nda
 
     size = math.prod(shape)
     with platforms.float64_on_cpu():
-        wide = jax.tree.map(platforms.in_float64, shards)
+        shards64 = jax.tree.map(platforms.in_float64, shards)
 
-        def function(flat: Array, examples: Shards) -> Array:
+        def flat_objective(flat: Array, examples: Shards) -> Array:
             return objective(flat.reshape(shape), examples, loss=loss)
 
-        def directional(flat: Array, direction: Array, examples: Shards) -> Array:
-            return jax.jvp(lambda point: jax.grad(function)(point, examples), (flat,), (direction,))[1]
+        @jax.jit
+        def hessian_vector_product(flat: Array, direction: Array, examples: Shards) -> Array:
+            return jax.jvp(lambda point: jax.grad(flat_objective)(point, examples), (flat,), (direction,))[1]
 
-        value_and_grad = jax.jit(jax.value_and_grad(function))
-        product = jax.jit(directional)
+        value_and_grad = jax.jit(jax.value_and_grad(flat_objective))
 
         def evaluate(flat: np.ndarray) -> tuple[float, np.ndarray]:
-            value, grad = value_and_grad(flat, wide)
+            value, grad = value_and_grad(flat, shards64)
             return float(value), np.asarray(grad)
 
-        first = optimize.minimize(
+        lbfgs_result = optimize.minimize(
             evaluate, np.zeros(size), jac=True, method="L-BFGS-B", options={"gtol": 1e-7, "ftol": 0.0, "maxiter": 2000}
         )
-        optimum = np.asarray(first.x)
-        value, slope = evaluate(optimum)
+        optimum = np.asarray(lbfgs_result.x)
+        value, gradient = evaluate(optimum)
+
         for _ in range(MAX_NEWTON_STEPS):
-            if np.linalg.norm(slope) <= RESIDUAL / 100:
+            if np.linalg.norm(gradient) <= RESIDUAL / 100:
                 break
             hessian = linalg.LinearOperator(
-                (size, size), lambda v, at=optimum: np.asarray(product(at, v.reshape(size), wide)), dtype=np.float64
+                (size, size),
+                lambda v, at=optimum: np.asarray(hessian_vector_product(at, v.reshape(size), shards64)),
+                dtype=np.float64,
             )
             with np.errstate(divide="ignore", invalid="ignore"):  # the residual is checked below
-                proposal = optimum - linalg.cg(hessian, slope, rtol=1e-8, maxiter=10 * size)[0]
-            proposed_value, proposed_slope = evaluate(proposal)
-            if not np.linalg.norm(proposed_slope) < np.linalg.norm(slope):
+                proposal = optimum - linalg.cg(hessian, gradient, rtol=1e-8, maxiter=10 * size)[0]
+            proposed_value, proposed_gradient = evaluate(proposal)
+            if not np.linalg.norm(proposed_gradient) < np.linalg.norm(gradient):
                 break
-            optimum, value, slope = proposal, proposed_value, proposed_slope
-    residual = float(np.linalg.norm(slope))
+            optimum = proposal
+            value = proposed_value
+            gradient = proposed_gradient
+
+    residual = float(np.linalg.norm(gradient))
     if not residual <= RESIDUAL:
         raise ArithmeticError(f"the minimiser was not found: its gradient has norm {residual:.3g}, not {RESIDUAL:.0e}")
     return optimum.reshape(shape), value
@@ -230,8 +237,11 @@ def examples(dataset: Source | None, *, num_examples: int, dim: int, num_classes
     num_examples = arguments.positive_integer("num_examples", num_examples)
     dim = arguments.positive_integer("dim", dim)
     random = arguments.seeded_generator(seed)
-    sizes = {"num_examples": num_examples, "dim": dim} | ({"num_classes": num_classes} if num_classes else {})
+    sizes = {"num_examples": num_examples, "dim": dim}
+    if num_classes:
+        sizes["num_classes"] = num_classes
     limits.check_memory(12 * num_examples * dim + 8 * (num_examples + dim) * num_classes, "the examples", sizes)
+
     features = (random.normal(size=(num_examples, dim)) / np.sqrt(dim)).astype(dtype)
     if num_classes == 0:
         targets = features @ random.normal(size=dim) + random.normal(size=num_examples)
@@ -245,12 +255,12 @@ def examples(dataset: Source | None, *, num_examples: int, dim: int, num_classes
 def with_ones(found: Examples) -> Examples:
     """Return the examples with an additional last feature of 1, for an intercept."""
 
-    def widened(features: Any) -> np.ndarray:
+    def append_ones(features: Any) -> np.ndarray:
         rows = np.asarray(features)
         return np.concatenate([rows, np.ones((len(rows), 1), rows.dtype)], axis=1)
 
-    held_out = found.held_out and (jnp.asarray(widened(found.held_out[0])), found.held_out[1])
-    return found._replace(features=widened(found.features), held_out=held_out)
+    held_out = found.held_out and (jnp.asarray(append_ones(found.held_out[0])), found.held_out[1])
+    return found._replace(features=append_ones(found.features), held_out=held_out)
 
 
 def shard_features(shards: Shards) -> list[np.ndarray]:
@@ -277,15 +287,16 @@ def row_norms_sq(features: np.ndarray) -> np.ndarray:
 def _given(dataset: Source, dtype: np.dtype[Any]) -> Examples:
     if isinstance(dataset, data.Dataset):
         data.check(dataset)
-        tests = None
+        test_examples = None
         if len(dataset.test_inputs):
-            tests = (jnp.asarray(_flattened(dataset.test_inputs, dtype)), jnp.asarray(dataset.test_targets))
+            test_examples = (jnp.asarray(_flattened(dataset.test_inputs, dtype)), jnp.asarray(dataset.test_targets))
         features = _flattened(dataset.train_inputs, dtype)
-        return Examples(features, dataset.train_targets, tests, dataset.num_classes)
+        return Examples(features, dataset.train_targets, test_examples, dataset.num_classes)
+
     hint = 'e.g. data.load("digits"), or a pair (inputs [m, ...], targets [m])'
     if len(arguments.instance("dataset", dataset, tuple, hint)) != 2:
         raise ValueError(f"dataset = {arguments.describe(dataset)}; it must be a pair (inputs [m, ...], targets [m])")
-    inputs, targets = (arguments.array(f"dataset[{place}]", part) for place, part in enumerate(dataset))
+    inputs, targets = (arguments.array(f"dataset[{index}]", part) for index, part in enumerate(dataset))
     if not inputs.ndim or targets.shape != inputs.shape[:1] or not len(inputs):
         raise ValueError(
             f"dataset has inputs of shape {list(inputs.shape)} and targets of shape {list(targets.shape)}; they must "

@@ -24,7 +24,7 @@ from elastic_jax.base import Params, PyTree
 def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> Params:
     """Return the initial parameters of `module`, for inputs of these shapes and dtypes."""
     key = keys.unrolled(key, for_init=True)
-    if not isinstance(key, Tracer):  # shapes alone are asked for of models that do not fit
+    if not isinstance(key, Tracer):  # `jax.eval_shape` must also work for models that do not fit in memory
         num_bytes = stacked.num_bytes(_init.eval_shape(key, module=module, inputs=inputs))  # JAX keeps the trace
         sizes = {name: value for name, value in vars(module).items() if type(value) in (int, tuple)}
         limits.check_memory(num_bytes, "the parameters", sizes, limits.of_device)
@@ -34,7 +34,7 @@ def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, .
 @partial(jax.jit, static_argnames=("module", "inputs"))
 def _init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> Params:
     with jax.numpy_dtype_promotion("standard"):  # as in `apply`
-        variables = module.init(key, *(jnp.zeros(each.shape, each.dtype) for each in inputs))
+        variables = module.init(key, *(jnp.zeros(spec.shape, spec.dtype) for spec in inputs))
     return variables["params"]
 
 

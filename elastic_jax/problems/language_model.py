@@ -77,18 +77,23 @@ class LanguageModel(nn.Module):
         )
         hidden = by_example(embedding(tokens))
         if self.positions == "learnt":
-            places = self.param("positions", nn.initializers.normal(0.02), (self.max_length, self.width), jnp.float32)
-            hidden = hidden + places[None, : tokens.shape[1]]
+            position_table = self.param(
+                "positions", nn.initializers.normal(0.02), (self.max_length, self.width), jnp.float32
+            )
+            hidden = hidden + position_table[None, : tokens.shape[1]]
+
         dtype = jnp.bfloat16 if self.is_bfloat16 else None
         sizes = (self.num_heads, self.hidden_width, self.positions == "rotary", dtype)
         # in a loop, XLA cannot merge the second computation with the first, so nothing has to prevent that
-        kind: Any = nn.remat(Layer, prevent_cse=not self.is_scanned) if self.is_rematerialized else Layer
+        layer_class: Any = nn.remat(Layer, prevent_cse=not self.is_scanned) if self.is_rematerialized else Layer
         if self.is_scanned:
-            kind = nn.scan(kind, variable_axes={"params": 0}, split_rngs={"params": True}, length=self.num_layers)
-            hidden, _ = kind(*sizes, name="layers")(hidden)
+            layer_class = nn.scan(
+                layer_class, variable_axes={"params": 0}, split_rngs={"params": True}, length=self.num_layers
+            )
+            hidden, _ = layer_class(*sizes, name="layers")(hidden)
         else:
-            for number in range(self.num_layers):
-                layer = kind(*sizes, suffix=f"_{number}")
+            for index in range(self.num_layers):
+                layer = layer_class(*sizes, suffix=f"_{index}")
                 nn.share_scope(self, layer)
                 hidden, _ = layer(hidden)
         return by_example(embedding.attend(by_example(nn.RMSNorm(name="last_norm")(hidden))))
@@ -110,6 +115,7 @@ class Layer(nn.Module):
         attention = Attention(self.num_heads, self.is_rotary, self.dtype, name=f"attention{self.suffix}")
         normed = by_example(nn.RMSNorm(name=f"attention_norm{self.suffix}")(hidden))
         hidden = by_example(hidden + attention(normed).astype(hidden.dtype))
+
         dense = partial(nn.Dense, use_bias=False, dtype=self.dtype)
         normed = by_example(nn.RMSNorm(name=f"dense_norm{self.suffix}")(hidden))
         inner = by_example(dense(self.hidden_width, name=f"dense_in{self.suffix}")(normed))
@@ -145,7 +151,7 @@ def rotated(rows: Array) -> Array:
     """
     half = rows.shape[-1] // 2
     angles = np.arange(rows.shape[1])[:, None] * 10000.0 ** (-np.arange(half) / half)[None]
-    cosines, sines = (jnp.asarray(turn(angles), rows.dtype)[None, :, None] for turn in (np.cos, np.sin))
+    cosines, sines = (jnp.asarray(function(angles), rows.dtype)[None, :, None] for function in (np.cos, np.sin))
     first = rows[..., :half]
     second = rows[..., half:]
     return jnp.concatenate([first * cosines - second * sines, first * sines + second * cosines], axis=-1)
@@ -186,12 +192,12 @@ def _block_size(batch_size: int | None, num_microbatches: int, mesh: Mesh | None
     The logits of 256 rows of 1,024 tokens take 34 GB with a vocabulary of 32,000.
     """
     num_microbatches = arguments.positive_integer("num_microbatches", num_microbatches)
-    num_shared = layouts.devices_per_worker(None if mesh is None else devices.check_mesh("mesh", mesh))
-    if not is_large and num_microbatches == num_shared == 1:
+    devices_per_worker = layouts.devices_per_worker(None if mesh is None else devices.check_mesh("mesh", mesh))
+    if not is_large and num_microbatches == devices_per_worker == 1:
         return supervised.BLOCK_SIZE
     size = 1 if batch_size is None else arguments.positive_integer("batch_size", batch_size)
-    num_devices = 1 if mesh is None or num_shared == 1 else mesh.size
-    return num_devices * max(1, size // (num_microbatches * num_shared))
+    num_devices = 1 if mesh is None or devices_per_worker == 1 else mesh.size
+    return num_devices * max(1, size // (num_microbatches * devices_per_worker))
 
 
 @descriptions.problem
@@ -272,6 +278,7 @@ def build(
     unit = num_heads * (2 if positions == "rotary" else 1)
     if width % unit:
         raise ValueError(f"width = {width} is out of range; it must be a multiple of {unit}, for {num_heads} heads")
+
     length = dataset.train_inputs.shape[1]
     module = LanguageModel(
         num_tokens=dataset.num_classes,
@@ -285,6 +292,7 @@ def build(
         is_rematerialized=arguments.flag("is_rematerialized", is_rematerialized),
         is_scanned=arguments.flag("is_scanned", is_scanned),
     )
+
     train_tokens, test_tokens = (
         float(sequences.lengths(targets).mean()) for targets in (dataset.train_targets, dataset.test_targets)
     )
@@ -294,8 +302,7 @@ def build(
         init=partial(flax_modules.init, module=module, inputs=(jax.ShapeDtypeStruct((1, length), jnp.int32),)),
         loss=partial(loss, **bound),
         measure=partial(measure, **bound),
-        test_measure=partial(measure, **(bound | {"tokens_per_target": test_tokens})),
-        constants=base.Constants(),
+        test_measure=partial(measure, module=module, tokens_per_target=test_tokens),
         labels=np.arange(num_rows) * min(NUM_SECTIONS, num_rows) // num_rows,
         block_size=_block_size(batch_size, num_microbatches, mesh, is_large=is_rematerialized or is_scanned),
         **_gradients.shared(locals()),

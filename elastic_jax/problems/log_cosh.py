@@ -74,13 +74,14 @@ def build(
     labels = samples.targets if np.issubdtype(samples.targets.dtype, np.integer) else None
     examples = samples.features, targets
     shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, labels, locals())
-    size = samples.features.shape[1]
-    spans = np.linalg.matrix_rank(samples.features) == size
-    optimum, value = finite_sum.minimise_if_small(loss, shards, (size,)) if spans else (None, None)
+
+    num_features = samples.features.shape[1]
+    has_full_rank = np.linalg.matrix_rank(samples.features) == num_features
+    optimum, value = finite_sum.minimise_if_small(loss, shards, (num_features,)) if has_full_rank else (None, None)
     held_out = samples.held_out and (samples.held_out[0], samples.held_out[1].astype(samples.features.dtype))
     return Problem(
         oracle=oracle,
-        init=partial(finite_sum.zeros, shape=(size,)),
+        init=partial(finite_sum.zeros, shape=(num_features,)),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),
         evaluate=partial(finite_sum.held_out, batch=held_out, measure=measure),

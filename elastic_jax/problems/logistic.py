@@ -94,23 +94,28 @@ def build(
     arguments.integer("num_classes", num_classes, low=2)
     intercept = arguments.flag("intercept", intercept)
     init_scale = arguments.non_negative_real("init_scale", init_scale)
+
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=num_classes, seed=seed)
     if samples.num_classes < 2:
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have at least 2, with integer targets")
     if intercept:
         samples = finite_sum.with_ones(samples)
+
     is_binary = samples.num_classes == 2
     shape = (samples.features.shape[1],) if is_binary else (samples.features.shape[1], samples.num_classes)
-    chosen: dict[str, Any] = {"reg": reg, **({"intercept": True} if intercept else {})}
-    loss = partial(binary_loss if is_binary else multinomial_loss, **chosen)
-    start = partial(finite_sum.normal, scale=init_scale) if init_scale else finite_sum.zeros
+    loss_options: dict[str, Any] = {"reg": reg}
+    if intercept:
+        loss_options["intercept"] = True
+    loss = partial(binary_loss if is_binary else multinomial_loss, **loss_options)
+    initializer = partial(finite_sum.normal, scale=init_scale) if init_scale else finite_sum.zeros
     examples = samples.features, samples.targets
     shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, samples.targets, locals())
-    solved = loss if is_binary or not intercept else partial(_centred_loss, loss=loss)
-    optimum, value = finite_sum.minimise_if_small(solved, shards, shape) if reg > 0 else (None, None)
+
+    solver_loss = loss if is_binary or not intercept else partial(_centred_loss, loss=loss)
+    optimum, value = finite_sum.minimise_if_small(solver_loss, shards, shape) if reg > 0 else (None, None)
     return Problem(
         oracle=oracle,
-        init=partial(start, shape=shape),
+        init=partial(initializer, shape=shape),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),
         evaluate=partial(finite_sum.held_out, batch=samples.held_out, measure=partial(measure, loss=loss)),
@@ -141,10 +146,10 @@ def binary_loss(params: Array, batch: PyTree, *, reg: float, intercept: bool = F
 def multinomial_loss(params: Array, batch: PyTree, *, reg: float, intercept: bool = False) -> Array:
     """Return the mean loss of (features [b, d], labels int32[b]) at params [d, C]; `intercept`: b is last."""
     features, labels = batch
-    logs = jax.nn.log_softmax(products.matmul(features.astype(params.dtype), params))
+    log_probs = jax.nn.log_softmax(products.matmul(features.astype(params.dtype), params))
     # not a sum over a mask: jaxlib 0.10.2 computes that sum wrongly on a CPU if it is batched over many parameters
-    chosen = jnp.take_along_axis(logs, labels[:, None], axis=1)
-    return -jnp.mean(chosen) + _ridge(params, reg, intercept)
+    label_log_probs = jnp.take_along_axis(log_probs, labels[:, None], axis=1)
+    return -jnp.mean(label_log_probs) + _ridge(params, reg, intercept)
 
 
 def _centred_loss(params: Array, batch: PyTree, *, loss: finite_sum.Loss) -> Array:
@@ -164,8 +169,8 @@ def measure(params: Params, batch: PyTree, *, loss: finite_sum.Loss) -> dict[str
     features, labels = batch
     params = products.wide(params)
     scores = products.matmul(features.astype(params.dtype), params)
-    guesses = (scores > 0).astype(labels.dtype) if params.ndim == 1 else jnp.argmax(scores, axis=1).astype(labels.dtype)
-    accuracy = jnp.mean((guesses == labels).astype(params.dtype))
+    predictions = scores > 0 if params.ndim == 1 else jnp.argmax(scores, axis=1)
+    accuracy = jnp.mean((predictions.astype(labels.dtype) == labels).astype(params.dtype))
     return {"test_accuracy": accuracy, "test_loss": loss(params, batch)}
 
 
@@ -190,11 +195,13 @@ def certified(
     """
     features = finite_sum.shard_features(shards)
     means = np.array([slope_sq * finite_sum.row_norms_sq(rows).mean() for rows in features])
-    reach = 0.0 if reg == 0 else None if radius is None else reg * radius
+    max_ridge_grad = None if radius is None else reg * radius
+    if reg == 0:
+        max_ridge_grad = 0.0
     return Constants(
         smoothness=curvature * max(finite_sum.gram_eigenvalue(rows) for rows in features) + reg,
         strong_convexity=reg,
         grad_variance=0.0 if batch_size is None else float(means.max()) / batch_size,
-        grad_second_moment=None if reach is None else float((np.sqrt(means.max()) + reach) ** 2),
+        grad_second_moment=None if max_ridge_grad is None else float((np.sqrt(means.max()) + max_ridge_grad) ** 2),
         heterogeneity=float(means.mean()),
     )

@@ -82,22 +82,23 @@ def build(
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=2, seed=seed)
     if samples.num_classes != 2:
         raise ValueError(f"dataset has {samples.num_classes} classes; it must have 2, with integer targets")
+
     loss = partial(nonconvex_loss, reg=reg)
     examples = samples.features, samples.targets
     shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, samples.targets, locals())
-    size = samples.features.shape[1]
+    num_features = samples.features.shape[1]
     convex = logistic.certified(shards, slope_sq=1.0, curvature=0.25, batch_size=batch_size)
-    steepest = math.sqrt(convex.grad_second_moment or 0.0) + reg * STEEPEST * math.sqrt(size)
+    grad_bound = math.sqrt(convex.grad_second_moment or 0.0) + reg * STEEPEST * math.sqrt(num_features)
     return Problem(
         oracle=oracle,
-        init=partial(ones, size=size),
+        init=partial(ones, size=num_features),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),
         evaluate=partial(finite_sum.held_out, batch=samples.held_out, measure=partial(logistic.measure, loss=loss)),
         constants=convex._replace(
             smoothness=(convex.smoothness or 0.0) + 2 * reg,
             strong_convexity=None,
-            grad_second_moment=steepest**2,
+            grad_second_moment=grad_bound**2,
             optimal_value=0.0,
         ),
         num_workers=num_workers,

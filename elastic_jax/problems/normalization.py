@@ -64,17 +64,17 @@ def batch_statistics(module: nn.Module, params: Params, batches: Array) -> PyTre
         The collection "batch_stats" of `module`: means [c] and variances [c].
     """
 
-    def of_one(batch: Array) -> PyTree:
+    def single_batch_statistics(batch: Array) -> PyTree:
         _, updated = flax_modules.apply(module, {"params": params}, batch, mutable=["batch_stats"])
         return updated["batch_stats"]
 
-    rows = traverse_util.flatten_dict(lax.map(of_one, batches))
+    rows = traverse_util.flatten_dict(lax.map(single_batch_statistics, batches))
     moments = {}
     for path, row in rows.items():
         if path[-1] == "mean":
-            var = (*path[:-1], "var")
+            variance_path = (*path[:-1], "var")
             moments[path] = stacked.worker_mean(row)
-            moments[var] = stacked.worker_mean(rows[var] + (row - moments[path][None]) ** 2)
+            moments[variance_path] = stacked.worker_mean(rows[variance_path] + (row - moments[path][None]) ** 2)
     return traverse_util.unflatten_dict(moments)
 
 
@@ -92,15 +92,15 @@ def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
         >>> print(of_batch(lambda mean: 0.75 * mean + 0.25 * 5.0, jnp.zeros(())))
         5.0
     """
-    of_zeros = update(jax.tree.map(jnp.zeros_like, statistics))
-    large = jax.tree.map(lambda low: jnp.maximum(jnp.abs(low), 1), of_zeros)  # a smaller m s would round away
-    return jax.tree.map(lambda low, high, s: low / (1 - (high - low) / s), of_zeros, update(large), large)
+    from_zeros = update(jax.tree.map(jnp.zeros_like, statistics))
+    large = jax.tree.map(lambda low: jnp.maximum(jnp.abs(low), 1), from_zeros)  # a smaller m s would round away
+    return jax.tree.map(lambda low, high, s: low / (1 - (high - low) / s), from_zeros, update(large), large)
 
 
 def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
     """Raise `ValueError` if a `BatchNorm` of `module` does not normalise by the mini-batch during training.
 
-    So it does if the module needs random numbers. This only traces the module.
+    It also raises if the module needs random numbers. This only traces the module.
     """
     try:
         _, wrong_settings = _traced(module, inputs)
@@ -134,11 +134,11 @@ def _traced(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list
 def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
     wrong_settings = []
 
-    def look(function: Any, args: Any, keywords: Any, context: Any) -> Any:
+    def record_wrong_settings(function: Any, args: Any, keywords: Any, context: Any) -> Any:
         layer = context.module
         if isinstance(layer, nn.BatchNorm) and context.method_name == "__call__":
-            given = args[1] if len(args) > 1 else keywords.get("use_running_average")
-            is_running = layer.use_running_average if given is None else given
+            override = args[1] if len(args) > 1 else keywords.get("use_running_average")
+            is_running = layer.use_running_average if override is None else override
             if is_running or layer.momentum != 0:
                 wrong_settings.append(f"use_running_average={is_running}, momentum={layer.momentum}")
         return function(*args, **keywords)
@@ -149,7 +149,7 @@ def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[
         flax_modules.apply(module, variables, jnp.zeros(inputs.shape, inputs.dtype), mutable=["batch_stats"])
         return variables
 
-    with nn.intercept_methods(look):
+    with nn.intercept_methods(record_wrong_settings):
         # the kind of key that `flax_modules.init` uses, so that it need not trace the initialisers again
         variables = jax.eval_shape(train, keys.unrolled(jax.random.key(0), for_init=True))
     return "batch_stats" in variables, wrong_settings

@@ -124,20 +124,22 @@ def objective(params: Array, data: PyTree) -> Array:
 def _constants(curvatures: np.ndarray, centres: np.ndarray, noise: float, radius: float | None) -> Constants:
     weights = np.full(len(curvatures), 1 / len(curvatures))
     pulls = curvatures * centres
-    mean = weights @ curvatures
-    pull = weights @ pulls
-    optimum = pull / mean
+    mean_curvature = weights @ curvatures
+    mean_pull = weights @ pulls
+    optimum = mean_pull / mean_curvature
     # if all workers have the same curvature, ∇f_i - ∇f does not depend on x
-    slope_spread = 0.0 if np.all(curvatures == curvatures[:1]) else np.sqrt((weights @ (curvatures - mean) ** 2).max())
-    pull_spread = np.sqrt(weights @ np.sum((pulls - pull) ** 2, axis=1))
-    steepest = None if radius is None else np.max(curvatures.max(axis=1) * radius + np.linalg.norm(pulls, axis=1))
-    reach = 0.0 if slope_spread == 0 else radius
+    slope_spread = (
+        0.0 if np.all(curvatures == curvatures[:1]) else np.sqrt((weights @ (curvatures - mean_curvature) ** 2).max())
+    )
+    pull_spread = np.sqrt(weights @ np.sum((pulls - mean_pull) ** 2, axis=1))
+    grad_bound = None if radius is None else np.max(curvatures.max(axis=1) * radius + np.linalg.norm(pulls, axis=1))
+    effective_radius = 0.0 if slope_spread == 0 else radius
     return Constants(
         smoothness=float(curvatures.max()),
-        strong_convexity=float(mean.min()),
+        strong_convexity=float(mean_curvature.min()),
         grad_variance=noise**2,
-        grad_second_moment=None if steepest is None else float(steepest**2) + noise**2,
-        heterogeneity=None if reach is None else float((slope_spread * reach + pull_spread) ** 2),
+        grad_second_moment=None if grad_bound is None else float(grad_bound**2) + noise**2,
+        heterogeneity=None if effective_radius is None else float((slope_spread * effective_radius + pull_spread) ** 2),
         optimum=optimum,
         optimal_value=float(0.5 * weights @ np.sum(curvatures * (optimum - centres) ** 2, axis=1)),
     )

@@ -63,16 +63,15 @@ def chain(
     rng = arguments.seeded_generator(seed)
     sizes = {"length": length, "num_train": num_train, "num_test": num_test}
     limits.check_memory(8 * num_rows * (length + 1), "the rows of tokens", sizes)
+
     successors = np.stack([rng.permutation(num_words)[: len(SUCCESSORS)].copy() for _ in range(num_words)])
     words = np.empty((num_rows, length + 1), np.int32)
     words[:, 0] = rng.integers(0, num_words, num_rows)
-    for place in range(length):
+    for position in range(length):
         chosen = rng.choice(len(SUCCESSORS), num_rows, p=SUCCESSORS)
-        words[:, place + 1] = successors[words[:, place], chosen]
+        words[:, position + 1] = successors[words[:, position], chosen]
     tokens = words + FIRST_WORD
-    inputs = tokens[:, :-1]
-    targets = tokens[:, 1:]
-    return _dataset("chain", inputs, targets, num_train, num_words)
+    return _dataset("chain", tokens[:, :-1], tokens[:, 1:], num_train, num_words)
 
 
 SUCCESSORS = (0.7, 0.2, 0.1)
@@ -118,8 +117,9 @@ def _task(
     num_train = arguments.positive_integer("num_train", num_train)
     num_rows = num_train + arguments.positive_integer("num_test", num_test)
     rng = arguments.seeded_generator(seed)
-    sizes_given = {"max_length": max_length, "num_train": num_train, "num_test": num_test}
-    limits.check_memory(12 * num_rows * max_length, "the rows of tokens", sizes_given)
+    size_arguments = {"max_length": max_length, "num_train": num_train, "num_test": num_test}
+    limits.check_memory(12 * num_rows * max_length, "the rows of tokens", size_arguments)
+
     words = rng.integers(FIRST_WORD, FIRST_WORD + num_words, (num_rows, max_length)).astype(np.int32)
     sizes = rng.integers(1, max_length + 1, num_rows)
     sources = np.where(np.arange(max_length) < sizes[:, None], words, PADDING).astype(np.int32)

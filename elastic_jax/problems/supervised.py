@@ -82,10 +82,10 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
         params: [...], of which only the shapes and dtypes matter.
     """
     if isinstance(problem.evaluate, partial) and problem.evaluate.func is evaluate:
-        given = inspect.signature(evaluate).bind(params, **problem.evaluate.keywords)
-        given.apply_defaults()
-        arrays_given = [given.arguments.pop(name) for name in ("params", "examples", "calibration")]
-        _evaluate.lower(*arrays_given, **given.arguments).compile()
+        call = inspect.signature(evaluate).bind(params, **problem.evaluate.keywords)
+        call.apply_defaults()
+        array_arguments = [call.arguments.pop(name) for name in ("params", "examples", "calibration")]
+        _evaluate.lower(*array_arguments, **call.arguments).compile()
 
 
 @descriptions.problem
@@ -186,6 +186,7 @@ def build(
     block_size = arguments.positive_integer("block_size", block_size)
     arguments.function("init", init, "init(key) -> params")
     arguments.function("loss", loss, "loss(params, batch) -> float[]")
+
     if (dataset is None) == (examples is None):
         raise ValueError("exactly one of dataset and examples must be given")
     if dataset is not None:
@@ -199,6 +200,7 @@ def build(
         if test_examples is None and len(dataset.test_inputs):
             test_examples = (dataset.test_inputs, dataset.test_targets)
         labels = splits.labels_of(dataset, split) if labels is None else labels
+
     for name, function, hint in (
         ("measure", measure, "measure(params, batch) -> {name: float[b]}"),
         ("test_measure", test_measure, "measure(params, batch) -> {name: float[b]}"),
@@ -214,8 +216,9 @@ def build(
             "measure(params, batch) -> {'loss': float[b]}"
         )
     measure, test_measure, prepare = map(with_new_identity, (measure, test_measure, prepare))
-    own_measure = measure
+    user_measure = measure
     measure = measure or partial(_losses_alone, loss=loss)
+
     examples = on_host("examples", examples)
     if batch_size is not None:
         batch_size = data.check_batch_size(batch_size, splits.count(examples), num_workers)
@@ -228,12 +231,14 @@ def build(
         seed=seed,
         min_size=batch_size or 1,
     )
+
     bound = {"prepare": prepare, "calibration": on_device("calibration", calibration), "block_size": block_size}
     held_out = _nothing
     if test_examples is not None:
         held_out = partial(
             evaluate, examples=on_device("test_examples", test_examples), measure=test_measure or measure, **bound
         )
+
     oracle: Any = oracles.from_loss(
         loss,
         batch_size=batch_size,
@@ -247,16 +252,22 @@ def build(
     rows = packing.shapes(shards).examples
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), rows)
     oracle.keywords["value_and_grad"].batch = batch
+
     if not descriptions.is_ours(loss):  # the library's own are plain means, and keep no state
         prepared = None if prepare is None else lambda params: prepare(params, bound["calibration"])
-        measures = {"measure": own_measure, "test_measure": test_measure}
+        measures = {"measure": user_measure, "test_measure": test_measure}
         for fault in _faults.find(
             init, loss, batch, examples, takes_key=takes_key, measures=measures, prepare=prepared
         ):
             warnings.warn(fault, UserWarning, stacklevel=3)
+
+    if mesh is not None and layouts.devices_per_worker(mesh) != 1:
+        sharded_init = _InitOnMesh(init)
+        sharded_init.mesh = mesh
+        init = sharded_init
     return base.Problem(
         oracle=oracle,
-        init=init if mesh is None or layouts.devices_per_worker(mesh) == 1 else _InitOnMesh.of(init, mesh),
+        init=init,
         data=shards,
         objective=partial(objective, measure=measure, **bound),
         evaluate=held_out,
@@ -270,12 +281,6 @@ class _InitOnMesh(partial[Params]):
 
     mesh: Mesh
 
-    @classmethod
-    def of(cls, init: Callable[[Array], Params], mesh: Mesh) -> _InitOnMesh:
-        made = cls(init)
-        made.mesh = mesh
-        return made
-
     def __call__(self, key: Array) -> Params:
         init = partial(self.func, *self.args, **self.keywords)
         try:
@@ -284,9 +289,10 @@ class _InitOnMesh(partial[Params]):
             return init(key)
         if stacked.num_bytes(program.consts) > arrays.SMALL_BYTES:  # every device would get them whole
             return init(key)
-        if not isinstance(key, Tracer):  # shapes alone are asked for of models that do not fit
+
+        if not isinstance(key, Tracer):  # `jax.eval_shape` must also work for models that do not fit in memory
             if stacked.num_bytes(shapes) < limits.ALWAYS_FITS and not descriptions.is_ours(init):
-                # compiled, it could round differently, and a run of another layout would not know its start again
+                # A compiled `init` may round differently, so a run resumed on another layout would see another start.
                 return devices.place(init(key), self.mesh)
             size = layouts.devices_per_worker(self.mesh)
             sizes = {"number of parameters": stacked.num_elements(shapes), "devices_per_worker": size}
@@ -299,7 +305,7 @@ class _InitOnMesh(partial[Params]):
 def on_host(name: str, examples: PyTree) -> PyTree:
     """Return `examples`, called `name` in errors, as numpy arrays; 64-bit integers (classes, tokens) become int32."""
 
-    def of_leaf(leaf: Any) -> np.ndarray:
+    def to_numpy(leaf: Any) -> np.ndarray:
         array = np.asarray(leaf)
         if array.dtype not in (np.int64, np.uint64):
             return array
@@ -307,7 +313,7 @@ def on_host(name: str, examples: PyTree) -> PyTree:
             raise ValueError(f"{name} has integers from {array.min()} to {array.max()}; they must fit into int32")
         return array.astype(np.int32)
 
-    return jax.tree.map(of_leaf, arguments.arrays(name, examples))
+    return jax.tree.map(to_numpy, arguments.arrays(name, examples))
 
 
 def on_device(name: str, examples: PyTree) -> PyTree:
@@ -332,10 +338,11 @@ def _objective(
     losses = _values(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)["loss"]
     if isinstance(shards, packing.Packed):
         return _means.of_workers(pytrees.take(losses, 0), shards)
+
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
-        of_workers = _means.of_values(losses, is_real)
-        return jnp.mean(of_workers.value, where=of_workers.weight != 0)
+        worker_means = _means.of_values(losses, is_real)
+        return jnp.mean(worker_means.value, where=worker_means.weight != 0)
     totals = jnp.sum(jnp.where(is_real, losses, 0), axis=1)
     return jnp.mean(totals / shards.sizes.astype(totals.dtype))
 
@@ -368,7 +375,7 @@ def _values(
     width = unit * max(1, min(-(-m // unit), block_size // (n * unit)))
     measure = partial(on_mesh.measured, measure, mesh)
 
-    def of_block(start: Array) -> dict[str, Any]:
+    def measure_block(start: Array) -> dict[str, Any]:
         # the last block repeats the last column; the extra values are cut off below
         columns = jnp.minimum(start + jnp.arange(width, dtype=jnp.int32), m - 1)
         block = jax.tree.map(
@@ -378,7 +385,7 @@ def _values(
         values = _checked(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
         return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)
 
-    blocks = lax.map(of_block, jnp.arange(0, m, width, dtype=jnp.int32))
+    blocks = lax.map(measure_block, jnp.arange(0, m, width, dtype=jnp.int32))
     return jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
 
 
@@ -398,22 +405,23 @@ def _differentiable(prepared: Any, block: PyTree, *, measure: Measure) -> dict[s
     loss = _checked(measure(prepared, block), size)["loss"]
     if not isinstance(loss, Weighted):
         return {"loss": loss}
-    # measure again with another example in place of each empty one; of the first time, XLA computes only the weights
-    is_full = loss.weight != 0
-    rows = jnp.where(is_full, jnp.arange(size, dtype=jnp.int32), jnp.argmax(is_full).astype(jnp.int32))
+
+    # Measure again with each empty example replaced by a non-empty one. Of the first call, XLA keeps only the weights.
+    has_weight = loss.weight != 0
+    rows = jnp.where(has_weight, jnp.arange(size, dtype=jnp.int32), jnp.argmax(has_weight).astype(jnp.int32))
     if all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(prepared)):
-        prepared = jax.tree.map(lambda leaf: lax.select(is_full.any(), leaf, lax.stop_gradient(leaf)), prepared)
-    again: Any = measure(prepared, pytrees.take(block, rows))["loss"]
-    return {"loss": Weighted(again.value, lax.stop_gradient(loss.weight))}
+        prepared = jax.tree.map(lambda leaf: lax.select(has_weight.any(), leaf, lax.stop_gradient(leaf)), prepared)
+    safe_loss: Any = measure(prepared, pytrees.take(block, rows))["loss"]
+    return {"loss": Weighted(safe_loss.value, lax.stop_gradient(loss.weight))}
 
 
 def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any]) -> dict[str, Any]:
     """Return the loss of each example as a separate batch."""
 
-    def of_one(example: PyTree) -> Any:
+    def example_loss(example: PyTree) -> Any:
         return loss(params, pytrees.batch_of_one(example))
 
-    return {"loss": jax.vmap(of_one)(batch)}
+    return {"loss": jax.vmap(example_loss)(batch)}
 
 
 def _nothing(params: Params) -> dict[str, Array]:

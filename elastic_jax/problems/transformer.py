@@ -65,8 +65,8 @@ class Transformer(nn.Module):
 
     def __call__(self, sources: Array, targets: Array) -> Array:
         """Return the logits of each target token, given the source and the tokens before it."""
-        before = jnp.pad(targets[:, :-1], [(0, 0), (1, 0)], constant_values=START)
-        return self.decode(self.encode(sources), sources, before)
+        decoder_inputs = jnp.pad(targets[:, :-1], [(0, 0), (1, 0)], constant_values=START)
+        return self.decode(self.encode(sources), sources, decoder_inputs)
 
     def encode(self, sources: Array) -> Array:
         """Map sources int[b, s] to the memory [b, s, width]."""
@@ -88,8 +88,8 @@ class Transformer(nn.Module):
 
     def _embed(self, tokens: Array) -> Array:
         embedded = self.embedding(tokens)
-        where = jnp.asarray(positions(tokens.shape[1], self.width), embedded.dtype)
-        return self.width**0.5 * embedded + where[None]
+        encodings = jnp.asarray(positions(tokens.shape[1], self.width), embedded.dtype)
+        return self.width**0.5 * embedded + encodings[None]
 
 
 def _attend_to_words(queries: Array, sources: Array) -> Array:
@@ -141,8 +141,8 @@ def measure(
 def of_tokens(logits: Array, targets: Array, *, label_smoothing: float, tokens_per_target: float) -> dict[str, Array]:
     """Return the loss and accuracy [b] for logits [b, t, V] and targets int[b, t]: sums over tokens, divided by c."""
     log_probabilities = jax.nn.log_softmax(logits)
-    of_token = jnp.take_along_axis(log_probabilities, targets[..., None], axis=-1)[..., 0]
-    losses = -(1 - label_smoothing) * of_token - label_smoothing * jnp.mean(log_probabilities, axis=-1)
+    target_log_probs = jnp.take_along_axis(log_probabilities, targets[..., None], axis=-1)[..., 0]
+    losses = -(1 - label_smoothing) * target_log_probs - label_smoothing * jnp.mean(log_probabilities, axis=-1)
     is_right = jnp.argmax(logits, axis=-1).astype(targets.dtype) == targets
     weights = (targets != PADDING).astype(logits.dtype) / tokens_per_target
     return {
@@ -170,20 +170,20 @@ def translate(params: Params, sources: Array, *, module: Transformer, max_length
         int32[b, max_length]: tokens, `END`, then `PADDING`.
     """
 
-    def run(method: str, *inputs: Array) -> Array:
+    def apply_method(method: str, *inputs: Array) -> Array:
         return flax_modules.apply(module, {"params": params}, *inputs, method=method)
 
-    def write(before: Array, place: Array) -> tuple[Array, None]:
-        logits = lax.dynamic_index_in_dim(run("decode", memory, sources, before), place, 1, keepdims=False)
+    def decode_token(prefix: Array, position: Array) -> tuple[Array, None]:
+        logits = lax.dynamic_index_in_dim(apply_method("decode", memory, sources, prefix), position, 1, keepdims=False)
         # sentences consist of words and END, so PADDING and START are excluded
         token = jnp.argmax(logits.at[:, jnp.array([PADDING, START])].set(-jnp.inf), axis=-1).astype(jnp.int32)
-        last = lax.dynamic_index_in_dim(before, place, 1, keepdims=False)
+        last = lax.dynamic_index_in_dim(prefix, position, 1, keepdims=False)
         token = jnp.where((last == END) | (last == PADDING), PADDING, token)
-        return lax.dynamic_update_index_in_dim(before, token, place + 1, 1), None
+        return lax.dynamic_update_index_in_dim(prefix, token, position + 1, 1), None
 
-    memory = run("encode", sources)
+    memory = apply_method("encode", sources)
     written = jnp.full((sources.shape[0], max_length + 1), PADDING, jnp.int32).at[:, 0].set(START)
-    written, _ = lax.scan(write, written, jnp.arange(max_length, dtype=jnp.int32))
+    written, _ = lax.scan(decode_token, written, jnp.arange(max_length, dtype=jnp.int32))
     return written[:, 1:]
 
 
@@ -255,6 +255,7 @@ def build(
         hidden_width=arguments.positive_integer("hidden_width", hidden_width),
         is_tied=arguments.flag("is_tied", is_tied),
     )
+
     smoothing = arguments.zero_to_one("label_smoothing", label_smoothing)
     num_tokens = sequences.lengths(dataset.train_targets)
     bound: dict[str, Any] = {
@@ -263,15 +264,13 @@ def build(
         "tokens_per_target": float(num_tokens.mean()),
     }
     test_tokens = float(sequences.lengths(dataset.test_targets).mean())
-    shapes = [(1, rows.shape[1]) for rows in (dataset.train_inputs, dataset.train_targets)]
-    in_training: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
+    input_specs = tuple(
+        jax.ShapeDtypeStruct((1, rows.shape[1]), jnp.int32) for rows in (dataset.train_inputs, dataset.train_targets)
+    )
+    precision: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
     return supervised.build(
-        init=partial(
-            flax_modules.init,
-            module=module,
-            inputs=tuple(jax.ShapeDtypeStruct(shape, jnp.int32) for shape in shapes),
-        ),
-        loss=partial(loss, **bound, **in_training),
+        init=partial(flax_modules.init, module=module, inputs=input_specs),
+        loss=partial(loss, **bound, **precision),
         measure=partial(measure, **bound),
         test_measure=partial(measure, **(bound | {"tokens_per_target": test_tokens})),
         constants=base.Constants(optimal_value=0.0),
