@@ -121,21 +121,20 @@ CLAIMS = tuple(_of(account) for account in (own_parameters, writes, layers, unde
 
 def bugs() -> Bugs:
     """Plant α applied twice in a memory, undeclared delays, an averaging that loses mass, and a wrong divisor."""
-    twice = partial(planted.scaled, field="memories", factor=cases.STEP_SIZE)
-    shrunk = partial(planted.scaled, field="received_params", factor=0.9)
-    lossy = partial(planted.scaled_local_params, factor=0.9)
     plants: dict[str, dict[str, claims.Plant]] = {
         view_gaps.UNSENT: {
-            "α applied twice in the memory": twice,
+            "α applied twice in the memory": partial(planted.scaled, field="memories", factor=cases.STEP_SIZE),
             "error feedback with flipped sign": planted.flipped_memories,
         },
         view_gaps.LATE: {"views one step older than declared": planted.older_views},
         view_gaps.UNSEEN: {"a write of age τ + 1 is unseen": planted.older_reads},
-        view_gaps.UNDELIVERED: {"what is received loses a tenth": shrunk},
-        view_gaps.UNMIXED: {"an averaging whose weights sum to 0.9": lossy},
+        view_gaps.UNDELIVERED: {
+            "what is received loses a tenth": partial(planted.scaled, field="received_params", factor=0.9)
+        },
+        view_gaps.UNMIXED: {"an averaging whose weights sum to 0.9": partial(planted.scaled_local_params, factor=0.9)},
     }
-    for reason, of_reason in plants.items():
-        yield from claims.in_algorithm(of_reason, partial(_differs_only_by, reason), "rational")
+    for reason, reason_plants in plants.items():
+        yield from claims.in_algorithm(reason_plants, partial(_differs_only_by, reason), "rational")
     yield Bug("divisor |I_t|", next(cases.dropping(("rational",), divisor="present")))
 
 

@@ -41,8 +41,8 @@ def loses_for_ever(algorithm: Algorithm) -> bool:
 
 
 def _has_no_budget(algorithm: Algorithm) -> bool:
-    bound = cases.declared(algorithm)
-    return missing_messages.can_drop(algorithm) and not bound["substitute"] and bound["max_missing"] is None
+    arguments = cases.declared(algorithm)
+    return missing_messages.can_drop(algorithm) and not arguments["substitute"] and arguments["max_missing"] is None
 
 
 claims.OF_RUNS["delivered"] = lambda case: missing_messages.delivered(case)[None]

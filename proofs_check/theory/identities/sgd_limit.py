@@ -67,8 +67,8 @@ CLAIMS = (
 def check() -> list[Check]:
     """Test every registered variant, with linear and non-linear gradients."""
     limits = {name: getattr(module, "SGD_LIMIT", None) for name, module in settings.variants().items()}
-    tried = cases.subset([name for name, limit in limits.items() if limit is not None], number=4)
-    checks = [one for name in tried for case in _at_limit(name) for one in claims.judged(ID, CLAIMS, case)]
+    names = cases.subset([name for name, limit in limits.items() if limit is not None], number=4)
+    checks = [result for name in names for case in _at_limit(name) for result in claims.judged(ID, CLAIMS, case)]
     return checks + [
         record.skip(ID, str(claim.name), "equality", name, "SGD_LIMIT is None")._replace(is_exact=True)
         for name, limit in limits.items()
@@ -89,21 +89,23 @@ def bugs() -> Bugs:
 def _at_limit(name: str) -> Iterator[Recording]:
     """Run a variant with its `SGD_LIMIT` on each of `OBJECTIVES`."""
     module = settings.variants()[name]
-    given = {"num_workers": cases.NUM_WORKERS_EXACT, "step_size": cases.STEP_SIZE, **module.SGD_LIMIT}
+    arguments = {"num_workers": cases.NUM_WORKERS_EXACT, "step_size": cases.STEP_SIZE, **module.SGD_LIMIT}
     with float64_on_cpu():
-        algorithm = module.build(two_samples.oracle, **given)
-    chosen = {objective: two_samples.objectives()[objective] for objective in OBJECTIVES}
-    runs = trajectory.every_path(algorithm, chosen, max_tosses=8)
+        algorithm = module.build(two_samples.oracle, **arguments)
+    objectives = {objective: two_samples.objectives()[objective] for objective in OBJECTIVES}
+    runs = trajectory.every_path(algorithm, objectives, max_tosses=8)
     return map(_beside_loop, cases.of_runs(f"{name} at its limit", algorithm, runs, cases.STEP_SIZE), OBJECTIVES)
 
 
 def _beside_loop(case: Case, objective: str) -> Recording:
     """Run the loop on an objective of `two_samples` with the coins of a case."""
     run = case.trajectory
-    chosen = two_samples.objectives()[objective]
+    problem = two_samples.objectives()[objective]
     coins = np.asarray(trajectory.all_coins(run.num_steps, run.num_active, run.num_active))
-    alone = synchronous(chosen.start, chosen.coefficients, coins, case.step_size)
-    return Recording(case.setting, Both(run, alone, case.step_size), run.num_runs, run.num_steps, is_exact=True)
+    reference_params = synchronous(problem.start, problem.coefficients, coins, case.step_size)
+    return Recording(
+        case.setting, Both(run, reference_params, case.step_size), run.num_runs, run.num_steps, is_exact=True
+    )
 
 
 def synchronous(start: np.ndarray, coefficients: Coefficients, coins: np.ndarray, step_size: float) -> np.ndarray:

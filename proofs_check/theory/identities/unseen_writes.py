@@ -56,8 +56,8 @@ def _unseen(case: Case) -> np.ndarray:
         written = written.copy()
         written[:, :-1] -= np.diff(run.memories, axis=1).sum(axis=2)
     with float64_on_cpu():
-        shown = by_age(jnp.asarray(written), model.max_delay)
-    return missing_messages.drawn_again(case, model.draw, shown, is_adaptive=model.is_adaptive)
+        recent_writes = by_age(jnp.asarray(written), model.max_delay)
+    return missing_messages.drawn_again(case, model.draw, recent_writes, is_adaptive=model.is_adaptive)
 
 
 claims.OF_RUNS["unseen"] = _unseen

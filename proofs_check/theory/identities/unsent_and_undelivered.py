@@ -39,8 +39,8 @@ NAME = "error feedback over channels"
 
 def remembers_behind_channels(algorithm: Algorithm) -> bool:
     """Return whether messages are late and compressed with error feedback, without substitution."""
-    bound = cases.declared(algorithm)
-    return missing_messages.has_delays(algorithm) and bound["error_feedback"] and not bound["substitute"]
+    arguments = cases.declared(algorithm)
+    return missing_messages.has_delays(algorithm) and arguments["error_feedback"] and not arguments["substitute"]
 
 
 tried = claims.tried("rational", applies_to=remembers_behind_channels)
@@ -78,8 +78,8 @@ def bugs() -> Bugs:
     tested = list(tried())
     case = next(case for case in tested if is_ordered(case).holds)
     shuffled = next(case for case in tested if not is_ordered(case).holds)
-    twice = planted.scaled(case.algorithm, field="memories", factor=case.step_size)
+    scaled_twice = planted.scaled(case.algorithm, field="memories", factor=case.step_size)
     flipped = planted.flipped_memories(case.algorithm)
-    yield Bug("α applied twice in the memory", cases.rerun(case, twice, "rational"))
+    yield Bug("α applied twice in the memory", cases.rerun(case, scaled_twice, "rational"))
     yield Bug("error feedback with flipped sign", cases.rerun(case, flipped, "rational"))
     yield Bug("channels that do not keep the order", shuffled, [replace(CLAIMS[0], assumes=())])

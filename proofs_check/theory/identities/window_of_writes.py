@@ -41,7 +41,11 @@ def window(run: Run) -> Array:
     return sums[:-1] - sums[jnp.maximum(run.t - run.delay, 0)]
 
 
-CLAIMS = (Claim("in every run", "tight", distance, window, ("single", "plain"), True, lambda run: run.scale),)
+CLAIMS = (
+    Claim(
+        "in every run", "tight", distance, window, ("single", "plain"), in_every_run=True, scale=lambda run: run.scale
+    ),
+)
 
 
 def bugs() -> Bugs:
