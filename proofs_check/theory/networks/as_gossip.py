@@ -52,9 +52,9 @@ def tried(forms: Iterable[str] = PARTS) -> Iterator[Recording]:
 
 def mixed_rows(run: Watched) -> np.ndarray:
     """Return W (X_t + U_t) or W X_t + U_t."""
-    size = run.consensus_step_size
+    gamma = run.consensus_step_size
     rows = run.local_params[:, :-1]
-    matrix = (1 - size) * np.eye(run.num_workers) + size * run.topology.mixing_matrix
+    matrix = (1 - gamma) * np.eye(run.num_workers) + gamma * run.topology.mixing_matrix
     return matrix @ (rows + run.updates) if run.quantize_first else matrix @ rows + run.updates
 
 

@@ -20,14 +20,13 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import Any
 
 import numpy as np
 
 from elastic_jax import compressors, topologies
 from proofs_check import watched
-from proofs_check.claims import Bugs, Claim, Plant, Recording
+from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
@@ -81,5 +80,5 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant receivers that decode another value than senders assume."""
-    plants = {"receivers decode half of a message": planted.differing_copies}
-    yield from watched.in_all(partial(tried, {"top-k": TOP_K}), plants)
+    for case in tried({"top-k": TOP_K}, plant=planted.differing_copies):
+        yield Bug("receivers decode half of a message", case)

@@ -85,34 +85,39 @@ class Known(NamedTuple):
     def pathwise(self) -> float:
         """Half of the γ below which the powers of M tend to 0, at most 1."""
         rho, beta, delta = self
-        left = (1 - delta) ** 0.5
-        return 1.0 if left == 0 else min(1.0, rho * (1 - left) / (2 * left * beta * (rho + beta)))
+        s = (1 - delta) ** 0.5
+        return 1.0 if s == 0 else min(1.0, rho * (1 - s) / (2 * s * beta * (rho + beta)))
 
 
 def known(label: str, num_workers: int | None = None) -> Known:
     """Return the constants of a part, with its own number of workers by default."""
     compressor, graph, n = PARTS[label]
     topology = graph(num_workers or n)
-    kept = compressor.contraction_factor(np.zeros(NUM_COORDINATES))
-    return Known(topologies.spectral_gap(topology), float(1 - np.linalg.eigvalsh(topology.mixing_matrix)[0]), kept)
+    delta = compressor.contraction_factor(np.zeros(NUM_COORDINATES))
+    beta = float(1 - np.linalg.eigvalsh(topology.mixing_matrix)[0])
+    return Known(topologies.spectral_gap(topology), beta, delta)
 
 
 def grid() -> Recording:
     """Return constants on a grid of ρ, β and δ."""
     rho = np.geomspace(0.01, 1, 25)
     delta = np.geomspace(0.01, 1, 25)[:, None, None]
-    places = map(np.ravel, np.broadcast_arrays(rho, np.geomspace(rho, 2, 25), delta))
-    return Recording("a grid of ρ, β, δ", Watched(known=Known(*places)), claims=["factors"])
+    points = map(np.ravel, np.broadcast_arrays(rho, np.geomspace(rho, 2, 25), delta))
+    return Recording("a grid of ρ, β, δ", Watched(known=Known(*points)), claims=["factors"])
 
 
 def tried() -> Iterator[Recording]:
     """Yield the grid, and runs with several compressors, graphs and γ."""
     yield grid()
     for label in cases.subset(PARTS, number=2):
-        of_part = known(label)
-        for size in sorted({of_part.proved, of_part.pathwise, 1.0}):
-            others = ("both",) * (size == of_part.pathwise) + ("decay",) * (size == of_part.proved)
-            yield from recorded(label, size, "rows", "estimates", *others)
+        constants = known(label)
+        for gamma in sorted({constants.proved, constants.pathwise, 1.0}):
+            claims = ["rows", "estimates"]
+            if gamma == constants.pathwise:
+                claims.append("both")
+            if gamma == constants.proved:
+                claims.append("decay")
+            yield from recorded(label, gamma, *claims)
 
 
 def recorded(
@@ -127,12 +132,13 @@ def recorded(
         compressor: used instead of that of the part.
         begin: float[n, 8]. X_0; by default independent normals around 2.
     """
-    given, graph, n = PARTS[label]
-    compressor = given if compressor is None else compressor
+    default_compressor, graph, n = PARTS[label]
+    compressor = default_compressor if compressor is None else compressor
     begin = 2.0 + np.random.default_rng(0).standard_normal((n, NUM_COORDINATES)) if begin is None else begin
     arguments = {"compressor": compressor, "topology": graph, "consensus_step_size": size}
     text = f"{label} of {len(begin)}, γ = {size:.3g}"
     parts = {text: arguments, f"{text}, mixing first": {**arguments, "quantize_first": False}}
+
     # of the pathwise compressors of the library, only those that round at random are not deterministic
     is_random = not compressor.is_pathwise or compressor.variance_factor(begin[0]) not in (None, 0.0)
     for case in runs.far_apart(parts, num_steps=NUM_STEPS, num_seeds=NUM_SEEDS if is_random else 1, begin=begin):
@@ -147,17 +153,17 @@ def is_pathwise(run: Watched) -> Hypothesis:
 def norms(run: Watched) -> np.ndarray:
     """Return ‖X_t - X̄‖ and ‖E_t‖, float64[2, S, T]."""
     rows = run.local_params
-    used = run.estimates[:, 1:] if run.quantize_first else run.estimates[:, :-1]
-    apart = rows - rows.mean(axis=2, keepdims=True)
-    return np.sqrt(np.square([apart[:, :-1], rows[:, :-1] - used]).sum(axis=(3, 4)))
+    estimates = run.estimates[:, 1:] if run.quantize_first else run.estimates[:, :-1]
+    deviations = rows - rows.mean(axis=2, keepdims=True)
+    return np.sqrt(np.square([deviations[:, :-1], rows[:, :-1] - estimates]).sum(axis=(3, 4)))
 
 
 def matrix(run: Watched) -> np.ndarray:
     """Return M."""
     rho, beta, delta = run.known
-    size = run.consensus_step_size
-    left = (1 - delta) ** 0.5
-    return np.array([[1 - size * rho, size * beta], [left * size * beta, left * (1 + size * beta)]])
+    gamma = run.consensus_step_size
+    s = (1 - delta) ** 0.5
+    return np.array([[1 - gamma * rho, gamma * beta], [s * gamma * beta, s * (1 + gamma * beta)]])
 
 
 def next_norms(run: Watched) -> np.ndarray:
@@ -184,12 +190,12 @@ def decayed(run: Watched) -> np.ndarray:
 def share_of_contraction(run: Watched) -> np.ndarray:
     """Return ρ² δ/82 as a fraction of the contraction in the proof, because both are small."""
     rho, beta, delta = run.known
-    size = run.known.proved
-    drawn = size * rho / 2
-    spread = (size * beta) ** 2
-    of_rows = (1 - size * rho) ** 2 * (1 + drawn) + (1 - delta) * spread * (1 + 2 / delta)
-    of_estimates = spread * (1 + 1 / drawn) + (1 - delta) * (1 + size * beta) ** 2 * (1 + delta / 2)
-    return rho**2 * delta / 82 / (1 - np.maximum(of_rows, of_estimates))
+    gamma = run.known.proved
+    c = gamma * rho / 2
+    spread = (gamma * beta) ** 2
+    row_factor = (1 - gamma * rho) ** 2 * (1 + c) + (1 - delta) * spread * (1 + 2 / delta)
+    estimate_factor = spread * (1 + 1 / c) + (1 - delta) * (1 + gamma * beta) ** 2 * (1 + delta / 2)
+    return rho**2 * delta / 82 / (1 - np.maximum(row_factor, estimate_factor))
 
 
 _every_run = partial(Claim, in_every_run=True, scale=runs.scale, axes=("t",))
@@ -212,14 +218,14 @@ def bugs() -> Bugs:
     yield Bug("nothing arrives", next(recorded(label, known(label).pathwise, *claims, compressor=silent)))
 
     label = "everything sent, ring"
-    _, graph, n = PARTS["everything sent, ring"]
+    _, graph, n = PARTS[label]
     laplacian = known(label)._replace(rho=topologies.laplacian_lambda_2(graph(n)))
     case = next(recorded(label, 0.3, "rows"))
     yield Bug("λ₂ of the Laplacian for ρ", watched.believing(case, known=laplacian))
 
     # start along the eigenvector of λ₂
     slowest = np.tile(np.linalg.eigh(graph(32).mixing_matrix)[1][:, [-2]], NUM_COORDINATES)
-    of_many = known(label, 32)
-    case = next(recorded(label, of_many.rho * of_many.proved, "decay", begin=slowest))
+    large_ring = known(label, 32)
+    case = next(recorded(label, large_ring.rho * large_ring.proved, "decay", begin=slowest))
     yield Bug("ρ² in the numerator of γ*", case)
     yield Bug("1 - ρ² δ/20", grid(), [CLAIMS[-1].times(20 / 82)])

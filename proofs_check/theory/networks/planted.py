@@ -37,8 +37,8 @@ def scaled_pushes(step: Taken, *, kept: float = 1.0, sent: float = 1.0) -> Any:
     """Multiply the numerators and weights that a worker keeps, and those that it sends, by these factors."""
 
     def push(key: Array, num_rounds: Array, rows: PyTree) -> tuple[PyTree, PyTree]:
-        own, others = step.bound["shares"].push(key, num_rounds, rows)
-        return stacked.scale(kept, own), stacked.scale(sent, others)
+        retained, received = step.bound["shares"].push(key, num_rounds, rows)
+        return stacked.scale(kept, retained), stacked.scale(sent, received)
 
     return _with_push(step, push)
 
@@ -55,8 +55,8 @@ def transposed_shares(step: Taken) -> Any:
         del key
         matrices = jnp.asarray(step.bound["shares"].matrices)
         matrix = matrices[num_rounds % len(matrices)].T
-        own = jnp.diag(jnp.diag(matrix))
-        return stacked.weighted_sum(own, rows), stacked.weighted_sum(matrix - own, rows)
+        diagonal = jnp.diag(jnp.diag(matrix))
+        return stacked.weighted_sum(diagonal, rows), stacked.weighted_sum(matrix - diagonal, rows)
 
     return _with_push(step, push)
 

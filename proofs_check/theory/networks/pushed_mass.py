@@ -29,8 +29,8 @@ from typing import Any
 import numpy as np
 
 from elastic_jax import shares
-from proofs_check import settings, watched
-from proofs_check.claims import Bugs, Claim, Plant
+from proofs_check import settings
+from proofs_check.claims import Bug, Bugs, Claim, Plant
 from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
@@ -74,13 +74,13 @@ def moved_totals(run: Watched) -> np.ndarray:
 def pushed_weights(run: Watched) -> np.ndarray:
     """Recompute the weights from matrices that are drawn again, with a list of sent weights for the delay."""
     matrices = runs.drawn(run)
-    own = np.einsum("stii->sti", matrices)
-    weights = [np.ones_like(own[:, 0])]
+    diagonals = np.einsum("stii->sti", matrices)
+    weights = [np.ones_like(diagonals[:, 0])]
     sent = []
     for t in range(matrices.shape[1]):
-        kept = own[:, t] * weights[-1]
-        sent.append(np.einsum("sij,sj->si", matrices[:, t], weights[-1]) - kept)
-        weights.append(kept + (sent[t - run.delay] if t >= run.delay else 0.0))
+        retained = diagonals[:, t] * weights[-1]
+        sent.append(np.einsum("sij,sj->si", matrices[:, t], weights[-1]) - retained)
+        weights.append(retained + (sent[t - run.delay] if t >= run.delay else 0.0))
     return np.stack(weights, axis=1)
 
 
@@ -107,13 +107,13 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant weights that are not pushed, losses of a tenth, and a P whose rows sum to 1 instead of its columns."""
     weights, sums, pushes, views, positive = CLAIMS
-    planted_in: Mapping[str, tuple[Plant, str, tuple[Claim, ...]]] = {
+    plants: Mapping[str, tuple[Plant, str, tuple[Claim, ...]]] = {
         "weights are not pushed": (planted.weights_stay, "uneven", (pushes,)),
         "weights are not pushed, and views told as if they were": (planted.weights_told, "uneven", (views,)),
         "a tenth of what is sent is lost": (planted.lossy_pushes, "random peers, late", (weights, sums, pushes)),
         "a tenth of what is kept is lost": (planted.forgetful, "a directed ring, late", (weights, positive)),
         "P is row-stochastic": (planted.transposed_shares, "uneven", (sums, pushes)),
     }
-    for name, (plant, label, claims) in planted_in.items():
-        found = partial(runs.with_gradients, "push_weights", {label: PARTS[label]})
-        yield from watched.in_all(found, {name: plant}, claims)
+    for name, (plant, label, claims) in plants.items():
+        for case in runs.with_gradients("push_weights", {label: PARTS[label]}, plant=plant):
+            yield Bug(name, case, claims)

@@ -41,11 +41,13 @@ def with_gradients(
     problem = cases.sampled_problem(PROBLEM)
     keys = rows.keys(num_runs=NUM_SEEDS, num_steps=NUM_STEPS + 1)
     starts = np.tile(np.asarray(problem.init(quick_key(5)), np.float64), (NUM_SEEDS, 1))
-    given = {"num_workers": problem.num_workers, "step_size": cases.STEP_SIZE}
+    arguments = {"num_workers": problem.num_workers, "step_size": cases.STEP_SIZE}
     for name, module in settings.variants().items():
-        for label in cases.subset(parts, number=2) if field in module.State._fields else ():
+        if field not in module.State._fields:
+            continue
+        for label in cases.subset(parts, number=2):
             with float64_on_cpu():
-                algorithm = plant(module.build(problem.oracle, **given, **parts[label]))
+                algorithm = plant(module.build(problem.oracle, **arguments, **parts[label]))
             setting = f"{name} ({label}) on {PROBLEM}, {NUM_SEEDS} seeds"
             yield watched.record(setting, algorithm, starts, keys, watched.repeated(problem.data, keys))
 
@@ -69,14 +71,16 @@ def far_apart(
     """
     begin = rows.far_apart(cases.NUM_WORKERS_SAMPLED) if begin is None else begin
     keys = rows.keys(num_runs=num_seeds, num_steps=num_steps + 1)
-    begins = np.tile(begin, (num_seeds, 1, 1))
-    fields = {"local_params": begins, "estimates": 0 * begins}
+    starts = np.tile(begin, (num_seeds, 1, 1))
+    fields = {"local_params": starts, "estimates": 0 * starts}
     for name, module in settings.variants().items():
-        for label in cases.subset(parts, number=1) if "estimates" in module.State._fields else ():
+        if "estimates" not in module.State._fields:
+            continue
+        for label in cases.subset(parts, number=1):
             with float64_on_cpu():
                 algorithm = plant(module.build(two_samples.oracle, num_workers=len(begin), **parts[label]))
             setting = f"{name} ({label}) without gradients, n = {len(begin)}"
-            yield watched.record(setting, mixed.still(algorithm), begins[:, 0], keys, fields=fields)
+            yield watched.record(setting, mixed.still(algorithm), starts[:, 0], keys, fields=fields)
 
 
 def scale(run: Watched) -> float:
