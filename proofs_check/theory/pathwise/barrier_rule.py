@@ -33,8 +33,8 @@ NAME = "barrier rule"
 
 def _barrier(algorithm: Algorithm) -> Barrier | None:
     """Return the barrier, or None if late parts have substitutes."""
-    bound = cases.declared(algorithm)
-    return bound["barrier"] if "barrier" in bound and not bound["substitute"] else None
+    arguments = cases.declared(algorithm)
+    return arguments["barrier"] if "barrier" in arguments and not arguments["substitute"] else None
 
 
 def is_of_own(algorithm: Algorithm) -> bool:
@@ -83,9 +83,12 @@ def of_own(run: Run) -> Array:
     return run.fraction_late * jnp.sqrt(norms_sq(run.updates[:-1]))
 
 
-CLAIMS = (
-    Claim("of all", "upper", late_of_all, of_all, ("plain",), True, lambda run: run.scale, is_of_all),
-    Claim("of own", "upper", late_of_own, of_own, ("plain",), True, lambda run: run.scale, is_of_own),
+CLAIMS = tuple(
+    Claim(name, "upper", left, right, ("plain",), in_every_run=True, scale=lambda run: run.scale, applies_to=applies_to)
+    for name, left, right, applies_to in (
+        ("of all", late_of_all, of_all, is_of_all),
+        ("of own", late_of_own, of_own, is_of_own),
+    )
 )
 
 

@@ -43,17 +43,23 @@ NAME = "lengths of missed updates"
 NUM_STEPS = 24
 ADAMW = optax.adamw(optax.cosine_decay_schedule(0.1, NUM_STEPS))
 
-CLAIMS = (Claim("every view", "tight", lambda run: run.distances, lambda run: run.bounds, (), True, lambda _: 1.0),)
+CLAIMS = (
+    Claim(
+        "every view", "tight", lambda run: run.distances, lambda run: run.bounds, in_every_run=True, scale=lambda _: 1.0
+    ),
+)
 
 
 def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> Iterator[Recording]:
     """Yield a run on noisy quadratics of every variant with a route, and with the argument `having`."""
-    modules = {name: settings.variants()[name] for name, _ in settings.builds(having)}
-    for name in cases.subset((name for name in modules if hasattr(modules[name], "ROUTE")), number=2):
-        given = {"optimizer": ADAMW} if "optimizer" in inspect.signature(modules[name].build).parameters else {}
+    modules = settings.variants()
+    names = [name for name, _ in settings.builds(having) if hasattr(modules[name], "ROUTE")]
+    for name in cases.subset(names, number=2):
+        arguments = {"optimizer": ADAMW} if "optimizer" in inspect.signature(modules[name].build).parameters else {}
         with float64_on_cpu():
-            algorithm = Case(name, modules[name], given).build()
-            if isinstance(route := _route.find(algorithm), str):
+            algorithm = Case(name, modules[name], arguments).build()
+            route = _route.find(algorithm)
+            if isinstance(route, str):
                 continue
             distances, bounds = jax.device_get(jit_fast_compile(partial(_roll, plant(algorithm), route))())
         yield Recording(name, watched.Watched(distances=distances[None], bounds=bounds[None]), 1, NUM_STEPS)

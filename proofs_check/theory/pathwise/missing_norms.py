@@ -52,8 +52,8 @@ def messages(run: Run) -> Array:
 
 def differences(run: Run) -> Array:
     """Return (α/n) Σ ‖G_s^j - G_s^i‖."""
-    sizes = jnp.sqrt(norms_sq(run.updates[:, None] - run.updates[:, :, None]))
-    return jnp.einsum("tisj,sij->ti", run.missing, sizes) / run.num_workers
+    norms = jnp.sqrt(norms_sq(run.updates[:, None] - run.updates[:, :, None]))
+    return jnp.einsum("tisj,sij->ti", run.missing, norms) / run.num_workers
 
 
 def since_read(run: Run) -> Array:
@@ -64,7 +64,16 @@ def since_read(run: Run) -> Array:
 
 
 CLAIMS = tuple(
-    Claim(name, "tight", distances, right, ("plain",), True, lambda run: run.scale, applies_to)
+    Claim(
+        name,
+        "tight",
+        distances,
+        right,
+        ("plain",),
+        in_every_run=True,
+        scale=lambda run: run.scale,
+        applies_to=applies_to,
+    )
     for name, right, applies_to in (
         ("single messages", messages, messages_are_missing),
         ("stand-ins", differences, missing_messages.is_substituted),
@@ -78,5 +87,5 @@ def bugs() -> Bugs:
     yield Bug("messages one step later than declared", missing_messages.later("linear"))
     yield Bug("views one step older than declared", cases.with_bug(planted.older_views, reads_are_stale, "linear"))
     substituted = cases.exact(("rational",), applies_to=missing_messages.is_substituted)
-    used_up = next(case for case in substituted if (claims.judged(ID, CLAIMS, case)[0].ratio or 0) > 0.5)
-    yield Bug("half of the missing left out", used_up, misread={"missing": 0.5})
+    near_bound = next(case for case in substituted if (claims.judged(ID, CLAIMS, case)[0].ratio or 0) > 0.5)
+    yield Bug("half of the missing left out", near_bound, misread={"missing": 0.5})

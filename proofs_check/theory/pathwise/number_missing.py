@@ -55,8 +55,12 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant a delay of τ + 1 where τ is declared, and a K that is too small by one."""
-    late = (case for case in tried() if missing_messages.has_delays(case.algorithm))
-    delayed = (case for case in late if missing_messages.delay(case.algorithm) == 2)
-    case = next(case for case in delayed if missing_messages.of(case).any())
+    case = next(
+        case
+        for case in tried()
+        if missing_messages.has_delays(case.algorithm)
+        and missing_messages.delay(case.algorithm) == 2
+        and missing_messages.of(case).any()
+    )
     yield Bug("a delay of τ + 1", cases.rerun(case, planted.later_delays(case.algorithm), "linear"), CLAIMS[1:])
     yield Bug("K understated by one", case, [CLAIMS[0].without(lambda _: 1)])
