@@ -21,9 +21,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from proofs_check import claims, planted
+from proofs_check import cases, claims, planted
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.theory.pipelines.late_leaves import has_late_leaves, leaf_delays
 from proofs_check.trajectory import norms_sq
 
@@ -37,8 +37,8 @@ def late_moment(case: Case) -> np.ndarray:
     run = case.trajectory
     if not run.is_exact:
         raise claims.UnknownError("late_moment")
-    late = leaf_delays(case)[0] * run.grads
-    leaves = np.split(late, run.num_layers, axis=-1)
+    weighted_grads = leaf_delays(case)[0] * run.grads
+    leaves = np.split(weighted_grads, run.num_layers, axis=-1)
     return np.array([sum(norms_sq(leaf).mean(axis=0).max() for leaf in leaves)])
 
 
@@ -55,6 +55,4 @@ CLAIMS = (Claim("by leaf", "tight", lambda run: run.distances_sq, right, ("plain
 
 def bugs() -> Bugs:
     """Plant delays of τ + 1 where τ is declared, on equal gradients, which attain the bound."""
-    yield from claims.in_algorithm(
-        {"leaves one step later than declared": planted.later_leaves}, has_late_leaves, "linear"
-    )
+    yield Bug("leaves one step later than declared", cases.with_bug(planted.later_leaves, has_late_leaves, "linear"))

@@ -83,8 +83,8 @@ def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]
             )
             keys = watched.keys(num_runs=2, num_steps=NUM_STEPS).T  # a pair for each step
             roll = jit_fast_compile(partial(trajectory.roll, algorithm=algorithm))
-            seen = roll(keys, np.split(start, len(DELAYS)), (), noise)
-        views = np.concatenate(seen.info.views, axis=2)[:, 0]
+            history = roll(keys, np.split(start, len(DELAYS)), (), noise)
+        views = np.concatenate(history.info.views, axis=2)[:, 0]
         run = SimpleNamespace(views=views, matrix=matrix, start=start, noise=noise.mean(axis=1))
         yield Recording(name, run, 1, NUM_STEPS, is_exact=True, claims=(form,))
 
@@ -114,15 +114,15 @@ def error_feedback(run: SimpleNamespace) -> np.ndarray:
     """Return z_{t - τ_ℓ} of each leaf, [1, T, d]."""
     momentum = np.zeros_like(run.start)
     delays = np.repeat(DELAYS, LEAF_SIZE)
-    fed = [run.start]
+    iterates = [run.start]
     update = np.zeros_like(run.start)
     visited = []
     for t, noise in enumerate(run.noise):
-        visited.append(np.array(fed)[np.maximum(t - delays, 0), np.arange(len(delays))])
+        visited.append(np.array(iterates)[np.maximum(t - delays, 0), np.arange(len(delays))])
         momentum = MOMENTUM * momentum + gradient(visited[-1], run.matrix) + noise
-        last = update
+        previous_update = update
         update = -STEP_SIZE * momentum
-        fed.append(fed[-1] + (1 + delays) * update - delays * last)
+        iterates.append(iterates[-1] + (1 + delays) * update - delays * previous_update)
     return np.array(visited)[None]
 
 

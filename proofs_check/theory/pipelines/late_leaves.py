@@ -53,12 +53,12 @@ claims.OF_RUNS["leaf_delays"] = leaf_delays
 
 def since_read(run: Run) -> Array:
     """Return the updates since each coordinate was read, without those that are predicted: [T, 1, d]."""
-    read = jnp.maximum(run.t[:, None] - run.leaf_delays, 0)
-    now, then, before = (
+    read_steps = jnp.maximum(run.t[:, None] - run.leaf_delays, 0)
+    now, at_read, before_read = (
         jnp.take_along_axis(run.generated, steps, axis=0)
-        for steps in (jnp.broadcast_to(run.t[:, None], read.shape), read, jnp.maximum(read - 1, 0))
+        for steps in (jnp.broadcast_to(run.t[:, None], read_steps.shape), read_steps, jnp.maximum(read_steps - 1, 0))
     )
-    return (now - then - run.prediction * run.leaf_delays * (then - before))[:, None]
+    return (now - at_read - run.prediction * run.leaf_delays * (at_read - before_read))[:, None]
 
 
 CLAIMS = (Claim("by leaf", "equality", lambda run: run.gaps, since_read, ("plain",)),)
