@@ -97,10 +97,17 @@ def paper_errors(run: Run) -> Array:
     return errors + noise * a**2 * run.variance / steps.num_averaged(run)
 
 
-_CONVEX = ("half heard", "convex", steps.sharp_convex)
 CLAIMS = (
     steps.claim(steps.by_number("sharp"), after_and_gain, sharp, *steps.SHARP_CONTRACTION, kind="tight"),
-    steps.claim(steps.by_number("convex"), after_and_part_of_gain, convex, *_CONVEX, kind="tight"),
+    steps.claim(
+        steps.by_number("convex"),
+        after_and_part_of_gain,
+        convex,
+        "half heard",
+        "convex",
+        steps.sharp_convex,
+        kind="tight",
+    ),
     steps.claim(steps.by_number("paper"), after, paper, *steps.ROUGH_CONTRACTION),
 )
 
@@ -110,12 +117,12 @@ def bugs() -> Bugs:
     for applies_to in (cases.takes_one, cases.takes_all):
         case = next(cases.exact(("at_optimum",), applies_to=applies_to))
         isotropic = next(cases.exact(("isotropic",), applies_to=applies_to))
-        quicker = isotropic.believing(strong_convexity=5 * isotropic.known("strong_convexity")[0])
+        overstated = isotropic.believing(strong_convexity=5 * isotropic.known("strong_convexity")[0])
         nonconvex = next(cases.exact(("rational",), applies_to=applies_to))
         yield Bug(
             "noise understated by a tenth", case, [claim.without(lambda run: 0.1 * noise(run)) for claim in CLAIMS[:2]]
         )
-        yield Bug("c overstated fivefold", quicker, CLAIMS[2:])
+        yield Bug("c overstated fivefold", overstated, CLAIMS[2:])
         yield Bug("α above every cap", case.believing(smoothness=1.01 / (4 * case.step_size)), expected="skipped")
         yield Bug("an objective not convex", nonconvex, expected="skipped")
     yield Bug("half of the gradients lost", next(cases.dropping(("at_optimum",))), CLAIMS[:1], "skipped")

@@ -60,8 +60,8 @@ def _form(algorithm: Algorithm) -> str:
 
 def _oldest(case: Case) -> int:
     """Return τ, the number of last gradients that may be unseen, as declared or as in this schedule."""
-    bound = cases.declared(case.algorithm)
-    return int(bound["reads"].max_delay) if "reads" in bound else int(case.trajectory.staleness.max())
+    arguments = cases.declared(case.algorithm)
+    return int(arguments["reads"].max_delay) if "reads" in arguments else int(case.trajectory.staleness.max())
 
 
 claims.NAMES["oldest"] = _oldest
@@ -94,33 +94,32 @@ def held_back(run: Run) -> Array:
     """Return the bound for error feedback."""
     a = run.step_size
     L = run.L
-    held = minkowski_constant(run.fraction_lost)
-    return start(run) + a**2 * L**2 * held**2 * run.variance + a * L * run.variance / run.num_workers
+    b = minkowski_constant(run.fraction_lost)
+    return start(run) + a**2 * L**2 * b**2 * run.variance + a * L * run.variance / run.num_workers
 
 
-_ASSUMED = ("plain", "all heard", *steps.MODEL)
-_CAPS = {
-    "single steps": below("1 / (2 L max(1, τ))", lambda run: 1 / (2 * run.L * max(1, run.oldest))),
-    "late messages": below(
-        "min(1/L, n / (4 L K))", lambda run: min(1, run.num_workers / (4 * max(run.most_missing, 1e-9))) / run.L
-    ),
-    "error feedback": below(
-        "min(1/(2L), 1/(1.5 L b))", lambda run: min(1 / 2, 1 / (1.5 * minkowski_constant(run.fraction_lost))) / run.L
-    ),
-}
-
-
-def _claim(name: str, right: claims.Side) -> Claim:
-    assumed = (*_ASSUMED, _CAPS[name])
+def _claim(name: str, right: claims.Side, cap: claims.Assumption) -> Claim:
+    assumed = ("plain", "all heard", *steps.MODEL, cap)
     return Claim(
         name, "upper", nonconvex.mean_slope_sq, right, assumed, applies_to=lambda algorithm: _form(algorithm) == name
     )
 
 
 CLAIMS = (
-    _claim("single steps", single),
-    _claim("late messages", late),
-    _claim("error feedback", held_back),
+    _claim("single steps", single, below("1 / (2 L max(1, τ))", lambda run: 1 / (2 * run.L * max(1, run.oldest)))),
+    _claim(
+        "late messages",
+        late,
+        below("min(1/L, n / (4 L K))", lambda run: min(1, run.num_workers / (4 * max(run.most_missing, 1e-9))) / run.L),
+    ),
+    _claim(
+        "error feedback",
+        held_back,
+        below(
+            "min(1/(2L), 1/(1.5 L b))",
+            lambda run: min(1 / 2, 1 / (1.5 * minkowski_constant(run.fraction_lost))) / run.L,
+        ),
+    ),
 )
 
 

@@ -100,9 +100,9 @@ def bugs() -> Bugs:
     case = next(cases.exact(("isotropic",), applies_to=cases.takes_all))
     planned = next(prescribed())
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
-    nothing = {"values": 0, "lowest": 0}
-    yield Bug("the starting point left out", case, CLAIMS[:2], misread=nothing)
-    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:], misread={**nothing, "variance": 0})
+    zeroed = {"values": 0, "lowest": 0}
+    yield Bug("the starting point left out", case, CLAIMS[:2], misread=zeroed)
+    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:], misread={**zeroed, "variance": 0})
     yield Bug("a schedule that looks at the samples", adaptive, expected="skipped")
     yield Bug("α above 1/L", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
     yield Bug("α that is not prescribed", case, CLAIMS[2:], "skipped")

@@ -91,8 +91,8 @@ def bugs() -> Bugs:
     isotropic = cases.exact(("isotropic",), applies_to=cases.takes_one)
     case = next(case for case in isotropic if hypotheses.is_single(case.trajectory).holds and case.has_bound().holds)
     planned = next(case for case in prescribed() if hypotheses.is_single(case.trajectory).holds)
-    nothing = {"values": 0, "lowest": 0}
-    yield Bug("the starting point left out", case, CLAIMS[:2], misread=nothing)
-    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:], misread={**nothing, "variance": 0})
+    zeroed = {"values": 0, "lowest": 0}
+    yield Bug("the starting point left out", case, CLAIMS[:2], misread=zeroed)
+    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:], misread={**zeroed, "variance": 0})
     yield Bug("α above 1/L", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
     yield Bug("α that is not prescribed", case, CLAIMS[2:], "skipped")

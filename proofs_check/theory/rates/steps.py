@@ -110,8 +110,8 @@ def with_moment_of_other_seeds(case: Case, problem: str) -> Case:
         problem: label of its problem in `cases.SAMPLED_PROBLEMS`.
     """
     run = case.trajectory
-    others = trajectory.sampled(
+    other_runs = trajectory.sampled(
         case.algorithm, cases.sampled_problem(problem), num_steps=run.num_steps, num_seeds=run.num_runs, seed=1
     )
-    moment = float(trajectory.norms_sq(others.grads * hypotheses.is_used(others)).mean(axis=0).max())
+    moment = float(trajectory.norms_sq(other_runs.grads * hypotheses.is_used(other_runs)).mean(axis=0).max())
     return case.believing(grad_second_moment=moment)

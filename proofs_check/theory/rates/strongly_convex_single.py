@@ -118,14 +118,18 @@ def tried() -> Iterator[Case]:
 def bugs() -> Bugs:
     """Plant bounds without the starting point and B, a c that is too large, and violated hypotheses."""
 
-    def first(found: Iterator[Case]) -> Case:
-        return next(case for case in found if hypotheses.is_single(case.trajectory).holds)
+    def first_with_single_steps(candidates: Iterator[Case]) -> Case:
+        return next(case for case in candidates if hypotheses.is_single(case.trajectory).holds)
 
-    found = cases.exact(("isotropic",), applies_to=cases.takes_one)
-    case = first(case for case in found if case.has_bound().holds)
-    nothing = {"params": 0, "optimum": 0, "constant": 0}
-    yield Bug("the starting point and B left out", case, CLAIMS[:3], misread=nothing)
-    yield Bug("c overstated tenfold", first(prescribed(overstated=10.0)), CLAIMS[4:])
+    isotropic = cases.exact(("isotropic",), applies_to=cases.takes_one)
+    case = first_with_single_steps(case for case in isotropic if case.has_bound().holds)
+    zeroed = {"params": 0, "optimum": 0, "constant": 0}
+    yield Bug("the starting point and B left out", case, CLAIMS[:3], misread=zeroed)
+    yield Bug("c overstated tenfold", first_with_single_steps(prescribed(overstated=10.0)), CLAIMS[4:])
     yield Bug("α that is not prescribed", case, CLAIMS[3:], "skipped")
     yield Bug("α above every cap", case.believing(smoothness=10 / case.step_size), expected="skipped")
-    yield Bug("not convex", first(cases.exact(("rational",), applies_to=cases.takes_one)), expected="skipped")
+    yield Bug(
+        "not convex",
+        first_with_single_steps(cases.exact(("rational",), applies_to=cases.takes_one)),
+        expected="skipped",
+    )

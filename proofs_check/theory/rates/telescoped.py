@@ -113,11 +113,11 @@ def bugs() -> Bugs:
             case
             for case in cases.exact(("isotropic",), applies_to=applies_to)
             if case.trajectory.staleness.max() <= 1
-            and all(claims.tested(each, case).holds for each in ("half heard", *steps.MODEL))
+            and all(claims.tested(assumption, case).holds for assumption in ("half heard", *steps.MODEL))
         )
         starts = (convex.contracted, convex.contracted, start_of_gaps)
-        of_convex = [claim.without(start) for claim, start in zip(CLAIMS[2:], starts, strict=True)]
+        convex_claims = [claim.without(start) for claim, start in zip(CLAIMS[2:], starts, strict=True)]
         yield Bug("the starting point left out", case, CLAIMS[:2], misread={"values": 0})
-        yield Bug("the starting point left out", case, of_convex)
+        yield Bug("the starting point left out", case, convex_claims)
         yield Bug("α above every cap", case.believing(smoothness=10 / case.step_size), expected="skipped")
         yield Bug("not convex", next(cases.exact(("rational",), applies_to=applies_to)), CLAIMS[2:], "skipped")

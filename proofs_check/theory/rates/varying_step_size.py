@@ -74,13 +74,13 @@ CLAIMS = (Claim("gradients", "upper", left, right, ASSUMED),)
 def tried(names: tuple[str, ...] = ("isotropic", "at_optimum", "log_cosh", "rational")) -> Iterator[Case]:
     """Yield every setting with parallel steps, over all paths; the step size of a case is the largest one."""
     schedule: Any = _step_size_at
-    parallel = (each for each in settings.every() if cases.takes_all(cases.built(each)))
+    parallel = (setting for setting in settings.every() if cases.takes_all(cases.built(setting)))
     for setting in cases.subset(parallel, number=2):
         try:
-            found = list(cases.exact(names, step_size=schedule, among=[setting]))
+            exact_cases = list(cases.exact(names, step_size=schedule, among=[setting]))
         except Exception:  # a user's variant may need a number, and is then skipped; any other error occurs again
-            found = list(cases.exact(names, among=[setting]))
-        yield from (case._replace(step_size=PEAK) for case in found)
+            exact_cases = list(cases.exact(names, among=[setting]))
+        yield from (case._replace(step_size=PEAK) for case in exact_cases)
 
 
 def _step_size_at(num_steps: Array) -> Array:
