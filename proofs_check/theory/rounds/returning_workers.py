@@ -54,25 +54,31 @@ def leaving(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 def beside_others(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Run every variant without its last worker, which is absent in one run and does not exist in the other."""
     for name, build in settings.builds("members", "min_members"):
-        absent = runs.run("", plant(runs.built(build, members=members.trace(WITHOUT_ONE)))).runs.views[:, :, :-1]
-        fewer = runs.run("", runs.built(build, num_workers=runs.NUM_WORKERS - 1)).runs.views
+        views = runs.run("", plant(runs.built(build, members=members.trace(WITHOUT_ONE)))).runs.views[:, :, :-1]
+        expected = runs.run("", runs.built(build, num_workers=runs.NUM_WORKERS - 1)).runs.views
         setting = f"{name}, one of {runs.NUM_WORKERS} workers absent"
-        yield Recording(setting, (absent, fewer), runs.NUM_RUNS, runs.PERIOD * runs.NUM_ROUNDS, claims=["the others"])
+        yield Recording(
+            setting,
+            (views, expected),
+            runs.NUM_RUNS,
+            runs.PERIOD * runs.NUM_ROUNDS,
+            claims=["the others"],
+        )
 
 
 def means_of_present(run: Watched) -> np.ndarray:
     """Return x_0 and the mean moves of A_r so far, from the recorded updates and numbers of the workers."""
-    rounds = len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers
-    are_present = np.all(run.workers.reshape(rounds) >= 0, axis=2)
-    moves = run.updates.reshape(*rounds, -1).sum(axis=2)
-    number = are_present.sum(axis=2)
-    means = (moves * are_present[..., None]).sum(axis=2) / np.maximum(number, 1)[..., None]
-    return run.params[:, :1] + np.cumsum(np.where(number[..., None] >= MIN_MEMBERS, means, 0.0), axis=1)
+    shape = len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers
+    are_present = np.all(run.workers.reshape(shape) >= 0, axis=2)
+    moves = run.updates.reshape(*shape, -1).sum(axis=2)
+    num_present = are_present.sum(axis=2)
+    means = (moves * are_present[..., None]).sum(axis=2) / np.maximum(num_present, 1)[..., None]
+    return run.params[:, :1] + np.cumsum(np.where(num_present[..., None] >= MIN_MEMBERS, means, 0.0), axis=1)
 
 
 CLAIMS = (
     Claim("the result", "equality", runs.results, means_of_present, axes=("round",)),
-    Claim("the others", "equality", lambda both: both[0], lambda both: both[1], axes=("t", "i")),
+    Claim("the others", "equality", lambda both: both[0], lambda both: both[1]),
 )
 
 
@@ -97,6 +103,11 @@ def _computing_while_absent(step: Taken) -> Any:
 
 def bugs() -> Bugs:
     """Plant workers that count too early, a lost round that is kept, and an absent worker that takes part."""
-    yield from watched.in_all(leaving, {"a worker counts when it returns ({setting})": _counting_at_once})
-    yield from watched.in_all(leaving, {"a lost round is kept ({setting})": _keeping_every_round})
+    yield from watched.in_all(
+        leaving,
+        {
+            "a worker counts when it returns ({setting})": _counting_at_once,
+            "a lost round is kept ({setting})": _keeping_every_round,
+        },
+    )
     yield from watched.in_all(beside_others, {"absent workers take part ({setting})": _computing_while_absent})

@@ -34,9 +34,9 @@ class Data(NamedTuple):
 
 def built(build: Callable[..., Algorithm], **given: Any) -> Algorithm:
     """Build a variant whose rounds end with an average."""
-    plain: Mapping[str, Any] = {"num_workers": NUM_WORKERS, "step_size": 0.25, "period": PERIOD}
+    defaults: Mapping[str, Any] = {"num_workers": NUM_WORKERS, "step_size": 0.25, "period": PERIOD}
     outer = {"outer_optimizer": optax.sgd(1.0)} if "outer_optimizer" in inspect.signature(build).parameters else {}
-    return build(_oracle, **{**plain, **outer, **given})
+    return build(_oracle, **{**defaults, **outer, **given})
 
 
 def run(setting: str, algorithm: Algorithm) -> Recording:

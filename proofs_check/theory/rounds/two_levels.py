@@ -49,19 +49,19 @@ def tried(*, late: int = 1) -> Iterator[Recording]:
         num_groups, n, period, every = sizes
         for name, algorithm in _algorithms(num_groups, n, period, every * late):
             num_steps = period * every * late
-            units = _run("", algorithm, np.eye(num_steps * n).reshape(1, num_steps, n, -1)).runs
-            signs = np.where(units.params[0, -2] > units.views[0, -1, 0], 1.0, -1.0)
+            impulse_response = _run("", algorithm, np.eye(num_steps * n).reshape(1, num_steps, n, -1)).runs
+            signs = np.where(impulse_response.params[0, -2] > impulse_response.views[0, -1, 0], 1.0, -1.0)
             setting = f"{name} ({n} workers, {num_groups} groups, H₁ = {period}, H₂ = {every})"
             yield _run(setting, algorithm, signs.reshape(1, num_steps, n, 1), sizes=sizes)
 
 
 def _algorithms(num_groups: int, n: int, period: int, every: int) -> Iterator[tuple[str, Algorithm]]:
-    plain = {"num_workers": n, "step_size": STEP_SIZE, "period": period}
+    defaults = {"num_workers": n, "step_size": STEP_SIZE, "period": period}
     groups = {"num_groups": num_groups, "global_period": every, "outer_optimizer": optax.sgd(1.0)}
     mixed = {"mixing": mixings.hierarchical(num_groups, n // num_groups, every=every)}
-    for given in (groups, mixed):
-        for name, build in settings.builds("period", *given):
-            yield name, build(_oracle, **plain, **given)
+    for arguments in (groups, mixed):
+        for name, build in settings.builds("period", *arguments):
+            yield name, build(_oracle, **defaults, **arguments)
 
 
 def _run(setting: str, algorithm: Algorithm, grads: np.ndarray, **known: Any) -> Recording:
@@ -87,7 +87,7 @@ def largest_distance(run: Watched) -> np.ndarray:
     return np.full(run.views.shape[:3], STEP_SIZE * weight)
 
 
-CLAIMS = (Claim("two levels", "tight", distances, largest_distance, in_every_run=True, axes=("t", "i")),)
+CLAIMS = (Claim("two levels", "tight", distances, largest_distance, in_every_run=True),)
 
 
 def bugs() -> Bugs:
