@@ -66,8 +66,8 @@ def paper(levels: Levels) -> np.ndarray:
 
 def _with_gain(levels: Levels, gain: float) -> np.ndarray:
     setting = levels.setting
-    kept = (1 - levels.gammas + gain) * levels.slopes_sq[:, :-1]
-    return levels.values[:, :-1] - setting.step_size / 2 * kept + setting.noise_floor
+    descent = (1 - levels.gammas + gain) * levels.slopes_sq[:, :-1]
+    return levels.values[:, :-1] - setting.step_size / 2 * descent + setting.noise_floor
 
 
 CLAIMS = (

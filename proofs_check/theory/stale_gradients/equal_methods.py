@@ -137,24 +137,27 @@ def _run(label: str, pair: Pair) -> Recording:
 @functools.cache
 def _watched(method: str, clock: Clock | None, is_replayed: bool, is_silent: bool) -> Watched:
     variant, *words = method.split()
-    given = by_name.assignments(words, flag=method)
-    if "schedule" in given:
-        schedule = given["schedule"](NUM_WORKERS, num_awaited=given.pop("num_awaited"), clock=clock)
-        table = schedules.record(schedule, quick_key(0), NUM_STEPS) if is_replayed else None
-        given["schedule"] = schedules.replay(table, num_workers=NUM_WORKERS) if table else schedule
+    arguments = by_name.assignments(words, flag=method)
+    if "schedule" in arguments:
+        schedule = arguments["schedule"](NUM_WORKERS, num_awaited=arguments.pop("num_awaited"), clock=clock)
+        if is_replayed:
+            table = schedules.record(schedule, quick_key(0), NUM_STEPS)
+            schedule = schedules.replay(table, num_workers=NUM_WORKERS)
+        arguments["schedule"] = schedule
     elif clock is not None:
-        given["clock"] = clock
+        arguments["clock"] = clock
+
     setting = (SILENT if is_silent else SETTING)._replace(variant=variant)
-    algorithm = runs.built(setting, **given)
+    algorithm = runs.built(setting, **arguments)
     return runs.watch(method, algorithm, setting, num_runs=NUM_RUNS, num_steps=NUM_STEPS).runs
 
 
 def applied_params(both: Sequence[Watched], place: int) -> np.ndarray:
     """Return x_{t+1} of the steps that apply a gradient, as many as both variants have."""
     is_applied = [(run.weights > 0).any(axis=2) for run in both]
-    number = min(int(each.sum(axis=1).min()) for each in is_applied)
+    num_applied = min(int(mask.sum(axis=1).min()) for mask in is_applied)
     rows = zip(both[place].params[:, 1:], is_applied[place], strict=True)
-    return np.stack([params[used][:number] for params, used in rows])
+    return np.stack([params[mask][:num_applied] for params, mask in rows])
 
 
 def ages(run: Watched) -> np.ndarray:

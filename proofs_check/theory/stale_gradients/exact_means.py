@@ -86,5 +86,5 @@ def bugs() -> Bugs:
     ):
         for label in labels:
             yield Bug(name, runs.sampled(QUADRATICS[label], plant).recorded(), claims)
-    times = QUADRATICS["K-async"]._replace(clock=settings.SHIFTED)
-    yield Bug("times that are not memoryless", runs.sampled(times).recorded(), CLAIMS[2:])
+    shifted = QUADRATICS["K-async"]._replace(clock=settings.SHIFTED)
+    yield Bug("times that are not memoryless", runs.sampled(shifted).recorded(), CLAIMS[2:])

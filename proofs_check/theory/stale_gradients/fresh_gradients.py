@@ -71,9 +71,9 @@ def is_exponential(levels: Levels) -> Hypothesis:
 def is_shorter(levels: Levels) -> Hypothesis:
     """Check that times are exponential, or K = 1 and new times are shorter than used ones."""
     clock = levels.setting.clock
-    number = levels.setting.num_awaited
-    holds = clock == settings.EXPONENTIAL or (number == 1 and bool(clock.is_new_shorter))
-    return Hypothesis("new shorter than used", holds, f"K = {number}")
+    num_awaited = levels.setting.num_awaited
+    holds = clock == settings.EXPONENTIAL or (num_awaited == 1 and bool(clock.is_new_shorter))
+    return Hypothesis("new shorter than used", holds, f"K = {num_awaited}")
 
 
 CLAIMS = (
@@ -88,10 +88,10 @@ def bugs() -> Bugs:
     for levels in (runs.exact(batch), runs.sampled(batch)):
         believed = levels._replace(setting=batch._replace(variant="k_async_sgd"))
         yield Bug("p₀ of K-async for K-batch-async", believed.recorded(), CLAIMS[:1])
-    for clock, words in (
+    for clock, description in (
         (settings.SHIFTED, "times new longer than used"),
         (settings.CONSTANT, "workers who take turns"),
     ):
         levels = runs.sampled(SETTING._replace(clock=clock))
-        yield Bug(f"p₀ = 1/n, with {words}", levels._replace(setting=SETTING).recorded(), CLAIMS[1:])
+        yield Bug(f"p₀ = 1/n, with {description}", levels._replace(setting=SETTING).recorded(), CLAIMS[1:])
         yield Bug("times new longer than used", levels.recorded(), CLAIMS[1:], "skipped")

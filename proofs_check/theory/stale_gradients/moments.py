@@ -53,21 +53,23 @@ def outcomes(variant: str, num_workers: int, num_awaited: int) -> Iterator[tuple
             yield arrived, [new, *(new if i in arrived else i for i in workers)]
     else:  # a worker that arrives reads x_t and starts again at once, but the last one reads x_{t+1}
         for arrivals in itertools.product(workers, repeat=num_awaited):
-            views = tuple(0 if i in arrivals[:place] else i for place, i in enumerate(arrivals))
-            yield views, [new, *(new if i == arrivals[-1] else 0 if i in arrivals else i for i in workers)]
+            views = tuple(0 if i in arrivals[:position] else i for position, i in enumerate(arrivals))
+            next_entries = [new, *(0 if i in arrivals else i for i in workers)]
+            next_entries[arrivals[-1]] = new
+            yield views, next_entries
 
 
 def run(setting: Setting, *, num_steps: int) -> Moments:
     """Return the second moments of x and of the views, of a quadratic with exponential times."""
-    possible = outcomes(setting.variant, setting.num_workers, setting.num_awaited)
-    views, becomes = (np.array(entries) for entries in zip(*possible, strict=True))
-    entries = np.eye(setting.num_workers + 2)
+    rounds = outcomes(setting.variant, setting.num_workers, setting.num_awaited)
+    views, next_entries = map(np.array, zip(*rounds, strict=True))
+    basis = np.eye(setting.num_workers + 2)
     curvature = np.array(setting.curvature)
-    kept = entries[becomes][..., :-1]
-    is_new = entries[becomes][..., -1]
+    copy_maps = basis[next_entries][..., :-1]
+    is_new = basis[next_entries][..., -1]
     # x_{t+1} = x - α λ (1/K) Σ_k v^k in each coordinate
-    steps = setting.step_size * curvature[:, None, None] * entries[views].mean(axis=1)
-    maps = kept + is_new[..., None] * (entries[0] - steps)[:, :, None, :-1]
+    steps = setting.step_size * curvature[:, None, None] * basis[views].mean(axis=1)
+    maps = copy_maps + is_new[..., None] * (basis[0] - steps)[:, :, None, :-1]
 
     size = setting.num_workers + 1
     moment = np.array(setting.start)[:, None, None] ** 2 * np.ones((size, size))
@@ -79,8 +81,8 @@ def run(setting: Setting, *, num_steps: int) -> Moments:
         view_square.append(at_views.mean(axis=(1, 2)))
         gap.append((moment[:, :1, :1] - 2 * moment[:, 0, views] + at_views).mean(axis=(1, 2)))
         variances = setting.noise**2 / len(curvature) + setting.growth * (curvature**2)[:, None, None] * at_views
-        added = (setting.step_size / setting.num_awaited) ** 2 * variances.sum(axis=2)
+        noise_variances = (setting.step_size / setting.num_awaited) ** 2 * variances.sum(axis=2)
         moment = (maps @ moment[:, None] @ maps.swapaxes(2, 3)).mean(axis=1)
-        moment = moment + np.einsum("co,oa,ob->cab", added, is_new, is_new) / len(views)
+        moment = moment + np.einsum("co,oa,ob->cab", noise_variances, is_new, is_new) / len(views)
         square.append(moment[:, 0, 0])
     return Moments(np.stack(square), np.stack(view_square), np.stack(gap))

@@ -37,8 +37,8 @@ NAME = "non-convex rate, K of n"
 
 LABELS = ("K-sync, twice as fast", "asynchronous", "K-async", "K-batch-async", "asynchronous, from the optimum")
 NONCONVEX = tuple(
-    Setting(*given, curvature=(0.0, 0.0), rational=1.0)
-    for given in (
+    Setting(*arguments, curvature=(0.0, 0.0), rational=1.0)
+    for arguments in (
         ("k_sync_sgd", 8, 4, 0.5),
         ("k_async_sgd", 4, 1, 0.1),
         ("k_async_sgd", 4, 2, 0.2),
@@ -64,8 +64,8 @@ def mean_slope_sq(levels: Levels) -> np.ndarray:
 def bound(levels: Levels, rate: float) -> np.ndarray:
     """Return 2 (f(x_0) - f*)/(α γ' T) + α L σ²/(K γ') for every T >= 1."""
     setting = levels.setting
-    numbers = np.arange(1, levels.values.shape[1])
-    return 2 * (levels.values[:, :1] / numbers + setting.noise_floor) / (setting.step_size * rate)
+    horizons = np.arange(1, levels.values.shape[1])
+    return 2 * (levels.values[:, :1] / horizons + setting.noise_floor) / (setting.step_size * rate)
 
 
 CLAIMS = runs.with_rates(("upper", "upper", "upper"), mean_slope_sq, bound)
@@ -80,6 +80,7 @@ def bugs() -> Bugs:
         ("workers that never read again", planted.never_reading_again, QUADRATICS["K-async"]),
     ):
         yield Bug(name, runs.sampled(setting, plant).recorded())
+
     quiet = runs.exact(QUADRATICS["asynchronous, from the optimum"])
     believed = quiet._replace(setting=quiet.setting._replace(noise=0.5, share=0.25))
     yield Bug("half of σ", believed.recorded())

@@ -95,15 +95,15 @@ def _root(start: float, fallen: float, num_workers: int, *, slope: Callable[[flo
     def excess(k: float) -> float:
         return float(k**2 * slope(k, num_workers) - start**2 * slope(start, num_workers) * fallen)
 
-    last = num_workers * (1 - 1e-12)
+    upper = num_workers * (1 - 1e-12)
     return float(
-        num_workers if excess(last) <= 0 else scipy.optimize.brentq(excess, start * (1 - 1e-9), last, xtol=1e-12)
+        num_workers if excess(upper) <= 0 else scipy.optimize.brentq(excess, start * (1 - 1e-9), upper, xtol=1e-12)
     )
 
 
 def _pareto_slope(k: float, num_workers: int) -> float:
-    left = num_workers - k + 1
-    rate = scipy.special.digamma(left) - scipy.special.digamma(left - 1 / SHAPE)
+    remaining = num_workers - k + 1
+    rate = scipy.special.digamma(remaining) - scipy.special.digamma(remaining - 1 / SHAPE)
     return float(TIMES["Pareto"](k, num_workers) * rate)
 
 
@@ -164,12 +164,18 @@ def _in_settings(measure: Callable[..., Any]) -> np.ndarray:
 
 def at_best(rule: Rule) -> np.ndarray:
     """Return u at the K of the rule."""
-    return _in_settings(lambda *given: [bound(rule.times, min(rule.grown(*given), given[2] * (1 - 1e-9)), *given)])
+    return _in_settings(
+        lambda start, fallen, n: [
+            bound(rule.times, min(rule.grown(start, fallen, n), n * (1 - 1e-9)), start, fallen, n)
+        ]
+    )
 
 
 def at_others(rule: Rule) -> np.ndarray:
     """Return u at each K of a grid."""
-    return _in_settings(lambda *given: bound(rule.times, np.linspace(1.0, given[2] * (1 - 1e-9), 20_001), *given))
+    return _in_settings(
+        lambda start, fallen, n: bound(rule.times, np.linspace(1.0, n * (1 - 1e-9), 20_001), start, fallen, n)
+    )
 
 
 def at_neighbours(rule: Rule) -> np.ndarray:
@@ -184,7 +190,7 @@ def at_neighbours(rule: Rule) -> np.ndarray:
 
 def at_whole(rule: Rule) -> np.ndarray:
     """Return the smallest u of all whole K < n."""
-    return _in_settings(lambda *given: bound(rule.times, np.arange(1.0, given[2]), *given).min())
+    return _in_settings(lambda start, fallen, n: bound(rule.times, np.arange(1.0, n), start, fallen, n).min())
 
 
 def at_whole_by_formula(rule: Rule) -> np.ndarray:
@@ -199,10 +205,10 @@ def mean_of_kth(rule: Rule) -> np.ndarray:
 
 def of_library(rule: Rule) -> np.ndarray:
     """Return the library's K for whole K₀."""
-    clock, waiting = rule.library
+    clock, server_rule = rule.library
 
     def measure(start: float, fallen: float, n: int) -> Array:
-        growth = schedules.growth(clock, n, int(start), rule=waiting)
+        growth = schedules.growth(clock, n, int(start), rule=server_rule)
         return growth.awaited(jnp.float32(fallen), jnp.float32(1.0), jnp.int32(int(start)))
 
     return _in_settings(measure)
@@ -247,15 +253,18 @@ def bugs() -> Bugs:
         ("the rule for powers where times are Pareto's", "Pareto", _power),
     ):
         yield Bug(name, Recording(name, Rule("minimal", TIMES[times], growth), is_exact=True), CLAIMS[:1])
+
     for name, formula, clock in (
         ("logarithms for harmonic numbers", TIMES["logarithm"], clocks.exponential()),
         ("powers for the function Γ", TIMES["power"], clocks.pareto(SHAPE)),
         ("K/n for K/(n + 1)", lambda k, n: k / n, clocks.uniform()),
     ):
         yield Bug(name, Recording(name, Rule("", formula, clock=clock)), CLAIMS[1:2])
-    down = replace(CLAIMS[2], right=partial(rounded, up_from=1.0))
+
+    rounded_down = replace(CLAIMS[2], right=partial(rounded, up_from=1.0))
     for rule in RULES[:3]:
-        yield Bug("K rounded down", Recording(rule.name, rule), [down])
-    late = Rule("", TIMES["harmonic"], lambda *given: min(_harmonic(*given) + 1.5, float(given[2])))
-    yield Bug("K off by 1.5", Recording("one more", late), CLAIMS[3:4])
+        yield Bug("K rounded down", Recording(rule.name, rule), [rounded_down])
+
+    too_large = Rule("", TIMES["harmonic"], lambda k, fallen, n: min(_harmonic(k, fallen, n) + 1.5, float(n)))
+    yield Bug("K off by 1.5", Recording("one more", too_large), CLAIMS[3:4])
     yield Bug("the two exchanged", _harmonic_between(partial(_logarithm, more=1), _logarithm))

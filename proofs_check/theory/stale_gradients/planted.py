@@ -5,8 +5,6 @@ The arguments that the algorithm declares and the contents of `Info` do not chan
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import jax.numpy as jnp
@@ -18,27 +16,35 @@ from proofs_check.planted import (
     Taken,
     bug,
     uphill as uphill,
-    with_oracle,
 )
 
 
 @bug
 def divided_by_all(step: Taken) -> Any:
     """Divide the sum of K gradients by n instead of K."""
-    return with_oracle(step, partial(_shorter, num_workers=step.bound["schedule"].num_workers))
+
+    def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+        losses, grads = step.bound["oracle"](keys, views, data, workers)
+        return losses, stacked.scale(workers.shape[0] / step.bound["schedule"].num_workers, grads)
+
+    return step.again(oracle=oracle)
 
 
 @bug
 def one_sample(step: Taken) -> Any:
     """Compute all gradients of an update on the same sample."""
-    return with_oracle(step, _one_sample)
+
+    def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+        return step.bound["oracle"](keys[jnp.zeros_like(workers)], views, data, workers)
+
+    return step.again(oracle=oracle)
 
 
 @bug
 def fresh_views(step: Taken) -> Any:
     """Compute every gradient at x_t, while `Info` still reports the old staleness."""
-    here = stacked.broadcast(step.state.params, step.bound["schedule"].num_slots)
-    return step.again(step.state._replace(snapshots=here))
+    current_params = stacked.broadcast(step.state.params, step.bound["schedule"].num_slots)
+    return step.again(step.state._replace(snapshots=current_params))
 
 
 @bug
@@ -51,18 +57,5 @@ def never_reading_again(step: Taken) -> Any:
 def reading_before(step: Taken) -> Any:
     """Let workers that should read x_{t+1} read x_t."""
     is_new = step.new_state.schedule_state.read_steps > step.state.num_steps
-    here = stacked.broadcast(step.state.params, step.bound["schedule"].num_slots)
-    return step.new_state._replace(snapshots=stacked.where_rows(is_new, here, step.new_state.snapshots))
-
-
-def _shorter(
-    keys: Array, views: PyTree, data: PyTree, workers: Array, *, right: Callable[..., Any], num_workers: int
-) -> tuple[Array, PyTree]:
-    losses, grads = right(keys, views, data, workers)
-    return losses, stacked.scale(workers.shape[0] / num_workers, grads)
-
-
-def _one_sample(
-    keys: Array, views: PyTree, data: PyTree, workers: Array, *, right: Callable[..., Any]
-) -> tuple[Array, PyTree]:
-    return right(keys[jnp.zeros_like(workers)], views, data, workers)
+    current_params = stacked.broadcast(step.state.params, step.bound["schedule"].num_slots)
+    return step.new_state._replace(snapshots=stacked.where_rows(is_new, current_params, step.new_state.snapshots))

@@ -68,9 +68,9 @@ CLAIMS = (
 
 def tried() -> Iterator[Recording]:
     """Yield two variants, each with three numbers of workers, at both limits; nothing grows for K = 3."""
-    for variant, number in itertools.product(("k_sync_sgd", "k_async_sgd"), (5, 8, 3)):
-        yield _case(variant, number, number / 2)._replace(claims=CLAIMS[:2])
-        yield _case(variant, number, CORRECTED)._replace(claims=CLAIMS[2:])
+    for variant, n in itertools.product(("k_sync_sgd", "k_async_sgd"), (5, 8, 3)):
+        yield _case(variant, n, n / 2)._replace(claims=CLAIMS[:2])
+        yield _case(variant, n, CORRECTED)._replace(claims=CLAIMS[2:])
 
 
 def bugs() -> Bugs:
@@ -80,10 +80,10 @@ def bugs() -> Bugs:
     yield Bug("K = 4, where nothing grows", _case("k_sync_sgd", 4, 4 / 2), CLAIMS[1:2], "skipped")
 
 
-def _case(variant: str, number: int, step_size: float, believed: float | None = None) -> Recording:
+def _case(variant: str, n: int, step_size: float, believed: float | None = None) -> Recording:
     """Run a variant with K = n without noise; the runs are all the same. `believed` replaces α in the claims."""
-    setting = Setting(variant, number, number, step_size, curvature=(1.0, 1.0), noise=0.0, growth=0.0)
+    setting = Setting(variant, n, n, step_size, curvature=(1.0, 1.0), noise=0.0, growth=0.0)
     levels = runs.sampled(setting, num_seeds=2, num_steps=12)
-    text = f"{variant}, K = n = {number}, α = {step_size:g}/L"
+    text = f"{variant}, K = n = {n}, α = {step_size:g}/L"
     claimed = levels._replace(setting=setting._replace(share=believed or step_size))
     return claimed.recorded()._replace(setting=text, is_exact=True)

@@ -57,9 +57,9 @@ class Levels(NamedTuple):
 
     def recorded(self, more: str = "") -> Recording:
         """Return the case to test claims in."""
-        number, num_steps = self.view_slopes_sq.shape
-        how = "exact means" if number == 1 else f"{number} runs"
-        return Recording(f"{self.setting}, {how}{more}", self, number, num_steps, is_exact=number == 1)
+        num_runs, num_steps = self.view_slopes_sq.shape
+        description = "exact means" if num_runs == 1 else f"{num_runs} runs"
+        return Recording(f"{self.setting}, {description}{more}", self, num_runs, num_steps, is_exact=num_runs == 1)
 
 
 @functools.cache
@@ -83,14 +83,14 @@ def exact(setting: Setting) -> Levels:
 @_stash.cache
 def sampled(setting: Setting, plant: Plant | None = None, **given: int) -> Levels:
     """Run the variant of a setting, with the arguments of `run`. γ is that of a quadratic with exponential times."""
-    found = run(setting, plant, **given)
+    history = run(setting, plant, **given)
     return Levels(
         setting=setting,
-        values=found.values,
-        slopes_sq=norms_sq(found.slopes),
-        view_slopes_sq=norms_sq(found.view_slopes).mean(axis=2),
-        differences_sq=norms_sq(found.slopes[:, :-1, None] - found.view_slopes).mean(axis=2),
-        fresh_shares=(found.staleness == 0).mean(axis=2),
+        values=history.values,
+        slopes_sq=norms_sq(history.slopes),
+        view_slopes_sq=norms_sq(history.view_slopes).mean(axis=2),
+        differences_sq=norms_sq(history.slopes[:, :-1, None] - history.view_slopes).mean(axis=2),
+        fresh_shares=(history.staleness == 0).mean(axis=2),
         gammas=exact(setting).gammas,
     )
 
@@ -173,14 +173,14 @@ def with_other_seeds(setting: Setting) -> Levels:
 
     It is estimated from other seeds.
     """
-    seen, others = (sampled(setting, seed=seed) for seed in (0, 1))
-    gaps = others.differences_sq
-    slopes = others.slopes_sq[:, :-1]
+    levels, other_levels = (sampled(setting, seed=seed) for seed in (0, 1))
+    gaps = other_levels.differences_sq
+    slopes = other_levels.slopes_sq[:, :-1]
     width = statistics.band(2 * gaps.shape[1])
     largest = gaps.mean(axis=0) + width * statistics.standard_error(gaps)
     smallest = slopes.mean(axis=0) - width * statistics.standard_error(slopes)
-    gammas = np.where(largest > 0, np.where(smallest > 0, largest / np.abs(smallest), np.inf), 0.0)
-    return seen._replace(gammas=gammas)
+    ratios = np.where(smallest > 0, largest / np.abs(smallest), np.inf)
+    return levels._replace(gammas=np.where(largest > 0, ratios, 0.0))
 
 
 def with_other_clocks(several: Sequence[Setting]) -> Iterator[Recording]:
@@ -199,7 +199,9 @@ def with_exponential_times() -> Iterator[Recording]:
 def tried() -> Iterator[Recording]:
     """Yield the quadratics with exponential times, and one of each kind of server with other times."""
     yield from with_exponential_times()
-    yield from with_other_clocks([QUADRATICS[each] for each in ("K-async", "K-sync", "asynchronous", "K-batch-async")])
+    yield from with_other_clocks(
+        [QUADRATICS[label] for label in ("K-async", "K-sync", "asynchronous", "K-batch-async")]
+    )
 
 
 def is_near(levels: Levels) -> Hypothesis:

@@ -70,13 +70,13 @@ def tried() -> Iterator[Recording]:
         yield _run(label)
 
 
-def _run(label: str, plant: Plant = lambda algorithm: algorithm, **wrong: Any) -> Recording:
+def _run(label: str, plant: Plant = watched.unchanged, **wrong: Any) -> Recording:
     """Run a setting, with a bug or with wrong arguments."""
-    given = SETTINGS[label]
-    variant = "delay_adaptive_sgd" if "rule" in given else "ringmaster_sgd"
-    algorithm = plant(runs.built(SETTING._replace(variant=variant), **{**given, **wrong}))
+    arguments = SETTINGS[label]
+    variant = "delay_adaptive_sgd" if "rule" in arguments else "ringmaster_sgd"
+    algorithm = plant(runs.built(SETTING._replace(variant=variant), **{**arguments, **wrong}))
     case = runs.watch(f"{variant}, {label}", algorithm, SETTING, num_runs=8, num_steps=80)
-    return watched.believing(case, given=given)._replace(is_exact=True)
+    return watched.believing(case, given=arguments)._replace(is_exact=True)
 
 
 def is_applied(run: Watched) -> np.ndarray:
@@ -87,8 +87,8 @@ def is_applied(run: Watched) -> np.ndarray:
 def delays(run: Watched) -> np.ndarray:
     """Return δ_t, int64[S, T]."""
     counts = np.cumsum(np.pad(is_applied(run), [(0, 0), (1, 0)]), axis=1)
-    read = np.arange(run.staleness.shape[1]) - run.staleness[:, :, 0]
-    return counts[:, :-1] - np.take_along_axis(counts, read, axis=1)
+    read_steps = np.arange(run.staleness.shape[1]) - run.staleness[:, :, 0]
+    return counts[:, :-1] - np.take_along_axis(counts, read_steps, axis=1)
 
 
 def largest_delay(run: Watched) -> int:
@@ -98,15 +98,15 @@ def largest_delay(run: Watched) -> int:
 
 def views(run: Watched) -> np.ndarray:
     """Return x_{t - s_t}."""
-    read = np.arange(run.staleness.shape[1])[:, None] - run.staleness
-    return np.take_along_axis(run.params[:, :, None], read[..., None], axis=1)
+    read_steps = np.arange(run.staleness.shape[1])[:, None] - run.staleness
+    return np.take_along_axis(run.params[:, :, None], read_steps[..., None], axis=1)
 
 
 def weights(run: Watched) -> np.ndarray:
     """Return the weights by the rule."""
     ages = run.staleness
-    most = run.given["threshold"]
-    shares = most / np.maximum(most, ages) if run.given["rule"] == "proportional" else ages <= most
+    threshold = run.given["threshold"]
+    shares = threshold / np.maximum(threshold, ages) if run.given["rule"] == "proportional" else ages <= threshold
     return shares / run.given["schedule"].num_awaited
 
 

@@ -88,9 +88,8 @@ class Compensated(NamedTuple):
 
     def recorded(self) -> Recording:
         """Return the case to test claims in."""
-        number = self.found.num_runs
-        num_steps = self.found.num_steps
-        return Recording(f"{self.setting}, C = {self.limit:g}, {number} runs", self, number, num_steps)
+        num_runs = self.found.num_runs
+        return Recording(f"{self.setting}, C = {self.limit:g}, {num_runs} runs", self, num_runs, self.found.num_steps)
 
 
 def tried() -> Iterator[Recording]:
@@ -125,8 +124,8 @@ def norms_kept(seen: Compensated) -> np.ndarray:
     alphas = seen.step_sizes
     gaps = norms_sq(run.slopes[:, :-1, None] - run.view_slopes)
     factor = 1 - alphas * setting.smoothness * setting.mean_growth
-    lost = alphas * (norms_sq(run.slopes)[:, :-1, None] + factor * norms_sq(run.view_slopes) - gaps)
-    return run.values[:, :-1] - lost.mean(axis=2) / 2 + seen.noise
+    descent = alphas * (norms_sq(run.slopes)[:, :-1, None] + factor * norms_sq(run.view_slopes) - gaps)
+    return run.values[:, :-1] - descent.mean(axis=2) / 2 + seen.noise
 
 
 def recursion(seen: Compensated) -> np.ndarray:
@@ -197,8 +196,8 @@ class Inverted(Compensation):
 @bug
 def compensating(step: Taken, make: Callable[[float, float], Compensation | None]) -> Any:
     """Replace the compensation by another rule, or by none."""
-    right = step.bound["compensation"]
-    return step.again(compensation=make(right.limit, right.step_size))
+    correct = step.bound["compensation"]
+    return step.again(compensation=make(correct.limit, correct.step_size))
 
 
 def bugs() -> Bugs:
@@ -212,12 +211,14 @@ def bugs() -> Bugs:
     )
     for name, label, plant, forms in plants:
         yield Bug(name, _run(label, plant).recorded(), [CLAIMS[form] for form in forms])
-    quiet, flat, bent = (
-        _run(label) for label in ("asynchronous, without noise", "K-async", "K-batch-async, not convex")
-    )
-    steep, fast = (flat.setting._replace(**wrong) for wrong in ({"curvature": (1.0, 1.0)}, {"share": 0.6}))
-    yield Bug("α halved", quiet.recorded(), [CLAIMS[1].times(0.5)])
-    yield Bug("C left out", quiet._replace(limit=0.0).recorded(), CLAIMS[4:6])
+
+    noiseless = _run("asynchronous, without noise")
+    flat = _run("K-async")
+    nonconvex = _run("K-batch-async, not convex")
+    steep = flat.setting._replace(curvature=(1.0, 1.0))
+    fast = flat.setting._replace(share=0.6)
+    yield Bug("α halved", noiseless.recorded(), [CLAIMS[1].times(0.5)])
+    yield Bug("C left out", noiseless._replace(limit=0.0).recorded(), CLAIMS[4:6])
     yield Bug("c overstated tenfold", flat._replace(setting=steep).recorded(), CLAIMS[4:6])
     yield Bug("α above the limit", flat._replace(setting=fast).recorded(), CLAIMS[4:], "skipped")
-    yield Bug("not convex", bent.recorded(), CLAIMS[4:], "skipped")
+    yield Bug("not convex", nonconvex.recorded(), CLAIMS[4:], "skipped")
