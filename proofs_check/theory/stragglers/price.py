@@ -44,9 +44,9 @@ def corrected(chance: float, mean_sq: float, variance: float) -> float:
     """Return ‖ū‖²/(1 - p_l) + s²/(1 - p_l)² · E[(n/K - 1)/(n - 1); K > 0]."""
     n = rounds.NUM_WORKERS
     counts = np.arange(1, n + 1)
-    left = scipy.stats.binom.pmf(counts, n, chance) @ ((n / counts - 1) / (n - 1))
-    some_worker = 1 - (1 - chance) ** n  # the probability that any worker reaches the layer
-    return float(mean_sq / some_worker + variance / some_worker**2 * left)
+    sampling_factor = scipy.stats.binom.pmf(counts, n, chance) @ ((n / counts - 1) / (n - 1))
+    prob_any = 1 - (1 - chance) ** n  # the probability that any worker reaches the layer
+    return float(mean_sq / prob_any + variance / prob_any**2 * sampling_factor)
 
 
 def uncorrected(chance: float, mean_sq: float, variance: float) -> float:
@@ -58,9 +58,13 @@ def of_layers(price: Callable[[float, float, float], float]) -> Callable[[Round]
     """Return the function that gives `price(P, ‖ū‖², s²)` of each layer."""
 
     def right(run: Round) -> np.ndarray:
-        chances = [layer[0] for layer in rounds.layers(rounds.chance(run.timing)[0])]
-        sizes = [(np.sum(moves.mean(axis=0) ** 2), moves.var(axis=0).sum()) for moves in rounds.layers(rounds.MOVES)]
-        return np.array([price(chance, *of_layer) for chance, of_layer in zip(chances, sizes, strict=True)])
+        chances = rounds.layers(rounds.chance(run.timing)[0])
+        return np.array(
+            [
+                price(chance[0], np.sum(moves.mean(axis=0) ** 2), moves.var(axis=0).sum())
+                for chance, moves in zip(chances, rounds.layers(rounds.MOVES), strict=True)
+            ]
+        )
 
     return right
 

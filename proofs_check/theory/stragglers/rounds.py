@@ -46,15 +46,17 @@ class Timing(NamedTuple):
 
 
 def _of(
-    chance_within: Callable[[np.ndarray], np.ndarray],
+    cdf: Callable[[np.ndarray], np.ndarray],
     clock: clocks.Clock,
     speeds: tuple[float, ...] = (1.0,) * NUM_WORKERS,
 ) -> Timing:
     """Return the timing of a clock. The last k layers take k/L of a gradient, so X/speed <= L · seconds/k reaches k."""
     limits = SECONDS * NUM_LAYERS / np.arange(1, NUM_LAYERS + 1)
-    at_least = np.stack([np.append(1.0, chance_within(limits * speed)) for speed in speeds])
-    made = clock if len(set(speeds)) == 1 else clocks.per_worker(clock, speeds)
-    return Timing(deadlines.after(SECONDS, made), at_least - np.append(at_least[:, 1:], np.zeros((3, 1)), axis=1))
+    at_least = np.stack([np.append(1.0, cdf(limits * speed)) for speed in speeds])
+    exactly = at_least - np.append(at_least[:, 1:], np.zeros((NUM_WORKERS, 1)), axis=1)
+    if len(set(speeds)) > 1:
+        clock = clocks.per_worker(clock, speeds)
+    return Timing(deadlines.after(SECONDS, clock), exactly)
 
 
 def _exponential(seconds: np.ndarray) -> np.ndarray:
@@ -112,7 +114,7 @@ def every(
     is_corrected: bool,
     timings: Mapping[str, Timing] = TIMINGS,
     with_draws: bool = True,
-    change: Callable[[deadlines.Deadline], deadlines.Deadline] = lambda given: given,
+    change: Callable[[deadlines.Deadline], deadlines.Deadline] = lambda deadline: deadline,
 ) -> Iterator[Recording]:
     """Yield a round of each variant and timing, over all depths and over `NUM_SEEDS` draws.
 
@@ -123,9 +125,8 @@ def every(
         change: returns the deadline to pass to the variant, given the right one.
     """
     for name, build in settings.builds("deadline", "is_corrected"):
+        make = partial(build, _oracle, num_workers=NUM_WORKERS, step_size=STEP_SIZE, is_corrected=is_corrected)
         for label, timing in cases.subset(timings.items(), number=2):
-            bound = {"num_workers": NUM_WORKERS, "step_size": STEP_SIZE, "is_corrected": is_corrected}
-            make = partial(build, _oracle, **bound)
             for is_exact in (True, False) if with_draws else (True,):
                 run = _round(make, timing, change(timing.deadline), is_exact=is_exact)
                 setting = f"{name}, {label}, " + ("all depths" if is_exact else f"{NUM_SEEDS} draws")
@@ -163,20 +164,21 @@ def are_alike(run: Round) -> Hypothesis:
 def _round(make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.Deadline, *, is_exact: bool) -> Round:
     depths = np.zeros((0, NUM_WORKERS))
     probabilities = np.full(NUM_SEEDS, 1 / NUM_SEEDS)
-    drawn = deadline
+    used_deadline = deadline
     if is_exact:
         # every combination of depths is a run with its probability, so expectations are exact sums
         depths = np.array(list(itertools.product(range(NUM_LAYERS + 1), repeat=NUM_WORKERS)))
         probabilities = timing.depths[np.arange(NUM_WORKERS), depths].prod(axis=1)
         depths = depths[probabilities > 0]
         probabilities = probabilities[probabilities > 0]
-        drawn = deadline._replace(draw=partial(_handed_out, depths=depths))
+        used_deadline = deadline._replace(draw=partial(_handed_out, depths=depths))
+
     with float64_on_cpu():
-        params, data = (jax.tree.map(jnp.asarray, layers(each)) for each in (START, GRADS))
+        params, data = jax.tree.map(jnp.asarray, (layers(START), layers(GRADS)))
         keys = jax.random.split(quick_key(0 if is_exact else 1), len(probabilities))
-        one = jax.vmap(partial(_one, algorithm=make(deadline=drawn)), (0, 0, None, None))
-        after = jit_fast_compile(one)(keys, np.arange(len(keys), dtype=np.int32), params, data)
-    return Round(timing, deadline, np.asarray(after) - START, probabilities, depths)
+        batched_step = jax.vmap(partial(_one, algorithm=make(deadline=used_deadline)), (0, 0, None, None))
+        new_params = jit_fast_compile(batched_step)(keys, np.arange(len(keys), dtype=np.int32), params, data)
+    return Round(timing, deadline, np.asarray(new_params) - START, probabilities, depths)
 
 
 def _one(key: Array, number: Array, params: PyTree, data: PyTree, *, algorithm: Algorithm) -> Array:

@@ -38,8 +38,8 @@ tried = partial(rounds.every, is_corrected=True)
 
 def reached(run: Round) -> np.ndarray:
     """Return the probability that any worker reaches a layer, from all depths, [1, L]."""
-    numbers = np.arange(rounds.NUM_LAYERS)
-    is_empty = np.all(run.depths[:, :, None] < rounds.NUM_LAYERS - numbers, axis=1)
+    layers = np.arange(rounds.NUM_LAYERS)
+    is_empty = np.all(run.depths[:, :, None] < rounds.NUM_LAYERS - layers, axis=1)
     return (run.probabilities @ ~is_empty)[None]
 
 
@@ -55,12 +55,12 @@ CLAIMS = (EXACT, DRAWN, NONE)
 
 def bugs() -> Bugs:
     """Plant a missing or wrong 1/(1 - p), the rule of the released code, and workers with different speeds."""
-    for bug, found in {
+    for bug, cases in {
         "1/(1 - p) is left out": tried(timings=rounds.CUT, change=_no_correction),
         "1/(1 - p) is that of the layer before": tried(timings=rounds.CUT, change=_layer_before),
         "stragglers hold the old layer, as in the released code": rounds.every(is_corrected=False, timings=rounds.CUT),
     }.items():
-        yield from (Bug(bug, case, CLAIMS[:2]) for case in found)
+        yield from (Bug(bug, case, CLAIMS[:2]) for case in cases)
     for case in tried(timings={"different speeds": rounds.UNLIKE}, with_draws=False):
         yield Bug("different speeds", case, [replace(EXACT, assumes=())])
         yield Bug("different speeds", case, [EXACT], "skipped")
@@ -73,10 +73,9 @@ def _no_correction(deadline: deadlines.Deadline) -> deadlines.Deadline:
 
 
 def _layer_before(deadline: deadlines.Deadline) -> deadlines.Deadline:
-    return deadline._replace(chances=partial(_chances_before, right=deadline))
+    def shifted_chances(num_workers: int, num_layers: int) -> np.ndarray:
+        assert deadline.chances is not None
+        chances = deadline.chances(num_workers, num_layers)
+        return np.concatenate([chances[:, :1], chances[:, :-1]], axis=1)
 
-
-def _chances_before(num_workers: int, num_layers: int, *, right: deadlines.Deadline) -> np.ndarray:
-    assert right.chances is not None
-    chances = right.chances(num_workers, num_layers)
-    return np.concatenate([chances[:, :1], chances[:, :-1]], axis=1)
+    return deadline._replace(chances=shifted_chances)
