@@ -27,7 +27,6 @@ Source
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -63,10 +62,13 @@ def slope_sq(run: Turns) -> np.ndarray:
 
 def fallen_and_noise(run: Turns) -> float:
     """Return n (f(x_0) - f*)/(α H T) + 2 α L H M²/n."""
-    moved = STEP_SIZE * run.declared["local_steps"]
+    turn_step_size = STEP_SIZE * run.declared["local_steps"]
     num_turns = run.before.shape[1]
-    fallen = objective(START[0]) - lowest()
-    return NUM_WORKERS * fallen / (moved * num_turns) + 2 * moved * SMOOTHNESS * SECOND_MOMENT / NUM_WORKERS
+    initial_gap = objective(START[0]) - lowest()
+    return (
+        NUM_WORKERS * initial_gap / (turn_step_size * num_turns)
+        + 2 * turn_step_size * SMOOTHNESS * SECOND_MOMENT / NUM_WORKERS
+    )
 
 
 def moved_sq(run: Turns) -> float:
@@ -88,8 +90,8 @@ def closed_form(run: Turns) -> float:
 
 def objective(point: np.ndarray) -> float:
     """Return f = (1/n) Σ_i Σ_c log cosh(x_c - target_ic) / √d."""
-    away = np.abs(point - TARGETS)
-    return float(SMOOTHNESS * (away + np.log1p(np.exp(-2 * away)) - np.log(2)).sum(axis=1).mean())
+    distances = np.abs(point - TARGETS)
+    return float(SMOOTHNESS * (distances + np.log1p(np.exp(-2 * distances)) - np.log(2)).sum(axis=1).mean())
 
 
 def lowest() -> float:
@@ -106,11 +108,20 @@ CLAIMS = (
 
 def tried(plant: Plant = turns.unchanged) -> Iterator[Recording]:
     """Yield workers with different targets and bounded, noisy gradients."""
-    for label, given in cases.subset(SETTINGS.items(), number=1):
+    for label, arguments in cases.subset(SETTINGS.items(), number=1):
         setting = f", {label}, {NUM_SEEDS} seeds"
-        num_steps = NUM_TURNS * given["local_steps"]
-        run = partial(turns.recorded, setting, turns.bounded_grads, TARGETS, num_steps, NUM_SEEDS)
-        yield from run(start=START, step_size=STEP_SIZE, plant=plant, **given)
+        num_steps = NUM_TURNS * arguments["local_steps"]
+        yield from turns.recorded(
+            setting,
+            turns.bounded_grads,
+            TARGETS,
+            num_steps,
+            NUM_SEEDS,
+            start=START,
+            step_size=STEP_SIZE,
+            plant=plant,
+            **arguments,
+        )
 
 
 def bugs() -> Bugs:

@@ -56,8 +56,8 @@ Swarms = tuple[Turns, Turns]
 
 def errors(runs: Swarms) -> np.ndarray:
     """Return ‖x^i - x̃^i‖_∞."""
-    quantised, exact = runs
-    return np.abs(quantised.after - exact.after).max(axis=3)
+    quantized, exact = runs
+    return np.abs(quantized.after - exact.after).max(axis=3)
 
 
 def quarters_of_cells(runs: Swarms) -> np.ndarray:
@@ -68,8 +68,10 @@ def quarters_of_cells(runs: Swarms) -> np.ndarray:
 def are_near(runs: Swarms) -> Hypothesis:
     """Check that the quantiser allows all distances between workers of the exact swarm."""
     before = runs[1].before
-    far = np.abs(before[:, :, :, None] - before[:, :, None]).max()
-    return Hypothesis("nobody is farther apart than the quantiser allows", bool(far < DISTANCE), f"{far:.3g}")
+    max_distance = np.abs(before[:, :, :, None] - before[:, :, None]).max()
+    return Hypothesis(
+        "nobody is farther apart than the quantiser allows", bool(max_distance < DISTANCE), f"{max_distance:.3g}"
+    )
 
 
 CLAIMS = (
@@ -88,22 +90,22 @@ CLAIMS = (
 
 def tried(quantizer: Compressor = RIGHT) -> Iterator[Recording]:
     """Yield several forms of a swarm, each with and without the quantiser."""
-    for label, given in cases.subset(SETTINGS.items(), number=1):
+    for label, arguments in cases.subset(SETTINGS.items(), number=1):
         setting = f", {label}, {NUM_SEEDS} seeds"
-        run = partial(turns.recorded, setting, turns.noisy_pushes, turns.TARGETS, NUM_STEPS, NUM_SEEDS, **given)
-        for quantised, exact in zip(run(quantizer=quantizer), run(), strict=True):
-            yield quantised._replace(runs=(quantised.runs, exact.runs))
+        run = partial(turns.recorded, setting, turns.noisy_pushes, turns.TARGETS, NUM_STEPS, NUM_SEEDS, **arguments)
+        for quantized, exact in zip(run(quantizer=quantizer), run(), strict=True):
+            yield quantized._replace(runs=(quantized.runs, exact.runs))
 
 
 def bugs() -> Bugs:
     """Plant a distance that is 1000 times too small, levels that are 64 times as coarse, and a biased receiver."""
-    near = compressors.lattice(NUM_LEVELS, distance=DISTANCE / 1000)
+    short_range = compressors.lattice(NUM_LEVELS, distance=DISTANCE / 1000)
     coarse = compressors.lattice(NUM_LEVELS // 64, distance=DISTANCE)
-    few = compressors.lattice(4, distance=DISTANCE)
+    four_levels = compressors.lattice(4, distance=DISTANCE)
 
     def decode(key: Array, code: PyTree, reference: PyTree) -> PyTree:
-        return few.decode(key, code, reference) + 0.25 * 2 * DISTANCE / 3
+        return four_levels.decode(key, code, reference) + 0.25 * 2 * DISTANCE / 3
 
-    yield Bug("a distance that is a thousand times too small", next(tried(near)), ["rows"])
+    yield Bug("a distance that is a thousand times too small", next(tried(short_range)), ["rows"])
     yield Bug("levels that are 64 times as coarse", next(tried(coarse)), ["rows"])
-    yield Bug("the receiver adds a quarter of a cell", next(tried(few._replace(decode=decode))), ["means"])
+    yield Bug("the receiver adds a quarter of a cell", next(tried(four_levels._replace(decode=decode))), ["means"])

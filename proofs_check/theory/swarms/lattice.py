@@ -89,10 +89,11 @@ class Lattice(NamedTuple):
 def _ends() -> tuple[np.ndarray, np.ndarray]:
     """Return x and y, float64[18] each, on a grid on which y_∞ is exact; the first nine entries are y_∞ apart."""
     sizes = np.round(np.logspace(-3, 3, NUM_ENTRIES) * 2**20) / 2**20
-    y = np.where(np.arange(NUM_ENTRIES) % 2 == 0, sizes, -sizes)
-    apart = np.where(np.arange(NUM_ENTRIES) < NUM_AT_BOUNDARY, 1.0, np.arange(NUM_ENTRIES) / 32 - 0.5)
-    signs = np.where(np.arange(NUM_ENTRIES) % 3 == 0, -1.0, 1.0)
-    return y + DISTANCE * apart * signs, y
+    indices = np.arange(NUM_ENTRIES)
+    y = np.where(indices % 2 == 0, sizes, -sizes)
+    offsets = np.where(indices < NUM_AT_BOUNDARY, 1.0, indices / 32 - 0.5)
+    signs = np.where(indices % 3 == 0, -1.0, 1.0)
+    return y + DISTANCE * offsets * signs, y
 
 
 X, Y = _ends()
@@ -101,36 +102,35 @@ X, Y = _ends()
 
 @functools.cache
 def _decoded(
-    lattice: Lattice, *, place: float = 1.0, far: float = 0.0, short: float = 1.0
+    lattice: Lattice, *, position: float = 1.0, far: float = 0.0, short: float = 1.0
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the decoded x for every shift, float64[S, d], and the number of counted failures, int32[S].
 
     Args:
         lattice: the quantiser.
-        place: position of the receiver on the line from x, at 0, to y, at 1.
+        position: position of the receiver on the line from x, at 0, to y, at 1.
         far: added to both ends.
         short: side of the cells, in units of s.
     """
     with float64_on_cpu():
         keys = jax.random.split(quick_key(0), NUM_DRAWS)
         message = jnp.asarray(X + far)
-        receiver = jnp.asarray(X + place * (Y - X) + far)
-        decoded, counted = jax.device_get(_sent(lattice, short)(keys, message, receiver))
-    return decoded, counted
+        receiver = jnp.asarray(X + position * (Y - X) + far)
+        return jax.device_get(_sent(lattice, short)(keys, message, receiver))
 
 
 @functools.cache
 def _sent(lattice: Lattice, short: float) -> Callable[..., tuple[jax.Array, jax.Array]]:
-    """Return the program from keys, a message and a receiver to what `_decoded` returns; all places share it."""
+    """Return a compiled `(keys, message, receiver) -> (decoded, number of failures)`, shared by all receivers."""
     right = compressors.lattice(lattice.num_levels, distance=short * lattice.distance, rounding=lattice.rounding)
     compressor = lattice.plant(right)
 
-    def one(key: jax.Array, message: jax.Array, receiver: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def round_trip(key: jax.Array, message: jax.Array, receiver: jax.Array) -> tuple[jax.Array, jax.Array]:
         decoded = compressor.decode(key, compressor.encode(key, message), receiver)
         nearness = compressor.nearness
         return decoded, jnp.int32(0) if nearness is None else nearness.num_failures(key, message, decoded)
 
-    return jit_fast_compile(jax.vmap(one, (0, None, None)))
+    return jit_fast_compile(jax.vmap(round_trip, (0, None, None)))
 
 
 def errors(lattice: Lattice) -> np.ndarray:
@@ -145,7 +145,7 @@ def far_errors(lattice: Lattice) -> np.ndarray:
 
 def at_other_receivers(lattice: Lattice) -> np.ndarray:
     """Return z at y and half way between, [S, 2, d]."""
-    return np.stack([_decoded(lattice, place=place)[0] for place in (1.0, 0.5)], axis=1)
+    return np.stack([_decoded(lattice, position=position)[0] for position in (1.0, 0.5)], axis=1)
 
 
 def variance(lattice: Lattice) -> float:
@@ -155,7 +155,7 @@ def variance(lattice: Lattice) -> float:
 
 def off_by(lattice: Lattice) -> np.ndarray:
     """Return by how many periods the point that y decodes is off, for cells of side 0.8 s."""
-    by_y, by_x = (_decoded(lattice, place=place, short=SHORT)[0] for place in (1.0, 0.0))
+    by_y, by_x = (_decoded(lattice, position=position, short=SHORT)[0] for position in (1.0, 0.0))
     return (by_y - by_x) / (lattice.num_levels * SHORT * lattice.side)
 
 
@@ -166,11 +166,11 @@ def is_off(lattice: Lattice) -> np.ndarray:
 
 def chance_to_exceed(lattice: Lattice) -> float:
     """Return P(e > h), with e uniform in [-1/2, 1/2], or the sum of two such variables."""
-    room = lattice.num_levels / 2 - (lattice.num_levels - (2 if lattice.is_random else 1)) / (2 * SHORT)
+    h = lattice.num_levels / 2 - (lattice.num_levels - (2 if lattice.is_random else 1)) / (2 * SHORT)
     if not lattice.is_random:
-        return float(np.clip(0.5 - room, 0, 1))
-    tail = max(1 - abs(room), 0.0) ** 2 / 2
-    return tail if room >= 0 else 1 - tail
+        return float(np.clip(0.5 - h, 0, 1))
+    tail = max(1 - abs(h), 0.0) ** 2 / 2
+    return tail if h >= 0 else 1 - tail
 
 
 def is_near(lattice: Lattice) -> Hypothesis:
@@ -195,7 +195,7 @@ CLAIMS = (
     _equality(
         "one point",
         left=at_other_receivers,
-        right=lambda lattice: _decoded(lattice, place=0.0)[0][:, None],
+        right=lambda lattice: _decoded(lattice, position=0.0)[0][:, None],
         axes=("receiver", "entry"),
     ),
     _equality("far away", left=far_errors, right=errors, scale=lambda lattice: lattice.far + np.abs(X)),
@@ -233,7 +233,7 @@ def bugs() -> Bugs:
     nearest = functools.partial(Lattice, 4, "nearest")
     both = ("at the boundary", "one point")
     at_random = compressors.lattice(4, distance=DISTANCE, rounding="stochastic")
-    of_a_norm = compressors.qsgd(4)
+    qsgd = compressors.qsgd(4)
     with_side_of_nearest = Lattice(4, "stochastic", DISTANCE * 2 / 3)
     for bug, lattice, noticed_by in (
         ("the receiver has a shift of its own", nearest(plant=_own_shift), both),
@@ -242,7 +242,7 @@ def bugs() -> Bugs:
         ("random rounding with the side of the nearest", with_side_of_nearest, ("one point", "variance")),
         ("rounded at random for to the nearest", nearest(plant=lambda _: at_random), ("at the boundary", "variance")),
         ("one shift for all messages", nearest(plant=_one_shift), ("mean", "variance")),
-        ("levels of a norm, not of the distance", nearest(plant=lambda _: of_a_norm), ("at the boundary", "far away")),
+        ("levels of a norm, not of the distance", nearest(plant=lambda _: qsgd), ("at the boundary", "far away")),
         ("all of a message counted if one is off", nearest(plant=_all_counted), ("failures",)),
         ("cells of side 0.9 · 0.8 s", nearest(0.9 * DISTANCE), ("period", "rate of failures")),
     ):
@@ -251,7 +251,7 @@ def bugs() -> Bugs:
 
 
 def _own_shift(right: Compressor) -> Compressor:
-    return right._replace(decode=lambda key, *given: right.decode(jax.random.fold_in(key, 1), *given))
+    return right._replace(decode=lambda key, *args: right.decode(jax.random.fold_in(key, 1), *args))
 
 
 def _near_its_mean(right: Compressor) -> Compressor:
@@ -261,12 +261,12 @@ def _near_its_mean(right: Compressor) -> Compressor:
 def _one_shift(right: Compressor) -> Compressor:
     return right._replace(
         encode=lambda _, message: right.encode(quick_key(0), message),
-        decode=lambda _, *given: right.decode(quick_key(0), *given),
+        decode=lambda _, *args: right.decode(quick_key(0), *args),
     )
 
 
 def _all_counted(right: Compressor) -> Compressor:
     assert right.nearness is not None
     counts = right.nearness.num_failures
-    wrong = right.nearness._replace(num_failures=lambda *given: jnp.where(counts(*given) > 0, NUM_ENTRIES, 0))
+    wrong = right.nearness._replace(num_failures=lambda *args: jnp.where(counts(*args) > 0, NUM_ENTRIES, 0))
     return right._replace(nearness=wrong)

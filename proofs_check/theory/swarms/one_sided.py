@@ -59,8 +59,8 @@ CLAIMS = (
 def tried(plant: Plant = planted.one_sided) -> Iterator[Recording]:
     """Yield every variant whose workers meet in pairs, with one-sided meetings and without gradients."""
     setting = " without gradients, one-sided"
-    still = np.zeros_like(START)
-    return turns.recorded(setting, turns.pushes, still, 3, 2000, start=START, plant=plant, local_steps=1)
+    zero_grads = np.zeros_like(START)
+    return turns.recorded(setting, turns.pushes, zero_grads, 3, 2000, start=START, plant=plant, local_steps=1)
 
 
 def bugs() -> Bugs:

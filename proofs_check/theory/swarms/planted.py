@@ -26,10 +26,10 @@ def one_sided(step: Taken, *, share: float = 0.5, is_ordered: bool = False) -> A
         share: fraction of the way.
         is_ordered: whether the worker with the smaller number always reads.
     """
-    reached = _reached(step)
+    params = _reached(step)
     workers = step.state.next_workers
     is_reader = (workers < workers[::-1]) if is_ordered else jnp.array([True, False])
-    return _at_meetings(step, jnp.where(is_reader[:, None], reached + share * (reached[::-1] - reached), reached))
+    return _at_meetings(step, jnp.where(is_reader[:, None], params + share * (params[::-1] - params), params))
 
 
 @bug
@@ -61,15 +61,15 @@ def nothing_lags(step: Taken) -> Any:
     """Replace the last batch by zero."""
     new_state, info = step.again(step.state._replace(last_batches=jnp.zeros_like(step.state.last_batches)))
     is_due = jnp.max(step.state.remaining_steps) == 1
-    kept = jnp.where(is_due, new_state.last_batches, step.state.last_batches)
-    return new_state._replace(last_batches=kept), info
+    last_batches = jnp.where(is_due, new_state.last_batches, step.state.last_batches)
+    return new_state._replace(last_batches=last_batches), info
 
 
 def _at_meetings(step: Taken, rows: Array) -> Any:
     """Return the new state, in which workers that have just met have `rows` [2, ...]."""
     is_due = jnp.max(step.state.remaining_steps) == 1
-    put = step.new_state.local_params.at[step.state.next_workers].set(rows)
-    return step.new_state._replace(local_params=jnp.where(is_due, put, step.new_state.local_params))
+    overwritten = step.new_state.local_params.at[step.state.next_workers].set(rows)
+    return step.new_state._replace(local_params=jnp.where(is_due, overwritten, step.new_state.local_params))
 
 
 def _reached(step: Taken) -> Array:

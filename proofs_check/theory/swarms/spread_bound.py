@@ -119,10 +119,10 @@ CLAIMS = (
 
 def tried(settings: Mapping[str, Mapping[str, Any]] = SETTINGS, plant: Plant = turns.unchanged) -> Iterator[Recording]:
     """Yield workers that gradients of norm 1 push apart along the slowest direction of the graph."""
-    for label, given in cases.subset(settings.items(), number=1):
+    for label, arguments in cases.subset(settings.items(), number=1):
         setting = f", {label}, {NUM_SEEDS} seeds"
-        data = np.where(turns.slowest(given["topology"]) >= 0, 1.0, -1.0)
-        yield from turns.recorded(setting, turns.pushes, data, NUM_STEPS, NUM_SEEDS, plant=plant, **given)
+        data = np.where(turns.slowest(arguments["topology"]) >= 0, 1.0, -1.0)
+        yield from turns.recorded(setting, turns.pushes, data, NUM_STEPS, NUM_SEEDS, plant=plant, **arguments)
 
 
 def bugs() -> Bugs:

@@ -96,8 +96,8 @@ def bugs() -> Bugs:
     """Plant λ₂ of W instead of the Laplacian's, one-sided meetings, and workers that go half of the way."""
     ring = GRAPHS["a ring"]
     one_sided = "one of the two averages"
-    of_mixing = float(np.linalg.eigvalsh(ring.mixing_matrix)[-2]) / (2 * len(topologies.edges(ring)))
-    wrong = replace(SLOWEST, right=lambda run: (1 - of_mixing) * turns.spread(run.before))
+    wrong_contraction = float(np.linalg.eigvalsh(ring.mixing_matrix)[-2]) / (2 * len(topologies.edges(ring)))
+    wrong = replace(SLOWEST, right=lambda run: (1 - wrong_contraction) * turns.spread(run.before))
     half_way = next(meetings(COMPLETE, "a complete graph", plant=planted.half_way))
     yield Bug("λ₂ of W instead of the Laplacian's", next(meetings(SLOWEST, "a ring")), [wrong])
     yield Bug(one_sided, next(meetings(SLOWEST, "a ring", plant=planted.one_sided)))

@@ -41,20 +41,20 @@ def spread_after(run: Turns) -> np.ndarray:
 
 def of_pairs(run: Turns) -> np.ndarray:
     """Return Γ(X + U) minus half of the squared distances of those who meet."""
-    reached = run.before + run.steps
-    gaps = norms_sq(reached - turns.partners_rows(reached, run.partners)).sum(axis=-1)  # each pair twice
-    return turns.spread(reached) - gaps / 4
+    before_meeting = run.before + run.steps
+    gaps = norms_sq(before_meeting - turns.partners_rows(before_meeting, run.partners)).sum(axis=-1)  # each pair twice
+    return turns.spread(before_meeting) - gaps / 4
 
 
 def of_one_edge(run: Turns) -> np.ndarray:
     """Return Γ plus the change by one pair, from D and U."""
     is_met = (run.partners != np.arange(run.num_workers))[..., None]
-    apart = np.where(is_met, turns.apart(run.before), 0.0)
-    gap = norms_sq(apart - np.where(is_met, turns.partners_rows(apart, run.partners), 0.0)).sum(axis=-1) / 2
-    both = apart.sum(axis=2)
-    added = run.steps.sum(axis=2)
-    product = np.einsum("skd,skd->sk", both, added)
-    return turns.spread(run.before) - gap / 2 + product + (0.5 - 1 / run.num_workers) * norms_sq(added)
+    deviations = np.where(is_met, turns.apart(run.before), 0.0)
+    gap = norms_sq(deviations - np.where(is_met, turns.partners_rows(deviations, run.partners), 0.0)).sum(axis=-1) / 2
+    deviation_sum = deviations.sum(axis=2)
+    update_sum = run.steps.sum(axis=2)
+    product = np.einsum("skd,skd->sk", deviation_sum, update_sum)
+    return turns.spread(run.before) - gap / 2 + product + (0.5 - 1 / run.num_workers) * norms_sq(update_sum)
 
 
 CLAIMS = tuple(

@@ -26,7 +26,7 @@ from proofs_check import cases, settings, trajectory
 from proofs_check.claims import Plant, Recording
 from proofs_check.mixed import apart as apart
 from proofs_check.record import Hypothesis
-from proofs_check.theory.assignments import runs as of_jobs
+from proofs_check.theory.assignments import runs as assignment_runs
 from proofs_check.watched import unchanged as unchanged
 
 NUM_WORKERS = 6
@@ -101,14 +101,14 @@ def every(parts: Mapping[str, Mapping[str, Any]] = PARTS, *, plant: Plant = unch
         parts: {label: arguments of `build`}.
         plant: plants a bug in each algorithm.
     """
-    for label, given in cases.subset(parts.items(), number=2):
+    for label, arguments in cases.subset(parts.items(), number=2):
         setting = f" ({label}), {NUM_SEEDS} seeds"
-        yield from recorded(setting, bounded_grads, TARGETS, NUM_STEPS, NUM_SEEDS, plant=plant, **given)
+        yield from recorded(setting, bounded_grads, TARGETS, NUM_STEPS, NUM_SEEDS, plant=plant, **arguments)
 
 
 def bounded_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return tanh(v - target)/√d + z/‖z‖. Both terms have norms of at most 1; the second is noise with mean zero."""
-    return of_jobs.bounded_grads(keys, views, of_jobs.Data(jnp.asarray(data), noise=1.0), workers)
+    return assignment_runs.bounded_grads(keys, views, assignment_runs.Data(jnp.asarray(data), noise=1.0), workers)
 
 
 def pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
@@ -120,7 +120,8 @@ def pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Ar
 def noisy_pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return the worker's row of the data plus noise, independently of the view."""
     noise = jax.vmap(partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype))(keys)
-    return jnp.zeros(workers.shape[0], views.dtype), jnp.asarray(data)[workers] + noise
+    losses, grads = pushes(keys, views, data, workers)
+    return losses, grads + noise
 
 
 SECOND_MOMENT = 2.0
@@ -157,9 +158,11 @@ def recorded(
             algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
         with float64_on_cpu():
             keys = jax.random.split(quick_key(0), num_seeds)
-            begun = np.zeros(data.shape) if start is None else start
+            initial_params = np.zeros(data.shape) if start is None else start
             roll = jax.vmap(partial(_roll, algorithm=algorithm, num_steps=num_steps), (0, None, None))
-            turns, is_due = jax.device_get(jit_fast_compile(roll)(keys, jnp.asarray(begun), jnp.asarray(data)))
+            turns, is_due = jax.device_get(jit_fast_compile(roll)(keys, jnp.asarray(initial_params), jnp.asarray(data)))
+
+        # Keep the steps that end a turn; the stable sort moves them to the front, in order.
         num_turns = int(is_due.sum(axis=1).min())
         ends = np.argsort(~is_due, axis=1, kind="stable")[:, :num_turns]
         finished = [leaf[np.arange(num_seeds)[:, None], ends] for leaf in turns]
@@ -185,8 +188,8 @@ def slowest(topology: topologies.Topology) -> np.ndarray:
 
 def is_one_edge(run: Turns) -> Hypothesis:
     """Check that one pair meets at a time."""
-    number = run.declared["meeting"].num_active
-    return Hypothesis("one edge at a time", number == 2 < run.num_workers, f"k = {number}")
+    num_active = run.declared["meeting"].num_active
+    return Hypothesis("one edge at a time", num_active == 2 < run.num_workers, f"k = {num_active}")
 
 
 def is_blocking(run: Turns) -> Hypothesis:
@@ -207,20 +210,21 @@ def _roll(
     no_steps = jnp.zeros_like(start), jnp.zeros_like(all_workers)
 
     def advance(carry: Any, t: Array) -> tuple[Any, Any]:
-        state, before, steps, number = carry
+        state, before, steps, step_counts = carry
         new_state, info = algorithm.step(base.step_key(key, t), state, data)
         rows = jnp.where(info.workers < 0, algorithm.num_workers, info.workers)
         steps = steps.at[rows].add(info.updates, mode="drop")
-        number = number.at[rows].add(1, mode="drop")
+        step_counts = step_counts.at[rows].add(1, mode="drop")
         partners = all_workers.at[state.next_workers].set(state.next_workers[state.next_partners])
-        last = state.last_batches if jax.tree.leaves(state.last_batches) else jnp.zeros_like(start)
-        lost = jnp.where((partners != all_workers)[:, None], last / 2, 0.0)
+        last_batches = state.last_batches if jax.tree.leaves(state.last_batches) else jnp.zeros_like(start)
+        lost = jnp.where((partners != all_workers)[:, None], last_batches / 2, 0.0)
+
         # a turn ends with this step if no worker has more than one step left
         is_due = jnp.max(state.remaining_steps) == 1
         next_turn = jax.tree.map(
-            partial(jnp.where, is_due), (new_state.local_params, *no_steps), (before, steps, number)
+            partial(jnp.where, is_due), (new_state.local_params, *no_steps), (before, steps, step_counts)
         )
-        return (new_state, *next_turn), ((before, new_state.local_params, steps, lost, partners, number), is_due)
+        return (new_state, *next_turn), ((before, new_state.local_params, steps, lost, partners, step_counts), is_due)
 
     state = algorithm.init(jax.random.fold_in(key, num_steps), start[0])._replace(local_params=start)
     if jax.tree.leaves(state.base_params):
