@@ -118,11 +118,12 @@ def algorithms() -> dict[str, Algorithm]:
             declared = cases.declared(make())
             if not isinstance(declared.get("schedule"), Schedule):
                 continue
-            given = {**part, **{key: value for key, value in FULL_WEIGHT.items() if key in declared}}
-            algorithm = by_label[f"{name} ({label})"] = make(**given)
+            arguments = {**part, **{key: value for key, value in FULL_WEIGHT.items() if key in declared}}
+            algorithm = make(**arguments)
+            by_label[f"{name} ({label})"] = algorithm
             # if workers can have several gradients in one update, K can be larger than n
             if "num_awaited" in part and cases.declared(algorithm)["schedule"].may_repeat:
-                by_label[f"{name} (K = 8)"] = make(**{**given, "num_awaited": 8})
+                by_label[f"{name} (K = 8)"] = make(**{**arguments, "num_awaited": 8})
     return by_label
 
 
@@ -131,28 +132,29 @@ def run(label: str, algorithm: Algorithm, plant: Plant = lambda right: right) ->
     schedule = cases.declared(algorithm)["schedule"]
     with float64_on_cpu():
         keys = trajectory.split_key(quick_key(0), number=NUM_SEEDS)
-        one = partial(_roll, algorithm=plant(algorithm), schedule=schedule)
-        seen = jax.device_get(jit_fast_compile(jax.vmap(one))(keys))
+        run_seed = partial(_roll, algorithm=plant(algorithm), schedule=schedule)
+        seen = jax.device_get(jit_fast_compile(jax.vmap(run_seed))(keys))
     return Recording(f"{label}, hyper-exponential", seen._replace(num_each=_each(schedule)), NUM_SEEDS, NUM_STEPS)
 
 
 def tried() -> Iterator[Recording]:
     """Yield every variant that has a schedule."""
-    yield from (run(*labelled) for labelled in cases.subset(algorithms().items(), number=2))
+    for label, algorithm in cases.subset(algorithms().items(), number=2):
+        yield run(label, algorithm)
 
 
 def bugs() -> Bugs:
     """Plant slots that are written too late, too early, or for another job, and updates that take too long."""
-    right = algorithms()
-    for label, plant, words in (
+    by_label = algorithms()
+    for label, plant, description in (
         ("k_batch_async_sgd (K = 4)", _old_for_the_last, "whose push completes the update reads the old x"),
         ("k_async_sgd (K = 4)", _new_for_all, "a worker that continues is given the new x"),
         ("scheduled_sgd (shuffled, b = 2)", _in_other_slots, "what was read is kept for another job"),
     ):
-        case = run(label, right[label], plant)
-        yield from (Bug(f"{words}, {label}, {name}", case, [name]) for name in ("views", "conserved"))
+        case = run(label, by_label[label], plant)
+        yield from (Bug(f"{description}, {label}, {name}", case, [name]) for name in ("views", "conserved"))
     label = "k_sync_sgd (K = 4)"
-    yield Bug("messages are counted twice", run(label, right[label], _slow), ["seconds"])
+    yield Bug("messages are counted twice", run(label, by_label[label], _slow), ["seconds"])
 
 
 def _ones(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
@@ -164,22 +166,24 @@ def _ones(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Arr
 def _roll(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> Seen:
     keys = jax.vmap(partial(base.step_key, key))(jnp.arange(NUM_STEPS + 1, dtype=jnp.int32))
 
-    def advance(both: Any, key: Array) -> tuple[Any, Seen]:
-        state, alone = both
+    def advance(carry: Any, key: Array) -> tuple[Any, Seen]:
+        state, schedule_state = carry
         new_state, info = algorithm.step(key, state, ())
-        new_alone, this_round = schedule.next_round(base.split_key(key).schedule, alone, state.num_steps, 0.0)
+        new_schedule_state, this_round = schedule.next_round(
+            base.split_key(key).schedule, schedule_state, state.num_steps, 0.0
+        )
         slots = [getattr(new_state, field) for field in KEPT if hasattr(new_state, field)]
-        kept = slots[0][:, 0] if schedule.num_slots else jnp.zeros(0, state.params.dtype)
+        in_flight_views = slots[0][:, 0] if schedule.num_slots else jnp.zeros(0, state.params.dtype)
         seen = Seen(
             state.params[0],
             info.views[:, 0],
             info.staleness,
             info.elapsed,
-            kept,
+            in_flight_views,
             this_round.read_steps,
             this_round.elapsed,
         )
-        return (new_state, new_alone), seen
+        return (new_state, new_schedule_state), seen
 
     start = algorithm.init(keys[-1], jnp.zeros(1, jnp.float64))
     (state, _), seen = lax.scan(advance, (start, schedule.init(keys[-1], 0.0)), keys[:-1])

@@ -109,25 +109,25 @@ def came(run: Run) -> np.ndarray:
 
 def with_jobs(run: Run) -> np.ndarray:
     """Return the ages of the gradients that came or were left out, and of the jobs that are out."""
-    out = (updates(run)[:, None] - run.out[:, 1:]).sum(axis=2)
+    in_flight_ages = (updates(run)[:, None] - run.out[:, 1:]).sum(axis=2)
     if run.rule != "k_batch_fresh":
-        return came(run) + out
+        return came(run) + in_flight_ages
     # a worker that started a job in round t had delivered its previous one: started in round t, or before x_t
     has_delivered = run.numbers[:, 1:] > run.numbers[:, :-1]
     ages = updates(run)[:, None] - 1 - run.out[:, :-1]
-    return came(run) + out + np.cumsum(np.where(has_delivered, ages, 0).sum(axis=2), axis=1)
+    return came(run) + in_flight_ages + np.cumsum(np.where(has_delivered, ages, 0).sum(axis=2), axis=1)
 
 
 def with_slots(run: Run) -> np.ndarray:
     """Return the ages of the gradients that came, and of the x that the slots hold."""
     num_runs, num_rounds = run.elapsed.shape
-    held = np.zeros((num_runs, num_jobs(run)), np.int64)
-    out = np.zeros((num_runs, num_rounds), np.int64)
+    slot_steps = np.zeros((num_runs, num_jobs(run)), np.int64)
+    slot_ages = np.zeros((num_runs, num_rounds), np.int64)
     for t in range(num_rounds):
         # if a slot appears twice, NumPy keeps the last value, too
-        np.put_along_axis(held, run.kept_slots[:, t], run.next_reads[:, t], axis=1)
-        out[:, t] = (t + 1 - held).sum(axis=1)
-    return came(run) + out
+        np.put_along_axis(slot_steps, run.kept_slots[:, t], run.next_reads[:, t], axis=1)
+        slot_ages[:, t] = (t + 1 - slot_steps).sum(axis=1)
+    return came(run) + slot_ages
 
 
 def means(run: Run) -> np.ndarray:
@@ -160,9 +160,9 @@ CLAIMS = (JOBS, SLOTS, MEAN)
 @_stash.cache
 def ruled(label: str, plant: machine.Plant = machine.right) -> Recording:
     """Return the runs of one of `RULES` on all distributions of times."""
-    rule, k, given = RULES[label]
+    rule, k, arguments = RULES[label]
     times = machine.tables(TIMES, num_numbers=40, num_seeds=NUM_SEEDS)
-    run = machine.on_tables(rule, k, times, NUM_ROUNDS, plant, **given)
+    run = machine.on_tables(rule, k, times, NUM_ROUNDS, plant, **arguments)
     return machine.recording(f"{label}, times: {', '.join(TIMES)}, {NUM_SEEDS} of each", run)
 
 
@@ -179,21 +179,22 @@ def recorded(plant: machine.Plant = machine.right) -> Iterator[Recording]:
 def from_file(plant: machine.Plant) -> Run:
     """Write arrivals to a file line by line, and derive the jobs in flight and their ages from the lines alone."""
     times = machine.tables(("exponential",), num_numbers=200, num_seeds=1)
-    alone = machine.on_tables("k_batch_async", 1, times, 3 * NUM_ROUNDS)
-    moments = np.cumsum(alone.elapsed[0])
-    arrived = alone.workers[0, :, 0]
+    single_arrivals = machine.on_tables("k_batch_async", 1, times, 3 * NUM_ROUNDS)
+    arrival_times = np.cumsum(single_arrivals.elapsed[0])
+    arrived = single_arrivals.workers[0, :, 0]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "trace.csv"
-        lines = [f"{moment:.9f},{worker}" for moment, worker in zip(moments, arrived, strict=True)]
+        lines = [f"{moment:.9f},{worker}" for moment, worker in zip(arrival_times, arrived, strict=True)]
         path.write_text("\n".join(["seconds,worker", *lines]), encoding="utf-8")
         schedule = plant(schedules.from_csv(path, num_workers=NUM_WORKERS, num_awaited=3))
+
     reads = np.zeros(NUM_WORKERS, np.int64)
-    out = [np.zeros(NUM_WORKERS, np.int64)]
+    in_flight_reads = [reads.copy()]
     for line, worker in enumerate(arrived):
         reads[worker] = (line + 1) // 3
         if line % 3 == 2:
-            out.append(reads.copy())
-    return machine.roll(schedule, NUM_ROUNDS)._replace(rule="k_batch_async", out=np.stack(out)[None])
+            in_flight_reads.append(reads.copy())
+    return machine.roll(schedule, NUM_ROUNDS)._replace(rule="k_batch_async", out=np.stack(in_flight_reads)[None])
 
 
 def tried() -> Iterator[Recording]:

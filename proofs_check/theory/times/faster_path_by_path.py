@@ -61,21 +61,20 @@ def times() -> np.ndarray:
 def side_by_side(plant: Plant, kind: str) -> tuple[np.ndarray, np.ndarray]:
     """Return seconds per update, [S, J], of K-batch-(a)sync and K-(a)sync, both from the state of the latter."""
 
-    def one(rows: Array) -> tuple[Array, Array]:
+    def run_table(rows: Array) -> tuple[Array, Array]:
         clock = machine.by_number(rows)
         key = quick_key(0)
-        distinct = machine.make(f"k_{kind}", NUM_AWAITED, clock)
-        several = plant(machine.make(f"k_batch_{kind}", NUM_AWAITED, clock))
+        schedule = machine.make(f"k_{kind}", NUM_AWAITED, clock)
+        batch_schedule = plant(machine.make(f"k_batch_{kind}", NUM_AWAITED, clock))
 
         def advance(state: Any, t: Array) -> tuple[Any, tuple[Array, Array]]:
-            new_state, this_round = distinct.next_round(key, state, t, 0.0)
-            return new_state, (several.next_round(key, state, t, 0.0)[1].elapsed, this_round.elapsed)
+            new_state, this_round = schedule.next_round(key, state, t, 0.0)
+            return new_state, (batch_schedule.next_round(key, state, t, 0.0)[1].elapsed, this_round.elapsed)
 
-        return lax.scan(advance, distinct.init(key, 0.0), jnp.arange(NUM_ROUNDS, dtype=jnp.int32))[1]
+        return lax.scan(advance, schedule.init(key, 0.0), jnp.arange(NUM_ROUNDS, dtype=jnp.int32))[1]
 
     with float64_on_cpu():
-        several, distinct = jax.device_get(jit_fast_compile(jax.vmap(one))(jnp.asarray(times())))
-    return several, distinct
+        return jax.device_get(jit_fast_compile(jax.vmap(run_table))(jnp.asarray(times())))
 
 
 @functools.cache
@@ -102,13 +101,13 @@ CLAIMS = (
 def case(plant: Plant) -> Recording:
     """Return both sides of all claims on all distributions of times, with a bug in K-batch-(a)sync."""
     setting = f"K = {NUM_AWAITED} of {NUM_WORKERS}, times: {', '.join(TIMES)}, {NUM_SEEDS} of each"
-    together = moments("k_batch_async", NUM_AWAITED, plant)
-    alone = moments("k_batch_async", 1)
+    update_times = moments("k_batch_async", NUM_AWAITED, plant)
+    arrival_times = moments("k_batch_async", 1)
     sides = {
         "one update, sync": side_by_side(plant, "sync"),
         "one update, async": side_by_side(plant, "async"),
-        "all updates": (together, moments("k_async", NUM_AWAITED)),
-        "arrivals": (together[:, : NUM_ROUNDS // NUM_AWAITED], alone[:, NUM_AWAITED - 1 :: NUM_AWAITED]),
+        "all updates": (update_times, moments("k_async", NUM_AWAITED)),
+        "arrivals": (update_times[:, : NUM_ROUNDS // NUM_AWAITED], arrival_times[:, NUM_AWAITED - 1 :: NUM_AWAITED]),
     }
     return Recording(setting, sides, num_steps=NUM_ROUNDS, is_exact=True)
 

@@ -123,8 +123,11 @@ def by_clock(names: tuple[str, str, str], left: Side, right: Side) -> tuple[Clai
     """
 
     def has_kind(run: Run, kind: str) -> bool:
-        own = "equality" if run.clock.order == "uniform" else "upper" if run.clock.is_new_longer else "lower"
-        return run.rule == "k_async" and kind == own
+        if run.rule != "k_async":
+            return False
+        if run.clock.order == "uniform":
+            return kind == "equality"
+        return kind == ("upper" if run.clock.is_new_longer else "lower")
 
     return tuple(
         Claim(name, kind, left, right, of_means=kind == "equality", applies_to=partial(has_kind, kind=kind))
@@ -153,24 +156,24 @@ def on_tables(
     return _run(schedule, jnp.asarray(times), num_rounds)._replace(rule=rule)
 
 
-def _run(schedule: Callable[[Array], Schedule], given: Array, num_rounds: int) -> Run:
+def _run(make_schedule: Callable[[Array], Schedule], inputs: Array, num_rounds: int) -> Run:
+    """Run `make_schedule(row)` for each row of `inputs`, each with its own key."""
+
+    def scan_rounds(key: Array, row: Array) -> Any:
+        init, next_round = make_schedule(row)[:2]
+
+        def advance(state: Any, t: Array) -> tuple[Any, Any]:
+            new_state, this_round = next_round(jax.random.fold_in(key, t + 1), state, t, 0.0)
+            return new_state, (this_round, seen(state))
+
+        start = init(jax.random.fold_in(key, 0), 0.0)
+        state, (rounds, jobs) = lax.scan(advance, start, jnp.arange(num_rounds, dtype=jnp.int32))
+        return rounds, pytrees.append(jobs, seen(state))
+
     with float64_on_cpu():
-        keys = trajectory.split_key(quick_key(0), number=len(given))
-        one = partial(_roll, schedule=schedule, num_rounds=num_rounds)
-        rounds, jobs = jax.device_get(jit_fast_compile(jax.vmap(one))(keys, given))
+        keys = trajectory.split_key(quick_key(0), number=len(inputs))
+        rounds, jobs = jax.device_get(jit_fast_compile(jax.vmap(scan_rounds))(keys, inputs))
     return Run(*(leaf.astype(float if leaf.dtype.kind == "f" else int) for leaf in (*rounds, *jobs)))
-
-
-def _roll(key: Array, given: Array, *, schedule: Callable[[Array], Schedule], num_rounds: int) -> Any:
-    init, next_round = schedule(given)[:2]
-
-    def advance(state: Any, t: Array) -> tuple[Any, Any]:
-        new_state, rounds = next_round(jax.random.fold_in(key, t + 1), state, t, 0.0)
-        return new_state, (rounds, seen(state))
-
-    start = init(jax.random.fold_in(key, 0), 0.0)
-    state, (rounds, before) = lax.scan(advance, start, jnp.arange(num_rounds, dtype=jnp.int32))
-    return rounds, pytrees.append(before, seen(state))
 
 
 def seen(state: Any) -> tuple[Array, Array, Array]:
@@ -179,8 +182,8 @@ def seen(state: Any) -> tuple[Array, Array, Array]:
         return state.read_steps, state.jobs.numbers, state.jobs.remaining_times
     if isinstance(state, schedules.Assigned):
         return state.read_steps, state.numbers, state.remaining_times
-    nothing = jnp.zeros(0, jnp.int32)  # a replayed schedule has no state
-    return nothing, nothing, nothing
+    empty = jnp.zeros(0, jnp.int32)  # a replayed schedule has no state
+    return empty, empty, empty
 
 
 def by_number(times: Array) -> Clock:
@@ -208,12 +211,12 @@ def tables(names: tuple[str, ...], *, num_numbers: int, num_seeds: int) -> np.nd
         num_seeds: S.
     """
     speeds = tuple(2.0**worker for worker in range(NUM_WORKERS))
-    others = {"constant": clocks.constant(), "unlike": clocks.per_worker(clocks.exponential(4.0), speeds)}
+    all_clocks = {**CLOCKS, "constant": clocks.constant(), "unlike": clocks.per_worker(clocks.exponential(4.0), speeds)}
     workers = jnp.repeat(jnp.arange(NUM_WORKERS, dtype=jnp.int32), num_numbers)
     by_clock = []
-    for place, name in enumerate(names):
-        clock = {**CLOCKS, **others}[name]
-        keys = trajectory.split_key(jax.random.fold_in(quick_key(0), place), number=num_seeds)
+    for index, name in enumerate(names):
+        clock = all_clocks[name]
+        keys = trajectory.split_key(jax.random.fold_in(quick_key(0), index), number=num_seeds)
         drawn = jax.vmap(lambda key, clock=clock: clock.draw(key, workers, workers))(keys)
         by_clock.append(np.asarray(drawn, np.float64).reshape(num_seeds, NUM_WORKERS, num_numbers))
     return np.clip(np.ceil(TICKS * np.concatenate(by_clock)), 1, MOST_TICKS) / TICKS

@@ -97,12 +97,12 @@ class Times(NamedTuple):
     def places(self, moment: int = 0) -> list[tuple[int, int]]:
         """Return all (n, K) for which X_{K:n} has a finite moment of this order."""
         shape = SHAPES.get(self.name, math.inf)
-        return [(p, k) for p in self.sizes for k in range(1, p + 1) if shape * (p - k + 1) > moment]
+        return [(n, k) for n in self.sizes for k in range(1, n + 1) if shape * (n - k + 1) > moment]
 
 
 def means(times: Times, moment: int) -> np.ndarray:
     """Return `mean_of_kth` of all places with a finite moment of this order."""
-    return np.array([_mean(times.clock, k, p) for p, k in times.places(moment)])
+    return np.array([_mean(times.clock, k, n) for n, k in times.places(moment)])
 
 
 _mean = functools.cache(clocks.mean_of_kth)
@@ -110,8 +110,8 @@ _mean = functools.cache(clocks.mean_of_kth)
 
 def by_survival(times: Times, num_workers: int, k: int) -> float:
     """Return ∫ P(fewer than K are done by t) dt."""
-    _, late, lengths = _on_pieces(times.clock, num_workers)
-    return math.fsum((fewer(late, k) * lengths).ravel())
+    _, late, weights = _on_pieces(times.clock, num_workers)
+    return math.fsum((fewer(late, k) * weights).ravel())
 
 
 @functools.cache
@@ -134,9 +134,9 @@ def fewer(late: np.ndarray, k: int) -> np.ndarray:
     """Return P(fewer than K workers are done) if each is late with probability `late`: [..., n] -> [...]."""
     done = np.zeros((late.shape[-1] + 1, *late.shape[:-1]))
     done[0] = 1.0
-    for own in np.moveaxis(late, -1, 0):
-        done[1:] = done[1:] * own + done[:-1] * (1 - own)
-        done[0] *= own
+    for prob_late in np.moveaxis(late, -1, 0):
+        done[1:] = done[1:] * prob_late + done[:-1] * (1 - prob_late)
+        done[0] *= prob_late
     return done[:k].sum(axis=0)
 
 
@@ -173,15 +173,15 @@ MINIMA: Mapping[str, Callable[[tuple[int, ...]], float]] = {
 def draws(times: Times) -> np.ndarray:
     """Return the K-th smallest of n draws, [N, places]."""
 
-    def one(key: Array, workers: Array) -> Array:
+    def sorted_draws(key: Array, workers: Array) -> Array:
         return jnp.sort(times.clock.draw(key, workers, jnp.zeros_like(workers)))
 
-    over_keys = jit_fast_compile(jax.vmap(one, (0, None)))
+    draw_batch = jit_fast_compile(jax.vmap(sorted_draws, (0, None)))
     drawn = {}
-    for p in times.sizes:
-        keys = trajectory.split_key(quick_key(p), number=NUM_DRAWS)
-        drawn[p] = np.asarray(over_keys(keys, jnp.arange(p, dtype=jnp.int32)), np.float64)
-    return np.stack([drawn[p][:, k - 1] for p, k in times.places(2)], axis=1)
+    for n in times.sizes:
+        keys = trajectory.split_key(quick_key(n), number=NUM_DRAWS)
+        drawn[n] = np.asarray(draw_batch(keys, jnp.arange(n, dtype=jnp.int32)), np.float64)
+    return np.stack([drawn[n][:, k - 1] for n, k in times.places(2)], axis=1)
 
 
 def largest(times: Times) -> np.ndarray:
@@ -197,10 +197,10 @@ def is_endless(times: Times) -> bool:
 def doublings(times: Times) -> np.ndarray:
     """Return what each doubling from 2 to 2^30 seconds adds, [1, places, 29]; 0 if the library's mean is finite."""
     added = []
-    for p, k in sorted({*times.places()} - {*times.places(1)}):
-        starts, late, lengths = _on_pieces(times.clock, p)
-        of_pieces = (fewer(late, k) * lengths).sum(axis=1)[(starts >= 2) & (starts < 2**30)]
-        added.append(of_pieces * math.isinf(_mean(times.clock, k, p)))
+    for n, k in sorted({*times.places()} - {*times.places(1)}):
+        starts, late, weights = _on_pieces(times.clock, n)
+        integrals = (fewer(late, k) * weights).sum(axis=1)[(starts >= 2) & (starts < 2**30)]
+        added.append(integrals * math.isinf(_mean(times.clock, k, n)))
     return np.array([added])
 
 
@@ -208,7 +208,7 @@ def is_off_by(integral: Callable[[Times, int, int], float], name: str, **given: 
     """Return the claim that `mean_of_kth` differs from `integral(times, n, K)` by at most 1e-8 of it."""
 
     def error(times: Times) -> np.ndarray:
-        return np.abs(means(times, 1) / [integral(times, p, k) for p, k in times.places(1)] - 1)[None]
+        return np.abs(means(times, 1) / [integral(times, n, k) for n, k in times.places(1)] - 1)[None]
 
     return Claim(name, "upper", error, lambda _: PRECISION, scale=lambda _: 1e-3, axes=PLACES, **given)
 
@@ -239,25 +239,26 @@ def bugs() -> Bugs:
     """Plant K counted from the slow end, logarithms for harmonic numbers, a rate for a mean, and wrong tails."""
     exponential, pareto, weibull = (CLOCKS[name] for name in ("exponential", "Pareto", "Weibull, 2"))
 
-    def logarithm(k: int, p: int) -> float:
-        return 2 * math.log(p / (p - k)) if k < p else _mean(exponential, k, p)
+    def logarithm(k: int, n: int) -> float:
+        return 2 * math.log(n / (n - k)) if k < n else _mean(exponential, k, n)
 
-    for name, mean, words in (
-        ("exponential", lambda k, p: _mean(exponential, p - k + 1, p), "K counts from the slow end"),
-        ("Pareto", lambda k, p: _mean(pareto, p - k + 1, p), "K counts from the slow end"),
+    for name, mean, description in (
+        ("exponential", lambda k, n: _mean(exponential, n - k + 1, n), "K counts from the slow end"),
+        ("Pareto", lambda k, n: _mean(pareto, n - k + 1, n), "K counts from the slow end"),
         ("exponential", logarithm, "log(n/(n - K)) for H_n - H_{n-K}"),
-        ("Weibull, 2", lambda k, p: _mean(weibull, k, p) / scipy.special.gamma(1.5), "the scale is taken for the mean"),
+        ("Weibull, 2", lambda k, n: _mean(weibull, k, n) / scipy.special.gamma(1.5), "the scale is taken for the mean"),
     ):
         exact, drawn = both(name, CLOCKS[name]._replace(known_mean_of_kth=mean))
-        yield Bug(f"{words}, {name}", exact, ["survival"])
-        yield Bug(f"{words}, {name}", drawn)
+        yield Bug(f"{description}, {name}", exact, ["survival"])
+        yield Bug(f"{description}, {name}", drawn)
+
     tail = "the tail of exponential times of the same mean"
-    for name, wrong, words in (
+    for name, wrong, description in (
         ("gamma", {"draw": clocks.gamma(2.0, 2.0).draw}, "draws take a rate"),
         ("unlike, exponential", {"draw": exponential.draw}, "draws of workers that are alike"),
         ("hyper-exponential", {"survival": clocks.exponential(0.96).survival}, tail),
     ):
         exact, drawn = both(name, CLOCKS[name]._replace(**wrong))
-        yield Bug(f"{words}, {name}", drawn)
+        yield Bug(f"{description}, {name}", drawn)
     yield Bug(f"{tail}, hyper-exponential", exact, ["minima"])
     yield Bug("a shape with a mean, Pareto, heavy", both("Pareto, heavy", pareto)[0], ["infinite"])

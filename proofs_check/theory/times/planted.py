@@ -121,6 +121,6 @@ def _clock(schedule: Schedule) -> clocks.Clock:
     return schedule.next_round.keywords["clock"]  # type: ignore[attr-defined]
 
 
-def _given(function: Callable[..., Any], **given: Any) -> Callable[..., Any]:
+def _given(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Return the function with these arguments bound as well."""
-    return partial(function, **given)
+    return partial(function, **keywords)

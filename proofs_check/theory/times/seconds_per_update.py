@@ -123,16 +123,16 @@ AGAINST_ONE = Claim(
     "all against one",
     "equality",
     lambda runs: seconds(runs[0]),
-    lambda runs: NUM_WORKERS * math.fsum(1 / place for place in range(1, NUM_WORKERS + 1)) * seconds(runs[1]),
+    lambda runs: NUM_WORKERS * math.fsum(1 / k for k in range(1, NUM_WORKERS + 1)) * seconds(runs[1]),
     of_means=True,
 )
 
 
 def against_one(rule: str, plant: Plant = machine.right) -> Recording:
     """Return the runs of K-sync with K = n, and those of a rule with K = 1."""
-    alone = machine.case(rule, 1, "exponential", plant)
-    runs = machine.case("k_sync", NUM_WORKERS, "exponential").runs, alone.runs
-    return alone._replace(runs=runs, claims=[AGAINST_ONE])
+    one_at_a_time = machine.case(rule, 1, "exponential", plant)
+    runs = machine.case("k_sync", NUM_WORKERS, "exponential").runs, one_at_a_time.runs
+    return one_at_a_time._replace(runs=runs, claims=[AGAINST_ONE])
 
 
 def tried() -> Iterator[Recording]:

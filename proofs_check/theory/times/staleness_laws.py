@@ -64,19 +64,19 @@ def geometric(run: Run) -> np.ndarray:
     """Return the probability of each age, averaged over t."""
     chance = run.num_awaited / NUM_WORKERS
     steps = np.arange(NUM_ROUNDS)[:, None]
-    never = (1 - chance) ** ages(run)
-    return np.where(ages(run) < steps, chance * never, np.where(ages(run) == steps, never, 0.0)).mean(axis=0)
+    survival = (1 - chance) ** ages(run)
+    return np.where(ages(run) < steps, chance * survival, np.where(ages(run) == steps, survival, 0.0)).mean(axis=0)
 
 
 def in_order(run: Run, alone: Run) -> np.ndarray:
     """Return the staleness of each update's gradients in order of arrival: int64[S, J, K]."""
     num_runs, num_rounds, k = run.workers.shape
     arrived = alone.workers[:, : num_rounds * k, 0].reshape(num_runs, num_rounds, k)
-    places = np.argsort(arrived, axis=2, kind="stable")  # a round lists its gradients sorted by worker
-    if not np.array_equal(np.take_along_axis(arrived, places, axis=2), run.workers):
+    order = np.argsort(arrived, axis=2, kind="stable")  # a round lists its gradients sorted by worker
+    if not np.array_equal(np.take_along_axis(arrived, order, axis=2), run.workers):
         raise ValueError("alone is a run on other times: its workers come in another order")
     ordered = np.empty_like(run.staleness)
-    np.put_along_axis(ordered, places, run.staleness, axis=2)
+    np.put_along_axis(ordered, order, run.staleness, axis=2)
     return ordered
 
 
@@ -125,8 +125,8 @@ def of_kth(plant: Plant = machine.right) -> Recording:
     """
     drawn = np.random.default_rng(0).exponential(size=(NUM_SEEDS, NUM_WORKERS, 2000))
     times = np.ceil(machine.TICKS**2 * drawn)
-    together = machine.on_tables("k_batch_async", NUM_AWAITED, times, NUM_ROUNDS, plant)
-    runs = together, machine.on_tables("k_batch_async", 1, times, NUM_AWAITED * NUM_ROUNDS)
+    batch_run = machine.on_tables("k_batch_async", NUM_AWAITED, times, NUM_ROUNDS, plant)
+    runs = batch_run, machine.on_tables("k_batch_async", 1, times, NUM_AWAITED * NUM_ROUNDS)
     setting = f"k_batch_async, K = {NUM_AWAITED} of {NUM_WORKERS}, exponential"
     return Recording(setting, runs, NUM_SEEDS, NUM_ROUNDS, claims=["K gradients"])
 
