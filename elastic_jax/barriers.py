@@ -59,7 +59,7 @@ def number(fraction: float, *, over: str = "workers", order: str = "random") -> 
         order: in which pieces arrive. "random": drawn for each worker and step. "reverse": from the last to the first,
             as back-propagation computes the layers of a gradient. "largest_last": an adversary's order, by norm.
     """
-    return _make(_enough_pieces, fraction, over, order, missing_of_own=None, looks=False)
+    return _make(_enough_pieces, fraction, over, order, reads_updates=False)
 
 
 @descriptions.part(name="barriers.own_norm_sum")
@@ -77,8 +77,8 @@ def own_norm_sum(fraction: float, *, over: str = "layers", order: str = "reverse
     Source: the rule for layers is from the public code of an author of Elastic Consistency,
     github.com/IST-DASLab/horovod (read).
     """
-    made = _make(_enough_norm, fraction, over, order, missing_of_own=partial(_of_sum, fraction=fraction), looks=True)
-    return everything(over=over) if fraction == 1 else made
+    barrier = _make(_enough_norm, fraction, over, order, missing_of_own=partial(_of_sum, fraction=fraction))
+    return everything(over=over) if fraction == 1 else barrier
 
 
 @descriptions.part(name="barriers.own_norm_squared")
@@ -90,9 +90,8 @@ def own_norm_squared(fraction: float, *, over: str = "layers", order: str = "rev
         over: "workers" or "layers", as in `number`.
         order: as in `number`.
     """
-    of_own = partial(_of_squares, fraction=fraction)
-    made = _make(_enough_square, fraction, over, order, missing_of_own=of_own, looks=True)
-    return everything(over=over) if fraction == 1 else made
+    barrier = _make(_enough_square, fraction, over, order, missing_of_own=partial(_of_squares, fraction=fraction))
+    return everything(over=over) if fraction == 1 else barrier
 
 
 @descriptions.part(name="barriers.missing_norm")
@@ -106,8 +105,8 @@ def missing_norm(fraction: float, *, over: str = "workers", order: str = "random
         over: "workers" or "layers", as in `number`.
         order: as in `number`.
     """
-    made = _make(_little_missing, fraction, over, order, missing_of_own=None, looks=True)
-    return everything(over=over) if fraction == 0 else made._replace(missing_of_all=float(fraction))
+    barrier = _make(_little_missing, fraction, over, order)
+    return everything(over=over) if fraction == 0 else barrier._replace(missing_of_all=float(fraction))
 
 
 @descriptions.part(name="barriers.trace")
@@ -141,7 +140,8 @@ def check_fits(barrier: Barrier, *, num_workers: int) -> Barrier:
 
 
 Rule = Callable[..., Array]
-"""`rule(coming int32[n, m], updates, over=, fraction=) -> bool[n, m + 1]`: whether it holds after 0, ..., m pieces."""
+"""`rule(coming int32[n, m], updates, over=, fraction=) -> bool[n, m + 1]`: whether the rule holds after 0, ..., m
+pieces. `coming` lists each worker's pieces in order of arrival."""
 
 
 def _make(
@@ -150,15 +150,15 @@ def _make(
     over: str,
     order: str,
     *,
-    missing_of_own: Callable[[int], float] | None,
-    looks: bool,
+    missing_of_own: Callable[[int], float] | None = None,
+    reads_updates: bool = True,
 ) -> Barrier:
     fraction = arguments.zero_to_one("fraction", fraction)
     arguments.one_of("over", over, PIECES)
     arguments.one_of("order", order, ORDERS)
     received = partial(_received, rule=rule, fraction=fraction, over=over, order=order)
-    of_own = missing_of_own if over == "layers" else None
-    return Barrier(received, over, of_own, 1.0, is_adaptive=looks or order == "largest_last")
+    missing_bound = missing_of_own if over == "layers" else None
+    return Barrier(received, over, missing_bound, 1.0, is_adaptive=reads_updates or order == "largest_last")
 
 
 def _received(key: Array, step: Array, updates: PyTree, *, rule: Rule, fraction: float, over: str, order: str) -> Array:
@@ -178,16 +178,15 @@ def _order(key: Array, updates: PyTree, *, over: str, order: str) -> Array:
     norms = jnp.sqrt(_squares(updates, over=over))
     n, m = norms.shape
     if order == "random":
-        coming = jax.vmap(lambda one: jax.random.uniform(one, (m,), jnp.float32))(
-            stacked.worker_keys(key, jnp.arange(n, dtype=jnp.int32))
-        ).astype(norms.dtype)
+        keys = stacked.worker_keys(key, jnp.arange(n, dtype=jnp.int32))
+        arrival_times = jax.vmap(lambda key: jax.random.uniform(key, (m,), jnp.float32))(keys).astype(norms.dtype)
     elif order == "reverse":
-        coming = jnp.broadcast_to(-jnp.arange(m, dtype=norms.dtype), (n, m))
+        arrival_times = jnp.broadcast_to(-jnp.arange(m, dtype=norms.dtype), (n, m))
     else:
-        coming = norms
+        arrival_times = norms
     if over == "workers":
-        coming = jnp.where(jnp.eye(n, dtype=bool), -jnp.inf, coming)
-    return jnp.argsort(coming, axis=1)
+        arrival_times = jnp.where(jnp.eye(n, dtype=bool), -jnp.inf, arrival_times)
+    return jnp.argsort(arrival_times, axis=1)
 
 
 def _squares(updates: PyTree, *, over: str) -> Array:
@@ -235,16 +234,15 @@ def _little_missing(coming: Array, updates: PyTree, *, over: str, fraction: floa
         late = is_late.astype(gram.dtype)
         missing = products.einsum("nms,st,nmt->nm", late, gram, late)
     else:
-        of_mean = _squares(pytrees.batch_of_one(stacked.worker_mean(updates)), over=over)
-        missing = products.einsum("nml,l->nm", is_late.astype(of_mean.dtype), of_mean[0])
+        mean_norms_sq = _squares(pytrees.batch_of_one(stacked.worker_mean(updates)), over=over)
+        missing = products.einsum("nml,l->nm", is_late.astype(mean_norms_sq.dtype), mean_norms_sq[0])
     return missing <= fraction**2 * missing[:, :1]
 
 
 def _everything(key: Array, step: Array, updates: PyTree, *, over: str) -> Array:
     del key, step
-    leaves = jax.tree.leaves(updates)
     n = stacked.num_rows(updates)
-    return jnp.ones((n, n if over == "workers" else len(leaves)), bool)
+    return jnp.ones((n, n if over == "workers" else len(jax.tree.leaves(updates))), bool)
 
 
 def _trace(key: Array, step: Array, updates: PyTree, *, recorded: np.ndarray) -> Array:

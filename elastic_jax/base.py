@@ -383,7 +383,8 @@ def info(
 ) -> Info:
     """Make an `Info`, with updates and shift in the dtypes of the views. Omitted fields are 0."""
     k = workers.shape[0]
-    shift = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), views) if shift is None else shift
+    if shift is None:
+        shift = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), views)
     return Info(
         workers=workers,
         views=views,
@@ -430,13 +431,16 @@ def bind(
     Raises:
         TypeError: none of the functions takes an argument of that name.
     """
-    every = {"oracle": check_oracle(oracle), "num_workers": num_workers, **given}
-    taken = [[name for name in inspect.signature(function).parameters if name in every] for function in functions]
-    if unknown := given.keys() - {name for names in taken for name in names}:
+    available = {"oracle": check_oracle(oracle), "num_workers": num_workers, **given}
+    accepted_names = [
+        [name for name in inspect.signature(function).parameters if name in available] for function in functions
+    ]
+    if unknown := given.keys() - {name for names in accepted_names for name in names}:
         raise TypeError(f"{', '.join(sorted(unknown))}: none of the functions takes an argument of this name")
+
     init, step, global_params, consistency_bound = (
-        partial(function, **{name: every[name] for name in names}) if names else function
-        for function, names in zip(functions, taken, strict=True)
+        partial(function, **{name: available[name] for name in names}) if names else function
+        for function, names in zip(functions, accepted_names, strict=True)
     )
     algorithm = Algorithm(
         init,
@@ -473,13 +477,14 @@ def check_oracle(oracle: Any) -> Oracle:
 
 def hyper_parameters(algorithm: Algorithm) -> dict[str, Any]:
     """Return the `arguments` of an algorithm, updated by those that `functools.partial` has bound to its functions."""
-    bound = [getattr(field, "keywords", {}) for field in (algorithm.init, algorithm.step, algorithm.consistency_bound)]
-    given = dict(algorithm.arguments)
-    for name, value in (pair for keywords in bound for pair in keywords.items()):
-        value = unchecked(value) if name == "oracle" else value
-        if name not in algorithm.arguments or value is not algorithm.arguments[name]:
-            given[name] = value
-    return given
+    parameters = dict(algorithm.arguments)
+    for function in (algorithm.init, algorithm.step, algorithm.consistency_bound):
+        for name, value in getattr(function, "keywords", {}).items():
+            if name == "oracle":
+                value = unchecked(value)
+            if name not in algorithm.arguments or value is not algorithm.arguments[name]:
+                parameters[name] = value
+    return parameters
 
 
 def module_of(algorithm: Algorithm) -> ModuleType:
@@ -502,11 +507,14 @@ def unchecked(oracle: Oracle | None) -> Oracle | None:
 
 
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:
+    """Call the oracle, and check the shapes and dtypes of its losses and gradients."""
     result = oracle(keys, views, data, workers)
     losses, grads = arguments.pair("oracle(keys, views, data, workers)", result, "(losses, grads)")
     losses = arguments.floats("losses", losses, workers.shape)
     grads = arguments.like("grads", grads, views, "views")
-    return losses, stacked.only_rows(_engine.oracle_calls.marker(grads), grads) if counting.value else grads
+    if counting.value:
+        grads = stacked.only_rows(_engine.oracle_calls.marker(grads), grads)
+    return losses, grads
 
 
 def make_optimizer(
@@ -535,12 +543,23 @@ def num_active(algorithm: Algorithm, params: Params, data: PyTree) -> int:
     key = keys.unrolled(jax.random.key(0))  # the kind of key that runs use, so that they need not trace the step again
     step = traced_once(algorithm)
     _, info = jax.eval_shape(lambda key: step(key, algorithm.init(key, params), data), key)
-    return int(info.workers.shape[0])
+    return info.workers.shape[0]
 
 
 _REASONS = (
-    *(Late, LateLeaves, Predicted, Corrected, Unsent, Unseen, Undelivered, Substituted),
-    *(Unmixed, Begun, Anchored, Downloaded, Pushed),
+    Late,
+    LateLeaves,
+    Predicted,
+    Corrected,
+    Unsent,
+    Unseen,
+    Undelivered,
+    Substituted,
+    Unmixed,
+    Begun,
+    Anchored,
+    Downloaded,
+    Pushed,
 )
 
 
@@ -549,17 +568,17 @@ def mark(alias: Any) -> str:
     return str(get_args(alias)[1])
 
 
-REASONS = frozenset(mark(alias) for alias in _REASONS)
+REASONS = frozenset(map(mark, _REASONS))
 """The texts of all marks that say why views differ from x_t."""
 
 
 def marks(kind: type, field: str) -> frozenset[str]:
     """Return the texts of all marks of a field of a named tuple, whose annotation is evaluated separately."""
     annotation = getattr(kind, "__annotations__", {}).get(field)
-    alone = types.SimpleNamespace(__annotations__={field: annotation})
-    names = vars(sys.modules[kind.__module__])
+    single_field = types.SimpleNamespace(__annotations__={field: annotation})
+    module_globals = vars(sys.modules[kind.__module__])
     try:
-        hint = get_type_hints(alone, globalns=names, include_extras=True)[field]
+        hint = get_type_hints(single_field, globalns=module_globals, include_extras=True)[field]
     except NameError:
         # Some names exist only for type checkers, as in optax.OptState. `Stacked` must not be lost because of one.
         if "Stacked" in str(annotation):
@@ -571,4 +590,4 @@ def marks(kind: type, field: str) -> frozenset[str]:
 def _within(hint: Any) -> set[str]:
     """Return the texts in `Stacked[...]`, also inside `Stacked[...] | None` and the like."""
     words = {word for word in getattr(hint, "__metadata__", ()) if isinstance(word, str)}
-    return words.union(*(_within(part) for part in get_args(hint)))
+    return words.union(*map(_within, get_args(hint)))

@@ -92,8 +92,8 @@ class Clock(NamedTuple):
             num_workers: P.
             staleness: the largest staleness in the schedule, steps.
         """
-        promised = self.staleness_second_moment(num_workers)
-        return promised is not None and promised >= staleness**2
+        second_moment = self.staleness_second_moment(num_workers)
+        return second_moment is not None and second_moment >= staleness**2
 
 
 # Staleness of gradients at a server that waits for K of P workers.
@@ -129,11 +129,12 @@ def _second_moment(order: str | None, num_workers: int, num_awaited: int, rule: 
     k = arguments.integer("num_awaited", num_awaited, low=1, high=None if "batch" in rule else p)
     if rule in FRESH or p == 1 or (rule == "k_async" and k == p):
         return 0.0
+
     if order == "uniform":
         if rule == "k_async":
             return (p - k) * (2 * p - k) / k**2
-        left = (1 - 1 / p) ** k
-        return (1 - 1 / p) * (1 + left) / (1 - left) ** 2
+        prob_no_arrival = (1 - 1 / p) ** k
+        return (1 - 1 / p) * (1 + prob_no_arrival) / (1 - prob_no_arrival) ** 2
     if order == "in turn" and rule == "k_batch_async":
         return float(-(-(p - 1) // k)) ** 2
     return float(p // k - 1) ** 2 if order == "in turn" and p % k == 0 else None
@@ -159,10 +160,11 @@ def finite_means(clock: Clock, *, num_workers: int) -> np.ndarray:
         TypeError, ValueError: it is not a clock, is for another number of workers, or has an infinite mean.
     """
     means = check(clock, num_workers=num_workers).means(num_workers)
-    if not np.all(np.isfinite(means)):
-        worst = int(np.flatnonzero(~np.isfinite(means))[0])
+    is_finite = np.isfinite(means)
+    if not is_finite.all():
+        worker = is_finite.argmin()
         raise ValueError(
-            f"clock has an infinite mean, E X of worker {worst}; it must be finite here, e.g. clocks.pareto(shape) "
+            f"clock has an infinite mean, E X of worker {worker}; it must be finite here, e.g. clocks.pareto(shape) "
             "with shape > 1"
         )
     return means
@@ -426,14 +428,14 @@ def _alike(
     draw: Callable[..., Array],
     mean: float,
     distribution: _Distribution,
-    known: Callable[[int, int], float] | None,
+    known_mean_of_kth: Callable[[int, int], float] | None,
     order: str | None = None,
-    **others: Any,
+    **fields: Any,
 ) -> Clock:
-    """Return a clock with this mean, seconds, and this distribution for all workers; `others` are fields of `Clock`."""
+    """Return a clock with this mean, seconds, and this distribution for all workers; `fields` are passed to `Clock`."""
     means = partial(_alike_means, mean=mean)
     survival = partial(_alike_survival, distribution=distribution)
-    return Clock(draw, means, survival, known, order, **others)
+    return Clock(draw, means, survival, known_mean_of_kth, order, **fields)
 
 
 def _alike_means(num_workers: int, *, mean: float) -> np.ndarray:
@@ -505,7 +507,7 @@ STABLE = 20
 
 def _kth_exponential(k: int, num_workers: int, *, shift: float, mean: float) -> float:
     """Return shift + mean (H_P - H_{P-K})."""
-    return shift + mean * math.fsum(1 / place for place in range(num_workers - k + 1, num_workers + 1))
+    return shift + mean * math.fsum(1 / j for j in range(num_workers - k + 1, num_workers + 1))
 
 
 def _kth_constant(k: int, num_workers: int, *, seconds: float) -> float:
@@ -516,12 +518,12 @@ def _kth_constant(k: int, num_workers: int, *, seconds: float) -> float:
 
 def _kth_pareto(k: int, num_workers: int, *, shape: float, scale: float) -> float:
     """Return scale Γ(P + 1) Γ(P - K + 1 - 1/a) / (Γ(P - K + 1) Γ(P + 1 - 1/a)), or inf if a (P - K + 1) <= 1."""
-    left = num_workers - k + 1
-    if shape * left <= 1:
+    num_remaining = num_workers - k + 1
+    if shape * num_remaining <= 1:
         return math.inf
     from scipy import special  # slow to import and rarely needed
 
-    logs = special.gammaln([num_workers + 1, left - 1 / shape, left, num_workers + 1 - 1 / shape])
+    logs = special.gammaln([num_workers + 1, num_remaining - 1 / shape, num_remaining, num_workers + 1 - 1 / shape])
     return scale * math.exp(logs[0] + logs[1] - logs[2] - logs[3])
 
 
@@ -535,8 +537,8 @@ def _kth_weibull(k: int, num_workers: int, *, shape: float, scale: float) -> flo
     if k > STABLE or num_workers > 2 * STABLE:
         return math.nan
     terms = ((-1) ** j * math.comb(k - 1, j) * (num_workers - k + 1 + j) ** -(1 + 1 / shape) for j in range(k))
-    first = num_workers * math.comb(num_workers - 1, k - 1) * math.gamma(1 + 1 / shape)
-    return scale * first * math.fsum(terms)
+    coefficient = num_workers * math.comb(num_workers - 1, k - 1) * math.gamma(1 + 1 / shape)
+    return scale * coefficient * math.fsum(terms)
 
 
 def _slope_exponential(k: float, num_workers: int) -> float:
@@ -582,12 +584,14 @@ def mean_of_kth(clock: Clock, k: int, num_workers: int) -> float:
     num_workers = arguments.worker_count(num_workers)
     k = arguments.integer("k", k, low=1, high=num_workers)
     arguments.for_workers("clock", clock, num_workers)
-    if clock.known_mean_of_kth is not None and not math.isnan(known := clock.known_mean_of_kth(k, num_workers)):
-        return known
+
+    if clock.known_mean_of_kth is not None:
+        closed_form = clock.known_mean_of_kth(k, num_workers)
+        if not math.isnan(closed_form):
+            return closed_form
     if clock.survival is None:
         raise ValueError("clock has recorded times, or several in a row; it must be one known distribution")
-    survives = partial(_is_later, clock=clock, k=k, num_workers=num_workers)
-    return _integral(survives)
+    return _integral(partial(_is_later, clock=clock, k=k, num_workers=num_workers))
 
 
 def _is_later(seconds: float, *, clock: Clock, k: int, num_workers: int) -> float:
@@ -598,12 +602,13 @@ def _is_later(seconds: float, *, clock: Clock, k: int, num_workers: int) -> floa
         from scipy import special  # slow to import and rarely needed
 
         return float(special.betainc(num_workers - k + 1, k, survival[0]))
-    counts = np.zeros(num_workers + 1)
-    counts[0] = 1.0  # P(j of the workers considered so far have finished)
-    for later in survival:
-        counts[1:] = counts[1:] * later + counts[:-1] * (1 - later)
-        counts[0] *= later
-    return float(counts[:k].sum())
+
+    probabilities = np.zeros(num_workers + 1)
+    probabilities[0] = 1.0  # P(j of the workers considered so far have finished)
+    for prob_unfinished in survival:
+        probabilities[1:] = probabilities[1:] * prob_unfinished + probabilities[:-1] * (1 - prob_unfinished)
+        probabilities[0] *= prob_unfinished
+    return float(probabilities[:k].sum())
 
 
 def _integral(survives: partial[float]) -> float:
@@ -617,22 +622,23 @@ def _integral(survives: partial[float]) -> float:
     end = 1.0
     while survives(end) < 0.5 and end > 1e-300:
         end /= 2
+
     total = 0.0
     start = 0.0
-    before = 0.0
-    number = 0
+    previous_piece = 0.0
+    num_tail_pieces = 0
     while math.isfinite(end):
         piece = integrate.quad(survives, start, end, limit=200, epsabs=0.0, epsrel=PRECISION)[0]
-        total = total + piece
+        total += piece
         start = end
-        end = 2 * end
-        is_beyond = survives(start) < 0.5
-        if is_beyond and piece <= PRECISION * total:
+        end *= 2
+        is_beyond_median = survives(start) < 0.5
+        if is_beyond_median and piece <= PRECISION * total:
             return total
-        number += int(is_beyond)
-        if number > FAR and piece >= before * (1 - PRECISION):
+        num_tail_pieces += int(is_beyond_median)
+        if num_tail_pieces > FAR and piece >= previous_piece * (1 - PRECISION):
             return math.inf
-        before = piece
+        previous_piece = piece
     return math.inf
 
 
@@ -651,18 +657,18 @@ def per_worker(clock: Clock, speeds: tuple[float, ...]) -> Clock:
         TypeError, ValueError: naming the argument, its value and its range.
     """
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
-    checked = np.array(arguments.positive("speeds", speeds))
-    if clock.num_workers not in (None, len(checked)):
+    worker_speeds = np.array(arguments.positive("speeds", speeds))
+    if clock.num_workers not in (None, len(worker_speeds)):
         raise ValueError(f"speeds = {speeds!r}; it must be {clock.num_workers} numbers, one for each worker of clock")
-    is_one = bool(np.all(checked == checked[0]))
+    is_same_speed = bool(np.all(worker_speeds == worker_speeds[0]))
     return clock._replace(
-        draw=partial(_draw_at_speeds, clock=clock, speeds=checked),
-        means=partial(_means_at_speeds, clock=clock, speeds=checked),
-        survival=None if clock.survival is None else partial(_survival_at_speeds, clock=clock, speeds=checked),
+        draw=partial(_draw_at_speeds, clock=clock, speeds=worker_speeds),
+        means=partial(_means_at_speeds, clock=clock, speeds=worker_speeds),
+        survival=None if clock.survival is None else partial(_survival_at_speeds, clock=clock, speeds=worker_speeds),
         known_mean_of_kth=None,
-        order=clock.order if is_one else None,
-        num_workers=len(checked),
-        known_slope=clock.known_slope if is_one else None,
+        order=clock.order if is_same_speed else None,
+        num_workers=len(worker_speeds),
+        known_slope=clock.known_slope if is_same_speed else None,
         unit=None,
     )
 
@@ -678,9 +684,8 @@ def _means_at_speeds(num_workers: int, *, clock: Clock, speeds: np.ndarray) -> n
 def _survival_at_speeds(seconds: float, num_workers: int, *, clock: Clock, speeds: np.ndarray) -> np.ndarray:
     assert clock.survival is not None
     # the integral of a heavy tail extends to the largest float, which scaling must not exceed
-    later = [min(seconds * float(speed), sys.float_info.max) for speed in speeds]
-    own = [clock.survival(scaled, num_workers)[worker] for worker, scaled in enumerate(later)]
-    return np.array(own)
+    scaled_seconds = [min(seconds * float(speed), sys.float_info.max) for speed in speeds]
+    return np.array([clock.survival(scaled, num_workers)[worker] for worker, scaled in enumerate(scaled_seconds)])
 
 
 # Several gradients of a worker, one after the other.
@@ -705,6 +710,7 @@ def in_a_row(clock: Clock, number: int | Sequence[int]) -> Clock:
         number = number[0]
     if number == 1:
         return clock
+
     summed = clock._replace(
         draw=partial(_draw_in_a_row, clock=clock, number=number),
         means=partial(_means_in_a_row, clock=clock, number=number),
@@ -762,18 +768,20 @@ _MOST_UNROLLED = 64
 def _draw_in_a_row(key: Array, workers: Array, numbers: Array, *, clock: Clock, number: int | tuple[int, ...]) -> Array:
     """Draw the sum of H times for each job, or of H_i."""
     is_same = isinstance(number, int)
-    own: Any = number if is_same else arrays.of_numbers(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
+    num_draws: Any = (
+        number if is_same else arrays.of_numbers(number, jnp.int32).at[workers].get(mode="fill", fill_value=1)
+    )
     keys = jax.random.split(key, int(np.max(number)))
 
-    def add(place: int | Array, total: Array) -> Array:
-        seconds = clock.draw(keys[place], workers, numbers * own + place)
-        return total + (seconds if is_same else jnp.where(place < own, seconds, 0.0))
+    def add_draw(index: int | Array, total: Array) -> Array:
+        seconds = clock.draw(keys[index], workers, numbers * num_draws + index)
+        return total + (seconds if is_same else jnp.where(index < num_draws, seconds, 0.0))
 
     total = jnp.zeros(workers.shape, jnp.float32)
     if len(keys) > _MOST_UNROLLED:
-        return jax.lax.fori_loop(jnp.int32(0), jnp.int32(len(keys)), add, total)
-    for place in range(len(keys)):
-        total = add(place, total)
+        return jax.lax.fori_loop(jnp.int32(0), jnp.int32(len(keys)), add_draw, total)
+    for index in range(len(keys)):
+        total = add_draw(index, total)
     return total
 
 
@@ -819,11 +827,13 @@ def recorded(times: Any) -> Clock:
 
 def _replaying(rows: list[np.ndarray]) -> Clock:
     lengths = np.array([len(row) for row in rows], np.int32)
-    sizes = {"num_workers": len(rows), "most times of a worker": int(lengths.max())}
+    max_length = int(lengths.max())
+    sizes = {"num_workers": len(rows), "most times of a worker": max_length}
     limits.check_memory(4 * math.prod(sizes.values()), "the table of recorded times", sizes)
-    table = np.zeros((len(rows), int(lengths.max())), np.float32)
-    for row, own in zip(table, rows, strict=True):
-        row[: len(own)] = own
+
+    table = np.zeros((len(rows), max_length), np.float32)
+    for row, times in zip(table, rows, strict=True):
+        row[: len(times)] = times
     return Clock(
         draw=partial(_recorded, table=table, lengths=lengths),
         means=partial(_means_of_recorded, rows=tuple(rows)),
@@ -833,7 +843,7 @@ def _replaying(rows: list[np.ndarray]) -> Clock:
         is_new_longer=None,
         is_new_shorter=None,
         num_workers=len(rows),
-        num_recorded=int(lengths.max()),
+        num_recorded=max_length,
         unit=_unit(rows),
     )
 
@@ -863,31 +873,34 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     rows = _read(path, num_workers)
     for problem in _doubts(rows):
         warnings.warn(f"{path}: {problem}", UserWarning, stacklevel=2)
-    lists = [descriptions.Deferred(own.tolist) for own in rows]  # run folders record them in this form
+    lists = [descriptions.Deferred(times.tolist) for times in rows]  # run folders record them in this form
     return descriptions.remember(_replaying(rows), "clocks.recorded", {"times": lists})
 
 
 def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
     """Yield why the times of the workers are probably not those of their gradients alone."""
-    length = min(map(len, rows))
-    if max(map(len, rows)) > 2 and _is_rising(np.concatenate([np.diff(own[:1000]) for own in rows]), MIN_STEPS - 1):
+    min_length = min(map(len, rows))
+    if max(map(len, rows)) > 2 and _is_rising(np.concatenate([np.diff(times[:1000]) for times in rows]), MIN_STEPS - 1):
         yield (
             "the times of each worker keep rising, like seconds since the start, but are read as durations of steps. "
             "If they count from the start, give their differences, or replay them with schedules.from_csv"
         )
         return
-    if length < MIN_STEPS:
+    if min_length < MIN_STEPS:
         return
-    for worker, own in enumerate(rows):
-        median = float(np.median(own[1 :: 1 + len(own) // NUM_JUDGED]))
-        num_first = int(np.argmax(own <= FAR_LONGER * median))
-        if num_first and own[0] > own[num_first:].max():
+
+    for worker, times in enumerate(rows):
+        median = float(np.median(times[1 :: 1 + len(times) // NUM_JUDGED]))
+        num_warmup_steps = int(np.argmax(times <= FAR_LONGER * median))
+        if num_warmup_steps and times[0] > times[num_warmup_steps:].max():
             yield (
-                f"the first step of worker {worker} took {own[0]:.3g} s, and its later ones {median:.3g} s (median). "
+                f"the first step of worker {worker} took {times[0]:.3g} s, and its later ones {median:.3g} s (median). "
                 "Leave out first steps that include compilation or other preparations, since they distort all means"
             )
             break
-    steps = np.stack([own[-length :: 1 + length * len(rows) // (4 * NUM_JUDGED)] for own in rows])
+
+    stride = 1 + min_length * len(rows) // (4 * NUM_JUDGED)
+    steps = np.stack([times[-min_length::stride] for times in rows])
     if len(rows) > 1 and np.median(np.ptp(steps, axis=0) / steps.max(axis=0)) <= SAME:
         yield (
             "all workers took nearly the same time in each step, as if they had waited for each other. If the times "
@@ -905,33 +918,41 @@ def _durations(table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tab
     """Return the column `times`; it prefers another heading if the first one has a running total of that column."""
     table.find(ranks, times, warn=False)
     for name in times.among(table.headings)[1:]:
-        other = times._replace(names=(name, *times.names))
+        candidate = times._replace(names=(name, *times.names))
         with contextlib.suppress(ValueError):  # a column that is not read may hold anything
-            block = next(table.blocks(table.find(ranks, times._replace(low=0), other, warn=False)))
+            block = next(table.blocks(table.find(ranks, times._replace(low=0), candidate, warn=False)))
             workers, totals, steps = np.stack(block)[:, np.argsort(block[0], kind="stable")]
             changes, steps = np.stack([np.diff(totals), steps[1:]])[:, np.diff(workers) == 0]
             if _is_rising(changes, 1) and changes.clip(0).sum() >= 0.8 * steps.sum():  # totals may be rounded
-                return other
+                return candidate
     return times
 
 
 def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndarray]:
     """Return the seconds of each worker."""
     table = csv_tables.Table(path, f"the columns {COLUMNS}")
-    ours, logged = ([csv_tables.Column((name,)) for name in names] for names in (COLUMNS, ("rank", "step_time_ms")))
-    order = -1 if table.locate(*logged) and not table.locate(*ours) else 1  # of preference, if a table has both
+    native_columns, log_columns = (
+        [csv_tables.Column((name,)) for name in names] for names in (COLUMNS, ("rank", "step_time_ms"))
+    )
+    # the order of preference, if a table has both kinds of headings
+    order = -1 if table.locate(*log_columns) and not table.locate(*native_columns) else 1
     ranks = csv_tables.workers(num_workers, ("worker", "rank")[::order])
     times = csv_tables.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=csv_tables.SECONDS)
     columns = table.find(ranks, _durations(table, ranks, times))
-    counters = [place for place, name in enumerate(table.headings) if csv_tables.STEP.fullmatch(name)]
-    if len(counters) == 1 and "".join(next(table.rows())[1][counters[0] :][:1]).isdecimal():
-        columns.append(csv_tables.Column(("step",), word=lambda _: -1, is_count=True, places=counters))
+    counters = [index for index, name in enumerate(table.headings) if csv_tables.STEP.fullmatch(name)]
+    if len(counters) == 1:
+        _, first_row = next(table.rows())
+        if counters[0] < len(first_row) and first_row[counters[0]].isdecimal():
+            columns.append(csv_tables.Column(("step",), word=lambda _: -1, is_count=True, places=counters))
+
     buffers: dict[int, list[bytearray]] = {}  # for each worker and column; unlike arrays, they grow without a copy
     for workers, *values in table.blocks(columns):
         rows = np.argsort(workers.astype(np.min_scalar_type(workers.max())), kind="stable")  # small ones sort faster
-        for own in np.split(rows, 1 + np.flatnonzero(np.diff(workers[rows]))):
-            for place, buffer in enumerate(buffers.setdefault(int(workers[own[0]]), [bytearray() for _ in values])):
-                buffer += values[place][own].tobytes()
+        for worker_rows in np.split(rows, 1 + np.flatnonzero(np.diff(workers[rows]))):
+            worker_buffers = buffers.setdefault(int(workers[worker_rows[0]]), [bytearray() for _ in values])
+            for index, buffer in enumerate(worker_buffers):
+                buffer += values[index][worker_rows].tobytes()
+
     n = max(buffers) + 1 if num_workers is None else num_workers
     for worker in range(n):
         if worker not in buffers:
@@ -940,12 +961,14 @@ def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndar
                 "which are numbered from 0"
             )
         steps = np.frombuffer(buffers[worker].pop() if len(columns) > 2 else b"")
-        back = np.flatnonzero(steps[1:] < steps[:-1])
-        if len(back) and len(np.unique(steps)) == len(steps):  # if steps repeat, they count within epochs or attempts
-            row = np.flatnonzero(table.read(columns[:1])[0] == worker)[back[0] + 1]
+        decreases = np.flatnonzero(steps[1:] < steps[:-1])
+        # if steps repeat, they count within epochs or attempts
+        if len(decreases) and len(np.unique(steps)) == len(steps):
+            last = decreases[0]
+            row = np.flatnonzero(table.read(columns[:1])[0] == worker)[last + 1]
             raise table.error(
                 row,
-                f"step {steps[back[0] + 1]:.0f} of worker {worker} follows step {steps[back[0]]:.0f}; sort the lines "
+                f"step {steps[last + 1]:.0f} of worker {worker} follows step {steps[last]:.0f}; sort the lines "
                 "by step, or remove that column if they are in the order of the gradients",
             )
     return [np.frombuffer(buffers[worker][0]) for worker in range(n)]
@@ -955,10 +978,10 @@ def _by_worker(times: Any) -> list[np.ndarray]:
     """Return a float64 vector for each worker."""
     if not isinstance(times, (list, tuple, np.ndarray)) or not len(times):
         raise ValueError(f"times = {arguments.describe(times)}; it must be the times of at least one worker")
-    rows = [arguments.array(f"times[{worker}]", own) for worker, own in enumerate(times)]
+    rows = [arguments.array(f"times[{worker}]", row) for worker, row in enumerate(times)]
     for worker, row in enumerate(rows):
-        is_held = row.dtype.kind in "iuf" and np.all((row >= csv_tables.SMALLEST) & (row <= csv_tables.LARGEST))
-        if row.ndim != 1 or not row.size or not is_held:
+        fits_float32 = row.dtype.kind in "iuf" and np.all((row >= csv_tables.SMALLEST) & (row <= csv_tables.LARGEST))
+        if row.ndim != 1 or not row.size or not fits_float32:
             raise ValueError(
                 f"times[{worker}] = {arguments.describe(row)}; it must be at least one number, all finite, "
                 "> 0 and within the range of float32"
@@ -980,8 +1003,8 @@ def _unit(rows: list[np.ndarray]) -> float | None:
 
 def _recorded(key: Array, workers: Array, numbers: Array, *, table: np.ndarray, lengths: np.ndarray) -> Array:
     del key
-    places = numbers % jnp.asarray(lengths).at[workers].get(mode="clip")
-    return jnp.asarray(table).at[workers, places].get(mode="fill")
+    indices = numbers % jnp.asarray(lengths).at[workers].get(mode="clip")
+    return jnp.asarray(table).at[workers, indices].get(mode="fill")
 
 
 def _means_of_recorded(num_workers: int, *, rows: tuple[np.ndarray, ...]) -> np.ndarray:

@@ -48,8 +48,9 @@ class Accelerator(NamedTuple):
         """Return the bytes that JAX takes: of a GPU 75 %, or the share in $XLA_CLIENT_MEM_FRACTION."""
         if self.platform != "cuda":
             return self.memory
-        name = next((name for name in _SHARES if os.environ.get(name)), _SHARES[-1])
-        if not re.fullmatch(r"0?\.0*[1-9]\d*|1(\.0*)?", share := os.environ.get(name) or "0.75"):
+        name = next(filter(os.environ.get, _SHARES), _SHARES[-1])
+        share = os.environ.get(name) or "0.75"
+        if not re.fullmatch(r"0?\.0*[1-9]\d*|1(\.0*)?", share):
             raise ValueError(f"${name} = {share} is out of range; it must be a number in (0, 1]")
         return float(share) * self.memory
 
@@ -89,24 +90,29 @@ def accelerator(text: str) -> Accelerator:
     """
     if text.lower() in ACCELERATORS:
         return ACCELERATORS[text.lower()]
+
     parts = [part.strip() for part in text.split(",")]
     kinds = {part.lower() for part in parts} & {"gpu", "tpu"}
-    figures = {
-        found[4].upper()[:3]: float(found[1]) * (1024 if found[3] else 1000) ** (2 + "MGTP".index(found[2].upper()))
-        for found in filter(None, map(_FIGURE.fullmatch, parts))
-    }
+    figures = {}
+    for match in filter(None, map(_FIGURE.fullmatch, parts)):
+        number, prefix, binary, unit = match.groups()
+        scale = (1024 if binary else 1000) ** (2 + "MGTP".index(prefix.upper()))
+        figures[unit.upper()[:3]] = float(number) * scale
     if len(figures) + bool(kinds) != len(parts) or not figures.keys() >= {"B", "FLO"} or not all(figures.values()):
         raise ValueError(
             f"accelerator = {text!r} is not known; it must be one of {', '.join(ACCELERATORS)}, or a memory and a rate "
             "above 0, such as 24GB,80TFLOPS, which a bandwidth and a kind may follow: 24GB,80TFLOPS,1000GB/s,tpu"
         )
+
     memory = figures["B"]
     rate = figures["FLO"]
-    like = ACCELERATORS["a100"]
-    bandwidth = figures.get("B/S", rate * like.bandwidth / like.flops)
+    a100 = ACCELERATORS["a100"]
+    bandwidth = figures.get("B/S", rate * a100.bandwidth / a100.flops)
     kind, platform = ("TPU", "tpu") if "tpu" in kinds else ("GPU", "cuda")
     name = f"{kind} with {memory / 1e9:.3g} GB, {rate / 1e12:.4g} TFLOPS, {bandwidth / 1e9:.0f} GB/s"
-    return Accelerator(name + " (assumed)" * ("B/S" not in figures), platform, rate, rate, bandwidth, memory)
+    if "B/S" not in figures:
+        name += " (assumed)"
+    return Accelerator(name, platform, rate, rate, bandwidth, memory)
 
 
 class Cost(jaxpr_cost.Cost):

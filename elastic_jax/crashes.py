@@ -109,8 +109,8 @@ def record(model: CrashModel, key: Array, *, num_steps: int, num_workers: int) -
     def one_step(is_alive: Array, step: Array) -> tuple[Array, Array]:
         key_schedule = base.split_key(base.step_key(key, step)).schedule
         is_dying, reaches = model.draw(key_schedule, step, is_alive)
-        hears = jnp.where(is_dying[None, :], reaches, True)
-        return is_alive & ~is_dying, jnp.where(jnp.eye(num_workers, dtype=bool), ~is_dying[None, :], hears)
+        is_delivered = jnp.where(is_dying[None, :], reaches, True)
+        return is_alive & ~is_dying, jnp.where(jnp.eye(num_workers, dtype=bool), ~is_dying[None, :], is_delivered)
 
     steps = jnp.arange(num_steps, dtype=jnp.int32)
     return np.asarray(lax.scan(one_step, jnp.ones(num_workers, bool), steps)[1])
@@ -135,11 +135,12 @@ def _random(
     """Each worker is hit with probability `rate`; if too many are, random ones of them survive."""
     del step
     n = is_alive.shape[0]
-    dies, order = jax.random.uniform(jax.random.fold_in(key, 0), (2, n), jnp.float32)
-    is_hit = is_alive & (dies < rate)
+    coins, priorities = jax.random.uniform(jax.random.fold_in(key, 0), (2, n), jnp.float32)
+    is_hit = is_alive & (coins < rate)
+
     num_alive = jnp.sum(is_alive, dtype=jnp.int32)
     num_allowed = jnp.minimum(max_crashes - (n - num_alive), num_alive - 1)
-    rank = jnp.sum(is_hit[None, :] & (order[None, :] < order[:, None]), axis=1, dtype=jnp.int32)
+    rank = jnp.sum(is_hit[None, :] & (priorities[None, :] < priorities[:, None]), axis=1, dtype=jnp.int32)
     reaches = jax.random.uniform(jax.random.fold_in(key, 1), (n, n), jnp.float32) < reach
     return is_hit & (rank < num_allowed), reaches
 

@@ -112,9 +112,9 @@ def prob_any_reaches(deadline: Deadline, num_workers: int, num_layers: int) -> n
         log_none_reaches = np.log1p(-deadline.chances(num_workers, num_layers)).T.sum(axis=1)
     any_reaches: np.ndarray = -np.expm1(log_none_reaches)
     if not np.all(any_reaches > 0):
-        worst = int(np.flatnonzero(any_reaches <= 0)[-1])
+        layer = int(np.flatnonzero(any_reaches <= 0)[-1])
         raise ValueError(
-            f"deadline is too early: no worker can reach layer {worst} of {num_layers} (the last is "
+            f"deadline is too early: no worker can reach layer {layer} of {num_layers} (the last is "
             f"{num_layers - 1}); give a later one, or is_corrected = False"
         )
     return any_reaches
@@ -142,11 +142,11 @@ def factors(deadline: Deadline, is_reached: Array, *, is_corrected: bool) -> Arr
         is_corrected: whether to apply the correction.
     """
     n, num_layers = is_reached.shape
-    ones = jnp.where(is_reached, 1.0, 0.0)
+    mask = jnp.where(is_reached, 1.0, 0.0)
     if not is_corrected:
-        return ones
-    numbers = jnp.maximum(stacked.weighted_sum(jnp.ones(n), ones), 1.0)
-    return ones * (n / numbers / jnp.asarray(prob_any_reaches(deadline, n, num_layers), ones.dtype))[None]
+        return mask
+    num_reached = jnp.maximum(stacked.weighted_sum(jnp.ones(n), mask), 1.0)
+    return mask * (n / num_reached / jnp.asarray(prob_any_reaches(deadline, n, num_layers), mask.dtype))[None]
 
 
 def _none(key: Array, step: Array, num_workers: int, num_layers: int) -> tuple[Array, Array]:
@@ -167,8 +167,8 @@ def _uniform(key: Array, step: Array, num_workers: int, num_layers: int, *, rate
 
 
 def _uniform_chances(num_workers: int, num_layers: int, *, rate: float) -> np.ndarray:
-    own = 1.0 - rate * (1.0 - np.arange(1, num_layers + 1) / num_layers)
-    return np.broadcast_to(own, (num_workers, num_layers))
+    probabilities = 1.0 - rate * (1.0 - np.arange(1, num_layers + 1) / num_layers)
+    return np.broadcast_to(probabilities, (num_workers, num_layers))
 
 
 def _limits(seconds: float, num_layers: int) -> np.ndarray:
@@ -188,5 +188,5 @@ def _after(
 
 def _after_chances(num_workers: int, num_layers: int, *, seconds: float, clock: clocks.Clock) -> np.ndarray:
     assert clock.survival is not None
-    later = [clock.survival(limit, num_workers) for limit in _limits(seconds, num_layers)[::-1]]
-    return 1.0 - np.stack(later, axis=1)
+    prob_too_slow = [clock.survival(limit, num_workers) for limit in _limits(seconds, num_layers)[::-1]]
+    return 1.0 - np.stack(prob_too_slow, axis=1)

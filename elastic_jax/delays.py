@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -57,7 +57,7 @@ def constant(delay: int) -> DelayModel:
 @descriptions.part(name="delays.uniform")
 def uniform(max_delay: int, *, min_delay: int = 0) -> DelayModel:
     """Each worker's delay is uniform on {min_delay, ..., max_delay}, 0 <= min_delay <= max_delay."""
-    max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
+    max_delay = _check_max_delay(max_delay)
     min_delay = arguments.integer("min_delay", min_delay, low=0, high=max_delay)
     draw = partial(_uniform, min_delay=min_delay, max_delay=max_delay)
     return _oblivious(draw, max_delay, (min_delay + max_delay) / 2)
@@ -74,7 +74,7 @@ def geometric(mean: float, *, max_delay: int) -> DelayModel:
         max_delay: >= 0, steps.
     """
     mean = arguments.positive_real("mean", mean)
-    max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
+    max_delay = _check_max_delay(max_delay)
     ratio = mean / (1 + mean)
     return _from_probabilities(ratio ** _up_to(max_delay))
 
@@ -88,7 +88,7 @@ def heavy_tailed(shape: float, *, max_delay: int) -> DelayModel:
         max_delay: >= 0, steps.
     """
     shape = arguments.positive_real("shape", shape)
-    max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
+    max_delay = _check_max_delay(max_delay)
     return _from_probabilities((1.0 + _up_to(max_delay)) ** -(1.0 + shape))
 
 
@@ -98,7 +98,7 @@ def alternating(max_delay: int) -> DelayModel:
 
     Messages without a delay overtake earlier ones, unless channels preserve the order.
     """
-    max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
+    max_delay = _check_max_delay(max_delay)
     return _oblivious(partial(_alternating, max_delay=max_delay), max_delay, max_delay / 2)
 
 
@@ -109,7 +109,7 @@ def largest_late(max_delay: int) -> DelayModel:
     Delays depend on the messages, so the schedule is not oblivious: bounds that hold for every run still hold, but
     those that require independent noise do not.
     """
-    max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
+    max_delay = _check_max_delay(max_delay)
     draw_pairs = partial(_largest_late, max_delay=max_delay)
     return DelayModel(_undrawn, draw_pairs, max_delay, max_delay / 2, is_paired=True, is_adaptive=True)
 
@@ -127,8 +127,9 @@ def trace(recorded: Any) -> DelayModel:
         column = csv_tables.Column((), np.int32, 0, 2**31 - 1, "a whole number of steps, in [0, 2^31)")
         table = csv_tables.by_step(csv_tables.Table(recorded, "a line for each step"), column)
         model = _oblivious(partial(_trace, recorded=table), int(table.max()), float(table.mean()))
-        given = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
-        return cast("DelayModel", descriptions.remember(model, "delays.trace", given))
+        call_arguments = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
+        return descriptions.remember(model, "delays.trace", call_arguments)
+
     try:
         table = np.asarray(recorded)
     except ValueError as error:
@@ -139,7 +140,10 @@ def trace(recorded: Any) -> DelayModel:
             f"recorded has shape {table.shape} and dtype {table.dtype}; it must be integers in [0, 2^31) of shape "
             "[num_steps, num_workers] or [num_steps, num_workers, num_workers]"
         )
-    table, longest, mean = table.astype(np.int32), int(table.max()), float(table.mean())
+
+    longest = int(table.max())
+    mean = float(table.mean())
+    table = table.astype(np.int32)
     if table.ndim == 2:
         return _oblivious(partial(_trace, recorded=table), longest, mean)
     if table.shape[1] != table.shape[2] or np.any(np.diagonal(table, axis1=1, axis2=2)):
@@ -187,10 +191,14 @@ def check_fits(delays: DelayModel, *, max_delay: int | None, num_workers: int, t
     arguments.trace_fits("delays", delays.draw_pairs if delays.is_paired else delays.draw, num_workers)
     if max_delay is None:
         return delays.max_delay
-    max_delay = arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
+    max_delay = _check_max_delay(max_delay)
     if delays.max_delay > max_delay:
         raise ValueError(f"delays draws up to {delays.max_delay} steps; it must draw at most max_delay = {max_delay}")
     return max_delay
+
+
+def _check_max_delay(max_delay: int) -> int:
+    return arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
 
 
 def _oblivious(draw: Callable[[Array, Array, Array], Array], max_delay: int, mean: float) -> DelayModel:
@@ -212,12 +220,12 @@ def _from_probabilities(weights: np.ndarray) -> DelayModel:
 def _pairs(key: Array, step: Array, sizes: Array, *, draw: Callable[[Array, Array, Array], Array]) -> Array:
     """Draw the delays of all senders separately for each receiver."""
     workers = jnp.arange(sizes.shape[0], dtype=jnp.int32)
-    drawn = jax.vmap(draw, (0, None, None))(stacked.worker_keys(key, workers), step, workers)
-    return _not_to_oneself(drawn)
+    delays = jax.vmap(draw, (0, None, None))(stacked.worker_keys(key, workers), step, workers)
+    return _not_to_oneself(delays)
 
 
-def _not_to_oneself(drawn: Array) -> Array:
-    return jnp.where(jnp.eye(drawn.shape[0], dtype=bool), 0, drawn)
+def _not_to_oneself(delays: Array) -> Array:
+    return jnp.where(jnp.eye(delays.shape[0], dtype=bool), 0, delays)
 
 
 def _undrawn(key: Array, step: Array, workers: Array) -> Array:
@@ -249,9 +257,10 @@ def _alternating(key: Array, step: Array, workers: Array, *, max_delay: int) -> 
 
 def _largest_late(key: Array, step: Array, sizes: Array, *, max_delay: int) -> Array:
     del key, step
+    n = len(sizes)
     ranks = jnp.sum(sizes[:, None] > sizes[None, :], axis=1)
-    late = jnp.where(ranks >= sizes.shape[0] // 2, max_delay, 0).astype(jnp.int32)
-    return _not_to_oneself(jnp.broadcast_to(late, (sizes.shape[0], sizes.shape[0])))
+    late = jnp.where(ranks >= n // 2, max_delay, 0).astype(jnp.int32)
+    return _not_to_oneself(jnp.broadcast_to(late, (n, n)))
 
 
 def _trace(key: Array, step: Array, workers: Array, *, recorded: np.ndarray) -> Array:

@@ -140,25 +140,27 @@ def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) ->
             f"num_devices = {num_devices} is out of range; it must be an integer in [1, {len(available)}], the number "
             f"of available {_name_of_kind(available[0])}"
         )
-    size = arguments.integer("devices_per_worker", devices_per_worker, low=1, high=limits.LARGEST)
-    if num_devices % size:
-        divisors = [str(each) for each in range(1, num_devices + 1) if num_devices % each == 0]
+
+    group_size = arguments.integer("devices_per_worker", devices_per_worker, low=1, high=limits.LARGEST)
+    if num_devices % group_size:
+        divisors = [str(divisor) for divisor in range(1, num_devices + 1) if num_devices % divisor == 0]
         raise ValueError(
-            f"devices_per_worker = {size} does not divide the {num_devices} devices of the mesh; it must be one of "
-            f"{', '.join(divisors)}"
+            f"devices_per_worker = {group_size} does not divide the {num_devices} devices of the mesh; it must be one "
+            f"of {', '.join(divisors)}"
         )
+
     compile_collectives_again()
-    grid = np.array(available[:num_devices]).reshape((-1, size) if size > 1 else -1)
+    grid = np.array(available[:num_devices]).reshape((-1, group_size) if group_size > 1 else -1)
     # JAX's default axis type, Explicit, does not allow reading rows at traced indices, or rolling over workers
     return Mesh(grid, (AXIS, MODEL_AXIS)[: grid.ndim], axis_types=(AxisType.Auto,) * grid.ndim)
 
 
-def _in_order_of_processes(found: Sequence[jax.Device]) -> list[jax.Device]:
+def _in_order_of_processes(devices: Sequence[jax.Device]) -> list[jax.Device]:
     """Sort devices by process, so that the rows that a process provides go to its own workers.
 
     `jax.make_mesh` would order TPUs by their wiring, and use only as many as form a rectangle.
     """
-    return sorted(found, key=lambda device: (device.process_index, device.id))
+    return sorted(devices, key=lambda device: (device.process_index, device.id))
 
 
 def _name_of_kind(device: jax.Device) -> str:
@@ -183,14 +185,14 @@ def check_mesh(name: str, mesh: Any) -> Mesh:
 
 def check_divisible(name: str, num_workers: int, mesh: Mesh) -> None:
     """Raise `ValueError` unless the workers can be split evenly over the devices of the mesh, or their groups."""
-    size = layouts.num_groups(mesh)
-    fitting = np.gcd(num_workers, mesh.size)
-    if num_workers % size:
-        what = "devices" if size == mesh.size else f"groups of {layouts.devices_per_worker(mesh)} devices"
+    num_groups = layouts.num_groups(mesh)
+    common_divisor = np.gcd(num_workers, mesh.size)
+    if num_workers % num_groups:
+        unit = "devices" if num_groups == mesh.size else f"groups of {layouts.devices_per_worker(mesh)} devices"
         raise ValueError(
-            f"{name} = {num_workers} cannot be split evenly over the {size} {what} of the mesh; it must be a multiple "
-            f"of {size}, or the mesh smaller: make_mesh({fitting}); or let devices share a worker: "
-            f"make_mesh({mesh.size}, devices_per_worker={mesh.size // fitting})"
+            f"{name} = {num_workers} cannot be split evenly over the {num_groups} {unit} of the mesh; it must be a "
+            f"multiple of {num_groups}, or the mesh smaller: make_mesh({common_divisor}); or let devices share a "
+            f"worker: make_mesh({mesh.size}, devices_per_worker={mesh.size // common_divisor})"
         )
 
 
@@ -266,7 +268,7 @@ def place_own(data: PyTree, mesh: Mesh) -> PyTree:
     groups = own_workers(num_groups, mesh)
     by_worker = NamedSharding(mesh, PartitionSpec(AXIS))
 
-    def of_leaf(path: Any, leaf: Any) -> Array:
+    def place_leaf(path: Any, leaf: Any) -> Array:
         rows = np.asarray(leaf)
         if not rows.ndim or len(rows) % len(groups):
             raise ValueError(
@@ -282,7 +284,7 @@ def place_own(data: PyTree, mesh: Mesh) -> PyTree:
 
         return jax.make_array_from_callback(shape, by_worker, part_at)
 
-    return jax.tree_util.tree_map_with_path(of_leaf, arguments.arrays("data", data))
+    return jax.tree_util.tree_map_with_path(place_leaf, arguments.arrays("data", data))
 
 
 def own_workers(num_workers: int, mesh: Mesh) -> list[int]:
@@ -298,15 +300,15 @@ def own_workers(num_workers: int, mesh: Mesh) -> list[int]:
     num_workers = arguments.worker_count(num_workers)
     check_divisible("num_workers", num_workers, check_mesh("mesh", mesh))
     groups = mesh.devices.reshape(layouts.num_groups(mesh), -1)
-    is_own = [any(device.process_index == jax.process_index() for device in group) for group in groups]
-    return [int(worker) for worker in np.flatnonzero(np.repeat(is_own, num_workers // len(groups)))]
+    is_local = [any(device.process_index == jax.process_index() for device in group) for group in groups]
+    return np.flatnonzero(np.repeat(is_local, num_workers // len(groups))).tolist()
 
 
 def replicate(tree: PyTree, mesh: Mesh) -> PyTree:
     """Replicate a tree (a key, a set of parameters) on every device of a mesh."""
     check_mesh("mesh", mesh)
-    everywhere = NamedSharding(mesh, PartitionSpec())
-    return jax.tree.map(lambda leaf: _put(leaf, everywhere), arguments.arrays("tree", tree))
+    replicated = NamedSharding(mesh, PartitionSpec())
+    return jax.tree.map(lambda leaf: _put(leaf, replicated), arguments.arrays("tree", tree))
 
 
 def gather(tree: PyTree) -> PyTree:
@@ -322,16 +324,19 @@ def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
         return {key: _shardings(value, mesh, f"{name}[{key!r}]") for key, value in tree.items()}
     if not (isinstance(tree, tuple) and hasattr(tree, "_fields")):
         return jax.tree.map(partial(NamedSharding, mesh), layouts.specs(tree, mesh))
-    placed = {}
+
+    field_shardings = {}
     for field, value in zip(tree._fields, tree, strict=True):
         marks = base.marks(type(tree), field)
         axis = next((axis for mark, axis in _WORKER_AXES.items() if mark in marks), None)
-        where = f"{name}.{field}"
-        placed[field] = _shardings(value, mesh, where) if axis is None else _split(value, mesh, where, axis=axis)
+        field_name = f"{name}.{field}"
+        field_shardings[field] = (
+            _shardings(value, mesh, field_name) if axis is None else _split(value, mesh, field_name, axis=axis)
+        )
         if base.mark(Pooled) in marks:
             specs = pooling.specs(value, mesh, () if axis is None else (*[None] * axis, AXIS))
-            placed[field] = jax.tree.map(partial(NamedSharding, mesh), specs)
-    return type(tree)(**placed)
+            field_shardings[field] = jax.tree.map(partial(NamedSharding, mesh), specs)
+    return type(tree)(**field_shardings)
 
 
 def _split(tree: PyTree, mesh: Mesh, name: str, *, axis: int) -> PyTree:
@@ -340,12 +345,12 @@ def _split(tree: PyTree, mesh: Mesh, name: str, *, axis: int) -> PyTree:
 
 
 def _check_rows(tree: PyTree, mesh: Mesh, name: str, *, axis: int = 0) -> None:
-    which = ("first", "second")[axis]
+    ordinal = ("first", "second")[axis]
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-        where = name + jax.tree_util.keystr(path)
+        leaf_name = name + jax.tree_util.keystr(path)
         if np.ndim(leaf) <= axis:
-            raise ValueError(f"{where} has {np.ndim(leaf) or 'no'} axes; its {which} must be that of the workers")
-        check_divisible(f"the {which} axis of {where}", leaf.shape[axis], mesh)
+            raise ValueError(f"{leaf_name} has {np.ndim(leaf) or 'no'} axes; its {ordinal} must be that of the workers")
+        check_divisible(f"the {ordinal} axis of {leaf_name}", leaf.shape[axis], mesh)
 
 
 def _put(leaf: Any, sharding: NamedSharding) -> Array:

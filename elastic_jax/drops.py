@@ -115,11 +115,11 @@ def _longest_run(is_dropped: np.ndarray) -> int | None:
     """Return the most consecutive drops of a pair when the trace [T, n, n] repeats; None if one is always dropped."""
     if is_dropped.all(axis=0).any():
         return None
-    running = np.zeros(is_dropped.shape[1:], int)
+    streaks = np.zeros(is_dropped.shape[1:], int)
     longest = 0
     for row in [*is_dropped, *is_dropped]:
-        running = np.where(row, running + 1, 0)
-        longest = max(longest, int(running.max()))
+        streaks = np.where(row, streaks + 1, 0)
+        longest = max(longest, int(streaks.max()))
     return longest
 
 

@@ -100,7 +100,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_jax import _engine, costs
-from elastic_jax._core import arguments, arrays, layouts, limits, platforms
+from elastic_jax._core import arguments, arrays, layouts, limits, platforms, pytrees
 from elastic_jax._engine import jax_internals
 from elastic_jax._engine.jax_internals import ClosedJaxpr
 from elastic_jax._io import texts, units
@@ -195,7 +195,7 @@ class Recorder:
         def function(consts: Sequence[Any], *args: Any) -> Any:  # constants as arguments are not copied into the text
             return jax_internals.eval_jaxpr(program.jaxpr, consts, *args)
 
-        shapes = [jax.ShapeDtypeStruct(each.shape, each.dtype) for each in program.in_avals]
+        shapes = pytrees.shapes(program.in_avals)
         jax.jit(function).trace(program.consts, *shapes).lower(lowering_platforms=(self.accelerator.platform,))
         self._lowered.add(kind)
 
@@ -206,16 +206,18 @@ class Recorder:
         if self.is_computing:
             return run()
         cost = costs.of(program, args)
-        has_keys = any(arrays.has_key_dtype(aval) for aval in program.out_avals)
+        has_keys = any(map(arrays.has_key_dtype, program.out_avals))
         if has_keys or max(cost.flops + cost.flops_bfloat16, cost.num_bytes) <= CHEAP:
             return None if costs.of(program).is_complete else run()  # its loops may be longer in the next call
+
         self.lower((name, cost, *program.in_avals), lambda: program)
-        given = sum(array.nbytes for array in (*program.consts, *args) if hasattr(array, "nbytes"))
+        argument_bytes = sum(array.nbytes for array in (*program.consts, *args) if hasattr(array, "nbytes"))
         meshes = [arg.sharding.mesh for arg in args if isinstance(getattr(arg, "sharding", None), NamedSharding)]
         if meshes:
             self.devices_per_worker = layouts.devices_per_worker(meshes[0])
         num_shares = self.devices_per_worker if meshes or any(map(is_unallocated, args)) else 1
-        self.programs.append(Planned(name, 1, cost, (given + cost.memory) / num_shares))
+        self.programs.append(Planned(name, 1, cost, (argument_bytes + cost.memory) / num_shares))
+
         if sum(aval.size * aval.dtype.itemsize for aval in program.out_avals) > MOST_ALLOCATED:
             return list(ones(program.out_avals))
         # Transfers need no program of their own. Nothing else waits for them, so pending ones would fill the memory.
@@ -340,40 +342,56 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         name: for the title.
         accelerator: a name, or a memory and a rate, see `costs.accelerator`.
     """
-    chosen = costs.accelerator(arguments.instance("accelerator", accelerator, str, 'e.g. "h100"'))
-    usable = chosen.usable_memory
+    hardware = costs.accelerator(arguments.instance("accelerator", accelerator, str, 'e.g. "h100"'))
+    usable = hardware.usable_memory
     with (
-        open(os.devnull, "w", encoding="utf-8") as nowhere,
-        contextlib.redirect_stdout(nowhere),
+        open(os.devnull, "w", encoding="utf-8") as devnull,
+        contextlib.redirect_stdout(devnull),
         warnings.catch_warnings(),
         np.errstate(all="ignore"),
-        recording(chosen) as programs,
-        stand_ins.allowed() as stood_in,
-        _progress(f"lowering all programs of {name} for {chosen.name}", programs),
+        recording(hardware) as programs,
+        stand_ins.allowed() as missing_datasets,
+        _progress(f"lowering all programs of {name} for {hardware.name}", programs),
     ):
         warnings.filterwarnings("ignore", "Mean of empty slice")  # statistics of the ones that programs return
-        used = cast(Recorder, recorder())
+        active_recorder = cast(Recorder, recorder())
         work()
-    program_needs = needs(programs, chosen)
+
+    program_needs = needs(programs, hardware)
     memory = max((need.memory_bytes for need in program_needs), default=0.0)
     hours = sum(need.hours for need in program_needs)
     is_complete = all(need.is_complete for need in program_needs)
     fits = memory <= usable
-    spread = {need.name: need.on_mesh for need in program_needs if need.on_mesh}
-    num_devices = max((each.num_devices for each in spread.values()), default=1)
-    title = f"{name}, on {'one' if num_devices == 1 else f'{num_devices} of'} {chosen.name}"
+    mesh_runs = {need.name: need.on_mesh for need in program_needs if need.on_mesh}
+    num_devices = max((on_mesh.num_devices for on_mesh in mesh_runs.values()), default=1)
+
+    compiler: str | None
+    if active_recorder.chip:
+        compiler = "gpu"
+        memory_source = FOR_GPU.format(active_recorder.chip)
+    elif mesh_runs:
+        compiler = "cpu"
+        memory_source = COMPILED
+    else:
+        compiler = None
+        memory_source = TRACED
+
+    title = f"{name}, on {'one' if num_devices == 1 else f'{num_devices} of'} {hardware.name}"
     _show(program_needs, memory, hours, is_complete=is_complete, title=title, is_spread=num_devices > 1)
-    for own_name, on_mesh in spread.items():
-        _show_device(own_name, on_mesh)
-    page().print(FOR_GPU.format(used.chip) if used.chip else COMPILED if spread else TRACED)
-    if chosen.platform == "cuda" and not _chip(chosen):
+    for run_name, on_mesh in mesh_runs.items():
+        _show_device(run_name, on_mesh)
+    page().print(memory_source)
+    if hardware.platform == "cuda" and not _chip(hardware):
         page().print(EXTRA)
-    if stood_in:
-        page().print(f"Not on this machine: {', '.join(sorted(stood_in))}. Random data of that size were used instead.")
-    _show_fit(memory, chosen)
+    if missing_datasets:
+        page().print(
+            f"Not on this machine: {', '.join(sorted(missing_datasets))}. Random data of that size were used instead."
+        )
+    _show_fit(memory, hardware)
+
     record = {
-        "accelerator": chosen.name,
-        "compiler": "gpu" if used.chip else "cpu" if spread else None,
+        "accelerator": hardware.name,
+        "compiler": compiler,
         "programs": [need._asdict() | {"on_mesh": need.on_mesh and need.on_mesh._asdict()} for need in program_needs],
         "memory_bytes": memory,
         "usable_bytes": usable,
@@ -393,14 +411,16 @@ def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
     start = time.perf_counter()
     is_over = threading.Event()
 
-    def tell(show: Callable[[Text], None], seconds: float) -> None:
+    def report_periodically(show: Callable[[Text], None], seconds: float) -> None:
         while not is_over.wait(seconds):
             last = f", the last {programs[-1].name}" if programs else ""
             show(Text(texts.visible(f"{text}: {len(programs):,} in {time.perf_counter() - start:.0f} s{last}")))
 
     with console.status(Text(texts.visible(text))) as status:
-        how = (status.update, 0.5) if console.is_terminal else (partial(console.print, soft_wrap=True), TOLD_EVERY)
-        thread = threading.Thread(target=tell, args=how)
+        thread_args = (
+            (status.update, 0.5) if console.is_terminal else (partial(console.print, soft_wrap=True), TOLD_EVERY)
+        )
+        thread = threading.Thread(target=report_periodically, args=thread_args)
         thread.start()
         try:
             yield
@@ -409,40 +429,46 @@ def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
             thread.join()
 
 
-def _show_fit(memory: float, chosen: Accelerator) -> None:
-    whole = f"{chosen.memory / 1e9:.0f} GB"
-    usable = chosen.usable_memory
+def _show_fit(memory: float, hardware: Accelerator) -> None:
+    capacity = f"{hardware.memory / 1e9:.0f} GB"
+    usable = hardware.usable_memory
     needed = units.as_bytes(memory)
-    taken = f" JAX takes {usable / chosen.memory:.0%} of them, {units.as_bytes(usable)}." * (usable < chosen.memory)
-    less = "A run needs less with more --devices-per-worker, smaller batches, or --seed-strategy loop."
+    usable_note = ""
+    if usable < hardware.memory:
+        usable_note = f" JAX takes {usable / hardware.memory:.0%} of them, {units.as_bytes(usable)}."
+    reduce_hint = "A run needs less with more --devices-per-worker, smaller batches, or --seed-strategy loop."
+
     if memory <= usable:
-        page().print(f"It fits: a device needs {needed} of its {whole}.{taken}")
-    elif memory <= chosen.memory:
+        page().print(f"It fits: a device needs {needed} of its {capacity}.{usable_note}")
+    elif memory <= hardware.memory:
         # JAX refuses to have both names
         variable = next(filter(os.environ.get, costs._SHARES), costs._SHARES[0])
-        more = f"Set {variable}={math.ceil(100 * memory / chosen.memory) / 100:g} or more."
-        page().print(f"It does not fit: a device needs {needed} of its {whole}.{taken} {more} {less}", style="red")
+        fraction_hint = f"Set {variable}={math.ceil(100 * memory / hardware.memory) / 100:g} or more."
+        page().print(
+            f"It does not fit: a device needs {needed} of its {capacity}.{usable_note} {fraction_hint} {reduce_hint}",
+            style="red",
+        )
     else:
-        page().print(f"It needs more than the {whole} of {chosen.name}: {needed}. {less}", style="red")
+        page().print(f"It needs more than the {capacity} of {hardware.name}: {needed}. {reduce_hint}", style="red")
 
 
 def needs(programs: Iterable[Planned], accelerator: costs.Accelerator) -> list[Need]:
     """Sum up the programs by name, longest first."""
     program_needs = []
     for name, group in groupby(sorted(programs, key=attrgetter("name")), attrgetter("name")):
-        own = list(group)
-        spread = [planned for planned in own if planned.on_mesh]
+        calls = list(group)
+        mesh_runs = [planned for planned in calls if planned.on_mesh]
         need = Need(
             name=name,
-            num_programs=len(own),
-            num_steps=sum(planned.num_steps for planned in own),
-            flops=sum(planned.cost.flops + planned.cost.flops_bfloat16 for planned in own),
+            num_programs=len(calls),
+            num_steps=sum(planned.num_steps for planned in calls),
+            flops=sum(planned.cost.flops + planned.cost.flops_bfloat16 for planned in calls),
             memory_bytes=max(
-                planned.memory + (planned.on_mesh.start_bytes if planned.on_mesh else 0) for planned in own
+                planned.memory + (planned.on_mesh.start_bytes if planned.on_mesh else 0) for planned in calls
             ),
-            hours=sum(planned.seconds(accelerator) for planned in own) / 3600,
-            is_complete=all(planned.cost.is_complete for planned in own),
-            on_mesh=max(spread, key=attrgetter("memory")).on_mesh if spread else None,
+            hours=sum(planned.seconds(accelerator) for planned in calls) / 3600,
+            is_complete=all(planned.cost.is_complete for planned in calls),
+            on_mesh=max(mesh_runs, key=attrgetter("memory")).on_mesh if mesh_runs else None,
         )
         program_needs.append(need)
     return sorted(program_needs, key=attrgetter("hours"), reverse=True)
@@ -459,25 +485,28 @@ def _show(
         caption += " Memory is that of one device. Hours assume evenly shared work, and no time for traffic."
     if not is_complete:
         caption += " ≥: a loop whose length depends on computed values counts once."
+
     table = Table(title=Text(texts.visible(title), style="table.title"), caption=caption)
     for heading in ("program", "runs", "steps", "FLOPs", "memory (GB)", "hours"):
         table.add_column(heading, justify="left" if heading == "program" else "right", overflow="fold")
     for need in program_needs:
-        least = "" if need.is_complete else "≥ "
+        prefix = "" if need.is_complete else "≥ "
         table.add_row(
             need.name,
             f"{need.num_programs:,}",
             f"{need.num_steps:,}",
-            f"{least}{need.flops:.1e}",
+            f"{prefix}{need.flops:.1e}",
             f"{need.memory_bytes / 1e9:.2f}",
-            f"{least}{_estimated(need.hours)}",
+            f"{prefix}{_estimated(need.hours)}",
         )
+
     table.add_section()
-    total = sum(need.flops for need in program_needs)
-    least = "" if is_complete else "≥ "
-    runs, steps = (sum(map(attrgetter(field), program_needs)) for field in ("num_programs", "num_steps"))
-    total_hours = f"{least}{_estimated(hours)}"
-    table.add_row("all", f"{runs:,}", f"{steps:,}", f"{least}{total:.1e}", f"{memory / 1e9:.2f}", total_hours)
+    total_flops = sum(need.flops for need in program_needs)
+    prefix = "" if is_complete else "≥ "
+    runs = sum(need.num_programs for need in program_needs)
+    steps = sum(need.num_steps for need in program_needs)
+    total_hours = f"{prefix}{_estimated(hours)}"
+    table.add_row("all", f"{runs:,}", f"{steps:,}", f"{prefix}{total_flops:.1e}", f"{memory / 1e9:.2f}", total_hours)
     page().print(table)
 
 
@@ -494,8 +523,8 @@ def _show_device(name: str, on_mesh: OnMesh) -> None:
         ("receives within its worker, in every step", on_mesh.within_worker_always_bytes),
         (busiest, on_mesh.within_worker_bytes),
     )
-    for what, num_bytes in rows:
-        table.add_row(what, units.as_bytes(num_bytes))
+    for label, num_bytes in rows:
+        table.add_row(label, units.as_bytes(num_bytes))
     page().print(table)
 
 

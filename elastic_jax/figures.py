@@ -7,7 +7,6 @@ with figures.paper("column", font="times"):
 from __future__ import annotations
 
 import logging
-import re
 import textwrap
 import unicodedata
 from collections.abc import Iterator
@@ -111,14 +110,14 @@ def paper(style: str = "page", *, font: str = "sans") -> Iterator[None]:
     Raises:
         ValueError: naming the argument, its value and the known ones.
     """
-    chosen = LAYOUTS[arguments.one_of("style", style, LAYOUTS)]
+    layout = LAYOUTS[arguments.one_of("style", style, LAYOUTS)]
     type_face = FONTS[arguments.one_of("font", font, FONTS)]
-    is_size = re.compile(r"size$|width$")
-    sizes = {name: value * chosen.scale for name, value in STYLE.items() if is_size.search(name)}
+    sizes = {name: value * layout.scale for name, value in STYLE.items() if name.endswith(("size", "width"))}
+
     matplotlib.use("Agg")
     # it warns about the dates in Matplotlib's own files of Computer Modern
     logging.getLogger("fontTools.ttLib.tables._h_e_a_d").setLevel(logging.ERROR)
-    token = _layout.set(chosen)
+    token = _layout.set(layout)
     try:
         with matplotlib.rc_context({**STYLE, **sizes, **type_face}):
             yield
@@ -149,10 +148,11 @@ def flat_panels(number: int, *, height: float) -> tuple[Figure, list[Axes]]:
 
 def merged(figure: Figure, axes: np.ndarray) -> Axes:
     """Merge the panels in one row of `axes` into one."""
-    whole = figure.add_subplot(axes[0].get_subplotspec().get_gridspec()[axes[0].get_subplotspec().rowspan.start, :])
+    spec = axes[0].get_subplotspec()
+    merged_axis = figure.add_subplot(spec.get_gridspec()[spec.rowspan.start, :])
     for axis in axes:
         axis.remove()
-    return whole
+    return merged_axis
 
 
 def draw(
@@ -185,15 +185,15 @@ def _shade(axis: Axes, positions: np.ndarray, band: Band, color: str) -> None:
 def _fit_bands(figure: Figure | SubFigure) -> None:
     """Redraw the bands of axes that have become logarithmic, and fit the limits of these axes again."""
     for axis in figure.axes:
-        old = [each for each in axis.collections if each in _SHADED]
-        if axis.get_yscale() != "log" or not old:
+        linear_bands = [artist for artist in axis.collections if artist in _SHADED]
+        if axis.get_yscale() != "log" or not linear_bands:
             continue
-        for shaded in old:
+        for shaded in linear_bands:
             shaded.remove()
         axis.relim()  # knows only lines
-        for other in axis.collections:
-            axis.update_datalim(other.get_datalim(axis.transData).corners())
-        for shaded in old:
+        for collection in axis.collections:
+            axis.update_datalim(collection.get_datalim(axis.transData).corners())
+        for shaded in linear_bands:
             _shade(axis, *_SHADED.pop(shaded))
         axis.autoscale_view(scalex=False)
 
@@ -201,13 +201,14 @@ def _fit_bands(figure: Figure | SubFigure) -> None:
 def plain_ticks(axis: Axes, positions: Any) -> None:
     """Put ticks of a logarithmic horizontal axis only at `positions`, labelled with plain numbers where they fit."""
     ordered = np.sort(np.asarray(positions, float))[::-1]
-    places = np.log(ordered / ordered[-1]) / max(np.log(ordered[0] / ordered[-1]), 1e-9)
+    offsets = np.log(ordered / ordered[-1]) / max(np.log(ordered[0] / ordered[-1]), 1e-9)
     labelled: list[float] = []
     previous = np.inf
-    for value, place in zip(ordered, places, strict=True):
-        if previous - place > DIGIT_WIDTH * len(_plain(value)):
+    for value, offset in zip(ordered, offsets, strict=True):
+        if previous - offset > DIGIT_WIDTH * len(_plain(value)):
             labelled.append(float(value))
-            previous = place
+            previous = offset
+
     axis.set_xticks(labelled)
     axis.set_xticks([value for value in ordered.tolist() if value not in labelled], minor=True)
     axis.xaxis.set_major_formatter(FuncFormatter(_plain))
@@ -219,15 +220,16 @@ def plain_decades(axis: Axes, *, which: Literal["x", "y"] = "y") -> None:
     _fit_bands(axis.figure)
     scale = axis.xaxis if which == "x" else axis.yaxis
     low, high = sorted(scale.get_view_interval())
-    decades = 10.0 ** np.arange(np.ceil(np.log10(low)), np.floor(np.log10(high)) + 1)
-    ticks = decades
+
+    ticks = 10.0 ** np.arange(np.ceil(np.log10(low)), np.floor(np.log10(high)) + 1)
     for steps in ((1, 3), (1, 2, 5), (1, 1.5, 2, 3, 4, 5, 6, 8)):
         if len(ticks) >= 3:
             break
-        every = np.outer(10.0 ** np.arange(np.floor(np.log10(low)), np.log10(high) + 1), steps).ravel()
-        ticks = every[(every >= low) & (every <= high)]
+        candidates = np.outer(10.0 ** np.arange(np.floor(np.log10(low)), np.log10(high) + 1), steps).ravel()
+        ticks = candidates[(candidates >= low) & (candidates <= high)]
     if len(ticks) > 5:
         ticks = ticks[:: -(-len(ticks) // 5)]
+
     scale.set_ticks(ticks)
     scale.set_major_formatter(FuncFormatter(_plain))
     scale.set_minor_formatter(NullFormatter())
@@ -236,16 +238,18 @@ def plain_decades(axis: Axes, *, which: Literal["x", "y"] = "y") -> None:
 
 def legend(figure: Figure, axes: Any, *, columns: int) -> None:
     """Add one legend below all panels, with each label once, in at most `columns` columns that fit on the figure."""
-    named: dict[str, Any] = {}
+    handles_by_label: dict[str, Any] = {}
     for axis in np.ravel(axes):
         handles, labels = axis.get_legend_handles_labels()
-        named |= dict(zip(labels, handles, strict=True))
-    for number in range(columns, 0, -1):
-        added = figure.legend(list(named.values()), list(named), loc="outside lower center", ncols=number)
+        handles_by_label |= dict(zip(labels, handles, strict=True))
+    for num_columns in range(columns, 0, -1):
+        candidate = figure.legend(
+            list(handles_by_label.values()), list(handles_by_label), loc="outside lower center", ncols=num_columns
+        )
         fonts.fit(figure)
-        if number == 1 or added.get_window_extent().width <= figure.bbox.width:
+        if num_columns == 1 or candidate.get_window_extent().width <= figure.bbox.width:
             break
-        added.remove()
+        candidate.remove()
 
 
 def save(figure: Figure, path: Path) -> None:
@@ -267,15 +271,18 @@ def save_twice(figure: Figure, path: Path | str) -> list[Path]:
     Raises:
         ValueError: the path is an address, such as gs://bucket/loss.
     """
-    place = files.expanded(path)
-    place = place.with_suffix("") if place.suffix.lower() in (".png", ".pdf") else place
-    place.parent.mkdir(parents=True, exist_ok=True)
-    both = [place.with_name(f"{place.name}{suffix}") for suffix in (".pdf", ".png")]
+    stem = files.expanded(path)
+    if stem.suffix.lower() in (".png", ".pdf"):
+        stem = stem.with_suffix("")
+    stem.parent.mkdir(parents=True, exist_ok=True)
+    pdf = stem.with_name(stem.name + ".pdf")
+    png = stem.with_name(stem.name + ".png")
+
     _fit_bands(figure)
     fonts.fit(figure)
-    figure.savefig(both[0])
-    save(figure, both[1])
-    return both[::-1]
+    figure.savefig(pdf)
+    save(figure, png)
+    return [png, pdf]
 
 
 def plain_text(text: str) -> str:
@@ -286,11 +293,14 @@ def plain_text(text: str) -> str:
     layout = _layout.get()
     width = int(layout.width / layout.scale * _LETTERS_PER_INCH)
     lines = unicodedata.normalize("NFC", texts.visible(text)).replace("\t", " ").split("\n")
-    shown = " " * text.startswith("_") + "\n".join(textwrap.fill(line, width) for line in lines)
+    wrapped = "\n".join(textwrap.fill(line, width) for line in lines)
+    if text.startswith("_"):
+        wrapped = " " + wrapped
+
     is_latex = matplotlib.rcParams["font.family"] == [FONTS["latex"]["font.family"]]
-    if is_latex and set(fonts.NOT_IN_CMR10.findall(shown)) <= _SYMBOLS.keys():
-        return fonts.NOT_IN_CMR10.sub(lambda found: f"${_SYMBOLS[found[0]]}$", shown)
-    return shown.replace("$", r"\$")
+    if is_latex and set(fonts.NOT_IN_CMR10.findall(wrapped)) <= _SYMBOLS.keys():
+        return fonts.NOT_IN_CMR10.sub(lambda match: f"${_SYMBOLS[match[0]]}$", wrapped)
+    return wrapped.replace("$", r"\$")
 
 
 _LETTERS_PER_INCH = 15

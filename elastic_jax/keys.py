@@ -24,9 +24,14 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
         for_init: whether the program draws each array only once, as the initialisation of a model does. Then it
             compiles in about half the time, but `jax.random.randint` takes two to three times as long.
     """
-    is_counted = jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]  # configuration has it at run time
+    is_partitionable = jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]  # defined at run time
     is_wanted = _engine.is_on() and platforms.is_cpu() and not tracing.usual_keys.value
-    if is_wanted and is_counted and jax.random.key_impl(key) == "threefry2x32" and _engine.is_available("fast keys"):
+    if (
+        is_wanted
+        and is_partitionable
+        and jax.random.key_impl(key) == "threefry2x32"
+        and _engine.is_available("fast keys")
+    ):
         generator = _engine.threefry.UNROLLED_FOR_INIT if for_init else _engine.threefry.UNROLLED
         return jax.random.wrap_key_data(jax.random.key_data(key), impl=generator)
     return key

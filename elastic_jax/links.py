@@ -95,11 +95,9 @@ class Link(NamedTuple):
         if self.inner is not None:
             members = xp.minimum(num_workers, self.group_size)
             groups = xp.ceil(num_workers / self.group_size)
-            inner = self.inner
-            outer = self._replace(inner=None)
-            return inner.all_reduce_seconds(bits, members, num_rounds) + outer.all_reduce_seconds(
-                bits, groups, num_rounds
-            )
+            within_groups = self.inner.all_reduce_seconds(bits, members, num_rounds)
+            return within_groups + self._replace(inner=None).all_reduce_seconds(bits, groups, num_rounds)
+
         share = (num_workers - 1) / num_workers
         num_hops = num_workers - 1 if self.all_reduce == "ring" else _log2(num_workers)
         sent = xp.where(num_workers > 1, 1.0, 0.0) if self.all_reduce == "tree" else share
@@ -215,39 +213,47 @@ def calibrate(
             take no longer than the latency.
     """
     n = None if num_workers is None else arguments.integer("num_workers", num_workers, low=2)
-    given = (
+    known_latency = (
         None if latency is None else arguments.non_negative_real("latency", _number(units.seconds, "latency", latency))
     )
+
     file = files.expanded(path)
     text = "".join(text_blocks.Blocks(file)) if file.is_file() else ""
-    if is_of_nccl := nccl_tests.is_output(text):
+    is_nccl_output = nccl_tests.is_output(text)
+    if is_nccl_output:
         num_bytes, seconds, n, num_hosts = nccl_tests.read(file, text, n)
     else:
         num_bytes, seconds = _timed(file)
         num_hosts = None
     if n is None:
         raise ValueError(f"num_workers is missing; {path} does not say between how many workers it was measured")
+
     hops = 2 * (n - 1)
-    sent = 2 * (n - 1) / n * 8 * num_bytes
-    if is_latency_fitted := given is None and len(set(num_bytes.tolist())) > 1:
+    bits_sent = hops / n * 8 * num_bytes
+    is_latency_fitted = known_latency is None and len(set(num_bytes.tolist())) > 1
+    if is_latency_fitted:
         from scipy import optimize  # slow to import and rarely needed
 
-        terms = np.stack([np.full(len(sent), hops), sent], axis=1)
-        (hop, per_bit), _ = optimize.nnls(terms / seconds[:, None], np.ones(len(sent)))
+        terms = np.stack([np.full(len(bits_sent), hops), bits_sent], axis=1)
+        (per_hop, per_bit), _ = optimize.nnls(terms / seconds[:, None], np.ones(len(bits_sent)))
+    elif known_latency is not None:
+        per_hop = known_latency
     else:
-        hop = given if given is not None else 0.0 if is_of_nccl else EFFECTIVE_LATENCY
-    if is_of_nccl or not is_latency_fitted:
-        counts = num_bytes >= is_of_nccl * num_bytes.max() / 4
-        per_bit = np.median(((seconds - hops * hop) / sent)[counts])
+        per_hop = 0.0 if is_nccl_output else EFFECTIVE_LATENCY
+
+    if is_nccl_output or not is_latency_fitted:
+        min_bytes = num_bytes.max() / 4 if is_nccl_output else 0
+        per_bit = np.median(((seconds - hops * per_hop) / bits_sent)[num_bytes >= min_bytes])
     if per_bit <= 0:
         raise ValueError(
-            f"{path}: an all-reduce of {seconds.min():.3g} s takes no longer than its {hops} hops of {hop:.3g} s; "
+            f"{path}: an all-reduce of {seconds.min():.3g} s takes no longer than its {hops} hops of {per_hop:.3g} s; "
             "measure a larger message, or give a smaller latency"
         )
-    errors = (hops * hop + sent * per_bit) / seconds - 1
-    if doubt := _doubt(num_bytes, errors, hops * hop / (sent.max() * per_bit)):
-        warnings.warn(f"{path}: {doubt}", UserWarning, stacklevel=2)
-    return Calibration(link(float(hop), 1 / float(per_bit)), n, num_hosts, num_bytes, errors, is_latency_fitted)
+
+    errors = (hops * per_hop + bits_sent * per_bit) / seconds - 1
+    if warning := _doubt(num_bytes, errors, hops * per_hop / (bits_sent.max() * per_bit)):
+        warnings.warn(f"{path}: {warning}", UserWarning, stacklevel=2)
+    return Calibration(link(float(per_hop), 1 / float(per_bit)), n, num_hosts, num_bytes, errors, is_latency_fitted)
 
 
 def _timed(file: Path) -> tuple[np.ndarray, np.ndarray]:
@@ -296,8 +302,8 @@ def groups(inner: Link, outer: Link, group_size: int) -> Link:
         outer: the uplink of each group; without groups of its own.
         group_size: g >= 1, workers in a group.
     """
-    for name, each in (("inner", inner), ("outer", outer)):
-        arguments.instance(name, each, Link, "e.g. links.link(1e-4, 1e9)")
+    arguments.instance("inner", inner, Link, "e.g. links.link(1e-4, 1e9)")
+    arguments.instance("outer", outer, Link, "e.g. links.link(1e-4, 1e9)")
     if outer.inner is not None:
         raise ValueError("outer has groups of its own; for three levels, nest the smaller groups in inner")
     return outer._replace(inner=inner, group_size=arguments.positive_integer("group_size", group_size))

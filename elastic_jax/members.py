@@ -49,7 +49,7 @@ import warnings
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -105,11 +105,13 @@ def trace(recorded: Any) -> MemberModel:
     if isinstance(recorded, str | os.PathLike):
         file = csv_tables.Table(recorded, "a line for each step")
         table = csv_tables.by_step(file, csv_tables.Column((), np.bool_, 0, 1, "0 or 1, or True or False", word=_flag))
-        if not (is_anyone := table.any(axis=1)).all():
-            raise file.error(int(np.argmin(is_anyone)), "all workers are absent; one must be present in each step")
-        given = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
+        step = _first_empty_step(table)
+        if step is not None:
+            raise file.error(step, "all workers are absent; one must be present in each step")
+        call_arguments = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
         model = MemberModel(partial(_trace, recorded=table))
-        return cast("MemberModel", descriptions.remember(model, "members.trace", given))
+        return descriptions.remember(model, "members.trace", call_arguments)
+
     table = np.asarray(recorded)
     is_integer = np.issubdtype(table.dtype, np.integer)
     are_flags = table.dtype == np.bool_ or (is_integer and bool(np.all((table == 0) | (table == 1))))
@@ -119,8 +121,8 @@ def trace(recorded: Any) -> MemberModel:
             "shape [num_steps, num_workers]"
         )
     table = table.astype(bool)
-    if not table.any(axis=1).all():
-        step = int(np.flatnonzero(~table.any(axis=1))[0])
+    step = _first_empty_step(table)
+    if step is not None:
         raise ValueError(f"recorded is False for all workers in step {step}; one must be present in each step")
     return MemberModel(partial(_trace, recorded=table))
 
@@ -163,21 +165,24 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
             UserWarning,
             stacklevel=2,
         )
+
+    # Convert seconds to steps in place, since a log may be large.
     origin = starts.min()
-    for times in (starts, ends):  # in place, since a log may be large
-        np.ceil(np.divide(np.subtract(times, origin, out=times), seconds, out=times), out=times)
-    firsts = starts
-    lasts = ends
-    num_steps = int(max(1, np.max(lasts, where=np.isfinite(lasts), initial=firsts.max() + 1)))
+    for times in (starts, ends):
+        times -= origin
+        times /= seconds
+        np.ceil(times, out=times)
+    num_steps = int(max(1, np.max(ends, where=np.isfinite(ends), initial=starts.max() + 1)))
     if num_steps * n > LONGEST:
         raise ValueError(
             f"{path} covers {num_steps} steps for step_seconds = {step_seconds!r}; it must cover at most {LONGEST // n}"
         )
+
     table = np.zeros((num_steps, n), bool)
-    for worker, first, last in zip(workers, firsts, np.minimum(lasts, num_steps, out=lasts), strict=True):
+    for worker, first, last in zip(workers, starts, np.minimum(ends, num_steps, out=ends), strict=True):
         table[int(first) : int(last), worker] = True
-    if not table.any(axis=1).all():
-        gap = int(np.flatnonzero(~table.any(axis=1))[0])
+    gap = _first_empty_step(table)
+    if gap is not None:
         raise ValueError(
             f"{path} does not cover {origin + gap * seconds:.10g}, step {gap}; each step must have a worker"
         )
@@ -216,6 +221,12 @@ def check_fits(members: MemberModel, *, num_workers: int) -> int:
     return num_workers
 
 
+def _first_empty_step(table: np.ndarray) -> int | None:
+    """Return the first step of bool[T, n] in which all workers are absent; None if there is none."""
+    has_workers = table.any(axis=1)
+    return None if has_workers.all() else int(has_workers.argmin())
+
+
 def _flag(cell: str) -> float:
     return {"true": 1.0, "false": 0.0}.get(cell.casefold(), math.nan)
 
@@ -226,22 +237,28 @@ def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray
     valid = "a number, or a time such as 2025-01-31 12:00:00"
     start, end = (csv_tables.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
     worker, start, end = table.find(csv_tables.workers(num_workers), start, end._replace(high=math.inf))
+
+    # Dates with slashes are ambiguous, so they are read twice: with the month first, and with the day first.
     readings = []
     errors = []
     slashed = set[str]()
-    for left_out in ("%d/", "%m/"):
-        time = partial(_seconds, dates=[each for each in DATES if not each.startswith(left_out)], slashed=slashed)
+    for excluded_prefix in ("%d/", "%m/"):
+        parse_time = partial(
+            _seconds, dates=[date for date in DATES if not date.startswith(excluded_prefix)], slashed=slashed
+        )
         try:
-            readings.append(table.read([worker, start._replace(word=time), end._replace(word=time)]))
+            readings.append(table.read([worker, start._replace(word=parse_time), end._replace(word=parse_time)]))
         except ValueError as error:
             errors.append(error)
         if not slashed:
             break
-    if not readings:
+    if not readings:  # report the attempt that got furthest
         raise max(errors, key=lambda error: [int(line) for line in re.findall(r", line (\d+):", str(error))])
+
     workers, starts, ends = readings[0]
-    _, *others = readings[-1]
-    if (differs := (starts != others[0]) | (ends != others[1])).any():
+    _, other_starts, other_ends = readings[-1]
+    differs = (starts != other_starts) | (ends != other_ends)
+    if differs.any():
         raise table.error(differs.argmax(), "a date could have the day or the month first; write it as 2025-01-31")
     if (ends < starts).any():
         raise table.error(np.argmax(ends < starts), "the end is before the start; it must not be")
@@ -253,12 +270,11 @@ def _seconds(cell: str, *, dates: list[str], slashed: set[str]) -> float:
 
     `slashed` gets an entry if the order of day and month may matter.
     """
-    slashed.update({"/"} & set(cell))
-    fitting = [each for each in dates if each[2] in cell]
-    for form in (
-        None,
-        *(date + time for date in fitting for time in TIMES_OF_DAY if time.count(":") == cell.count(":")),
-    ):
+    if "/" in cell:
+        slashed.add("/")
+    matching_dates = [date for date in dates if date[2] in cell]  # by their separator
+    forms = [date + time for date in matching_dates for time in TIMES_OF_DAY if time.count(":") == cell.count(":")]
+    for form in (None, *forms):
         with contextlib.suppress(ValueError):
             time = datetime.strptime(cell, form) if form else datetime.fromisoformat(cell)
             return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()

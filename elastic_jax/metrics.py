@@ -143,12 +143,11 @@ class _OfModel(partial[PyTree]):
 def metric(measure: Measure | Total | Running, every: int) -> Metric:
     """Make a metric from your own measure: `metrics.metric(lambda moment: ..., 10)`."""
     checked: Any = check_measure("measure", measure)
-    own = (
-        type(checked)(*map(with_new_identity, checked))
-        if isinstance(checked, Total | Running)
-        else with_new_identity(checked)
-    )
-    return Metric(own, arguments.integer("every", every, low=1, high=2**31 - 1))
+    if isinstance(checked, Total | Running):
+        measure = type(checked)(*map(with_new_identity, checked))
+    else:
+        measure = with_new_identity(checked)
+    return Metric(measure, arguments.integer("every", every, low=1, high=2**31 - 1))
 
 
 def check_measure(name: str, measure: Any) -> Measure | Total | Running:
@@ -354,7 +353,8 @@ def distance_in_updates_bound(every: int) -> Metric:
 
 
 def _sum_distances(read: Callable[[PyTree], Array], *, of_bound: bool) -> Running:
-    start, update = (partial(function, of_bound=of_bound) for function in (missed_updates.start, missed_updates.update))
+    start = partial(missed_updates.start, of_bound=of_bound)
+    update = partial(missed_updates.update, of_bound=of_bound)
     return Running(start, update, read)
 
 
@@ -474,30 +474,34 @@ def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
     """
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     arguments.arrays("params", params)
+
     module = module_of(algorithm)
-    about = getattr(getattr(module, "State", None), "__doc__", None) or ""
-    sentence = re.search(r"Bytes: (.+?)\.(?:\s|$)", about, re.DOTALL)
+    docstring = getattr(getattr(module, "State", None), "__doc__", None) or ""
+    sentence = re.search(r"Bytes: (.+?)\.(?:\s|$)", docstring, re.DOTALL)
     if sentence is None:
         raise ValueError(f"the docstring of {module.__name__}.State has no sentence 'Bytes: FORMULA.'")
-    bound = hyper_parameters(algorithm)
+    parameters = hyper_parameters(algorithm)
 
-    def bytes_of(name: str, params: Params) -> int:
-        optimizer = bound.get(name)
+    def optimizer_bytes(name: str, params: Params) -> int:
+        optimizer = parameters.get(name)
         return 0 if optimizer is None else stacked.num_bytes(jax.eval_shape(optimizer.init, params))
 
     names = {
-        **bound,
+        **parameters,
         "n": algorithm.num_workers,
         "P": stacked.num_bytes(params),
-        "O": bytes_of("optimizer", params),
-        "group_O": bytes_of("group_optimizer", params),
-        "outer_O": bytes_of("outer_optimizer", params),
-        "server_O": bytes_of("server_optimizer", params),
-        "outer_C": bytes_of("outer_optimizer", ()),
+        "O": optimizer_bytes("optimizer", params),
+        "group_O": optimizer_bytes("group_optimizer", params),
+        "outer_O": optimizer_bytes("outer_optimizer", params),
+        "server_O": optimizer_bytes("server_optimizer", params),
+        "outer_C": optimizer_bytes("outer_optimizer", ()),
     }
-    if "leaf_delays" in bound:
-        late = jax.tree.map(lambda leaf, delay: delay * stacked.num_bytes(leaf), params, bound["leaf_delays"](params))
-        names["late_P"] = sum(jax.tree.leaves(late))
+    if "leaf_delays" in parameters:
+        delayed_bytes = jax.tree.map(
+            lambda leaf, delay: delay * stacked.num_bytes(leaf), params, parameters["leaf_delays"](params)
+        )
+        names["late_P"] = sum(jax.tree.leaves(delayed_bytes))
+
     try:
         value = _evaluate_formula(ast.parse(" ".join(sentence[1].split()), mode="eval").body, names)
     except SyntaxError:
@@ -566,10 +570,11 @@ def _start_noise_cosine(algorithm: Algorithm, params: Params) -> tuple[rounds.Ro
 
 
 def _add_round(carried: tuple[rounds.Round, noise.Pairs], moment: Moment) -> tuple[rounds.Round, noise.Pairs]:
-    old, pairs = carried
-    new, is_finished = rounds.add(old, moment.info)
-    are_compared = len(moment.info.workers) == stacked.num_rows(old.moves) > 1
-    return new, noise.add_rows(pairs, old.moves, is_finished) if are_compared else pairs
+    old_round, pairs = carried
+    new_round, is_finished = rounds.add(old_round, moment.info)
+    if len(moment.info.workers) == stacked.num_rows(old_round.moves) > 1:
+        pairs = noise.add_rows(pairs, old_round.moves, is_finished)
+    return new_round, pairs
 
 
 def _noise_cosine(carried: tuple[rounds.Round, noise.Pairs]) -> Array:
@@ -583,8 +588,8 @@ def _matrix_rank(moment: Moment) -> Array:
     updates = stacked.only_rows(info.workers >= 0, stacked.wide(info.updates))
     change = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
     matrices = [leaf.reshape(-1, leaf.shape[-1]) for leaf in jax.tree.leaves(change) if leaf.ndim > 1]
-    values = [jnp.linalg.svd(matrix, compute_uv=False) for matrix in matrices]
-    ranks = [jnp.exp(jnp.sum(jax.scipy.special.entr(each / jnp.sum(each)))) for each in values]
+    singular_values = [jnp.linalg.svd(matrix, compute_uv=False) for matrix in matrices]
+    ranks = [jnp.exp(jnp.sum(jax.scipy.special.entr(spectrum / jnp.sum(spectrum)))) for spectrum in singular_values]
     return jnp.stack(ranks) if ranks else jnp.full(1, jnp.nan)
 
 
@@ -628,12 +633,12 @@ def _has_parallel_time(algorithm: Algorithm | None) -> bool:
 
 
 def _start_times(algorithm: Algorithm, *, clock: Clock | None, link: Link) -> timing.Times:
-    own = timing.own_times(algorithm)
-    if own is not None and (clock is not None or own != "deadline"):
+    clock_argument = timing.own_times(algorithm)
+    if clock_argument is not None and (clock is not None or clock_argument != "deadline"):
         name, value = ("link", link) if clock is None else ("clock", clock)
         raise ValueError(
-            f"{name} = {descriptions.as_text(value)} does not apply: {own}= of the algorithm already determines its "
-            "times, and with them the order of its gradients; give clock and link where you build it"
+            f"{name} = {descriptions.as_text(value)} does not apply: {clock_argument}= of the algorithm already "
+            "determines its times, and with them the order of its gradients; give clock and link where you build it"
         )
     clocks.check(clock, num_workers=algorithm.num_workers)
     return timing.start(algorithm)
@@ -691,8 +696,10 @@ def _training_data(moment: Moment, problem: Problem) -> PyTree:
 
     An argument of the step can be sharded, and is not copied into the program as a constant would be.
     """
-    given, known = (jax.tree.map(jnp.shape, packing.shapes(data)) for data in (moment.data, problem.data))
-    return moment.data if given == known else problem.data
+    step_shapes, problem_shapes = (
+        jax.tree.map(jnp.shape, packing.shapes(data)) for data in (moment.data, problem.data)
+    )
+    return moment.data if step_shapes == problem_shapes else problem.data
 
 
 _OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
@@ -718,9 +725,7 @@ def _evaluate_formula(node: ast.AST, names: Mapping[str, Any]) -> Any:
             return names[name]
         case ast.Attribute(value=inner, attr=attr) if not attr.startswith("_"):
             return getattr(_evaluate_formula(inner, names), attr)
-        case ast.BinOp(left=left, op=op, right=right) if type(op) in _OPERATORS:
-            return _OPERATORS[type(op)](_evaluate_formula(left, names), _evaluate_formula(right, names))
-        case ast.Compare(left=left, ops=[op], comparators=[right]) if type(op) in _OPERATORS:
+        case ast.BinOp(left, op, right) | ast.Compare(left, [op], [right]) if type(op) in _OPERATORS:
             return _OPERATORS[type(op)](_evaluate_formula(left, names), _evaluate_formula(right, names))
         case ast.Call(func=ast.Name(id="min" | "max" as name), args=parts, keywords=[]):
             return (min if name == "min" else max)(_evaluate_formula(part, names) for part in parts)

@@ -85,16 +85,16 @@ def check(mixing: Mixing | Callable[[int], Mixing], *, num_rows: int) -> Mixing:
 
     A topology or a networkx graph is converted to the constant mixing with its matrix.
     """
-    made: Any = mixing(num_rows) if callable(mixing) and not isinstance(mixing, Mixing) else mixing
-    if topologies.is_graph(made):
-        made = constant(topologies.check(made))
-    if not isinstance(made, Mixing):
+    resolved: Any = mixing(num_rows) if callable(mixing) and not isinstance(mixing, Mixing) else mixing
+    if topologies.is_graph(resolved):
+        resolved = constant(topologies.check(resolved))
+    if not isinstance(resolved, Mixing):
         arguments.instance("mixing", mixing, Mixing, "e.g. mixings.constant(topologies.ring(8))")
-    if made.num_rows != num_rows:
+    if resolved.num_rows != num_rows:
         raise ValueError(
-            f"mixing is for {made.num_rows} rows; it must be for {num_rows}, the workers and the auxiliary rows"
+            f"mixing is for {resolved.num_rows} rows; it must be for {num_rows}, the workers and the auxiliary rows"
         )
-    return made
+    return resolved
 
 
 def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = False) -> base.Communication:
@@ -113,12 +113,13 @@ def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = Fals
 
 
 def _messages_until_mixed(moment: Any, *, mixing: Mixing, period: int) -> sparse_matrices.Entries | None:
-    found = sparse_matrices.listed(mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period)
-    return found and found._replace(values=jnp.where(found.values != 0, 0, -1))
+    entries = sparse_matrices.listed(mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period)
+    return entries and entries._replace(values=jnp.where(entries.values != 0, 0, -1))
 
 
 @sparse_matrices.listed_by(_messages_until_mixed)
 def _until_mixed(moment: Any, *, mixing: Mixing, period: int) -> Array:
+    """Return `Communication.waits`: each worker waits for the workers that it averages with."""
     matrix = mixing.matrix(base.split_key(moment.key).schedule, moment.num_steps // period)
     return jnp.where(matrix != 0, 0, -1)
 
@@ -126,12 +127,12 @@ def _until_mixed(moment: Any, *, mixing: Mixing, period: int) -> Array:
 def _doubly_stochastic(name: str, matrix: Any) -> np.ndarray:
     """Return `matrix` as float64[r, r]; rows and columns must sum to 1, but it need not be positive or symmetric."""
     checked = arguments.balanced(arguments.square_matrix(name, matrix), matrix)
-    for which, axis in (("row", 1), ("column", 0)):
+    for line, axis in (("row", 1), ("column", 0)):
         sums = checked.sum(axis=axis)
         worst = int(np.argmax(np.abs(sums - 1)))
         if abs(sums[worst] - 1) > ROUNDING:
             raise ValueError(
-                f"{name} has a {which}, number {worst}, that sums to {sums[worst]:.6g}; it must be doubly stochastic: "
+                f"{name} has a {line}, number {worst}, that sums to {sums[worst]:.6g}; it must be doubly stochastic: "
                 "all rows and columns sum to 1, or mixing would move the mean"
             )
     return checked
@@ -141,8 +142,8 @@ def _lost_energy(mean_square: np.ndarray) -> float:
     """Return 1 - p for E[WᵀW]: the largest fraction of ‖X - X̄‖² that can remain."""
     if len(mean_square) > sparse_matrices.WHOLE:
         return topologies.norm_of_deviations((mean_square + mean_square.T) / 2)
-    away = mean_square - 1.0 / len(mean_square)
-    return float(np.clip(np.linalg.eigvalsh((away + away.T) / 2)[-1], 0.0, None))
+    centered = mean_square - 1.0 / len(mean_square)
+    return float(np.clip(np.linalg.eigvalsh((centered + centered.T) / 2)[-1], 0.0, None))
 
 
 # How far rows can be from the mean: the constant c in E‖x_t - x_t^i‖² <= (α c M)².
@@ -172,26 +173,28 @@ def spread(mixing: Mixing, *, period: int, num_workers: int, is_late: bool = Fal
         num_workers: n >= 1.
         is_late: steps are mixed one mixing later, which replaces H - 1 by H, and b H - 1 by b H.
     """
-    lost = math.sqrt(max(0.0, 1.0 - mixing.contraction))
-    if lost > 1 - NEGLIGIBLE:
+    rho = math.sqrt(max(0.0, 1.0 - mixing.contraction))
+    if rho > 1 - NEGLIGIBLE:
         return None
-    any_mixing = math.sqrt(num_workers) * (mixing.block * period / (1 - lost) - (not is_late))
+    offset = 0 if is_late else 1
+    general_bound = math.sqrt(num_workers) * (mixing.block * period / (1 - rho) - offset)
     if mixing.constant_matrix is None or mixing.num_rows > _MOST_ROWS:
-        return any_mixing
+        return general_bound
     is_symmetric = np.array_equal(mixing.constant_matrix, mixing.constant_matrix.T)
-    if is_symmetric and mixing.num_rows == num_workers and period * lost**MOST_TERMS > NEGLIGIBLE:
-        return any_mixing  # the sum below is at least as large, and does not converge
+    if is_symmetric and mixing.num_rows == num_workers and period * rho**MOST_TERMS > NEGLIGIBLE:
+        return general_bound  # the sum below is at least as large, and does not converge
+
     # (W - J)^m = W^m - J for a doubly stochastic W
-    away = mixing.constant_matrix - 1.0 / mixing.num_rows
+    centered = mixing.constant_matrix - 1.0 / mixing.num_rows
     power = np.eye(mixing.num_rows) - 1.0 / mixing.num_rows
-    totals = (period - (not is_late)) * np.abs(power[:, :num_workers]).sum(axis=1)
+    totals = (period - offset) * np.abs(power[:, :num_workers]).sum(axis=1)
     for _ in range(MOST_TERMS):
-        power = away @ power
+        power = centered @ power
         term = period * np.abs(power[:, :num_workers]).sum(axis=1)
         totals += term
         if term.max() <= NEGLIGIBLE:
-            return float(min(totals[:num_workers].max(), any_mixing))
-    return any_mixing
+            return float(min(totals[:num_workers].max(), general_bound))
+    return general_bound
 
 
 # How far workers can be from the mean if past gradients affect new steps, as with corrections and momentum.
@@ -228,23 +231,23 @@ def heavy_ball_spread(matrix: np.ndarray, momentum: float) -> float | None:
         momentum: β in [0, 1).
     """
     identity = np.eye(len(matrix))
-    onwards = matrix + momentum * identity
-    return _summed(matrix, onwards @ matrix, onwards, momentum * identity)
+    transition = matrix + momentum * identity
+    return _summed(matrix, transition @ matrix, transition, momentum * identity)
 
 
 def _summed(first: np.ndarray, second: np.ndarray, one_back: np.ndarray, two_back: np.ndarray) -> float | None:
     """Return max_i Σ_k Σ_j |(R_k (I - J))_ij| for R_{k+1} = A R_k - B R_{k-1}; None if the sum does not converge."""
-    apart = np.eye(len(first)) - 1.0 / len(first)
-    old = first @ apart
-    new = second @ apart
-    totals = np.abs(old).sum(axis=1)
+    centering = np.eye(len(first)) - 1.0 / len(first)
+    previous = first @ centering
+    current = second @ centering
+    totals = np.abs(previous).sum(axis=1)
     for _ in range(MOST_TERMS):
-        totals += np.abs(new).sum(axis=1)
-        if max(np.abs(new).max(), np.abs(old).max()) <= NEGLIGIBLE:
+        totals += np.abs(current).sum(axis=1)
+        if max(np.abs(current).max(), np.abs(previous).max()) <= NEGLIGIBLE:
             return float(totals.max())
-        if not np.abs(new).max() < 1 / NEGLIGIBLE:
+        if not np.abs(current).max() < 1 / NEGLIGIBLE:
             return None
-        old, new = new, one_back @ new - two_back @ old
+        previous, current = current, one_back @ current - two_back @ previous
     return None
 
 
@@ -269,21 +272,20 @@ def pairwise_momentum_spread(num_workers: int, step_size: float, momentum: float
     """
     if num_workers == 1:
         return 0.0
-    met = 0.5 if num_workers % 2 else num_workers / (2 * (num_workers - 1))
-    if step_size >= 2 * (1 - momentum**2) / (1 + momentum - 2 * momentum * met):
+    q = 0.5 if num_workers % 2 else num_workers / (2 * (num_workers - 1))
+    if step_size >= 2 * (1 - momentum**2) / (1 + momentum - 2 * momentum * q):
         return None
-    apart = 1.0
-    both = 1.0
-    moving = 1.0
+
+    Z = C = V = 1.0
     total = 0.0
     for _ in range(MOST_TERMS):
-        total += apart**0.5
-        if max(apart, moving) <= NEGLIGIBLE**2:
+        total += Z**0.5
+        if max(Z, V) <= NEGLIGIBLE**2:
             return float(num_workers**0.5 * total)
-        pull = momentum * both - step_size * met * apart
-        moving = step_size**2 * met * apart - 2 * momentum * step_size * met * both + momentum**2 * moving
-        apart = apart + 2 * pull + moving
-        both = pull + moving
+        pull = momentum * C - step_size * q * Z
+        V = step_size**2 * q * Z - 2 * momentum * step_size * q * C + momentum**2 * V
+        Z = Z + 2 * pull + V
+        C = pull + V
     return None
 
 
@@ -358,7 +360,7 @@ def cycle(matrices: Sequence[Any]) -> Mixing:
     # a block may begin at any position in the cycle
     factors = [sparse_matrices.as_factor(matrix) for matrix in table]
     blocks = (
-        reduce(lambda done, factor: factor @ done, factors[first + 1 :] + factors[:first], table[first])
+        reduce(lambda product, factor: factor @ product, factors[first + 1 :] + factors[:first], table[first])
         for first in range(len(table))
     )
     return Mixing(
@@ -452,12 +454,12 @@ def _mix_elastic(key: Array, num_mixings: Array, rows: PyTree, *, elasticity: fl
     n = stacked.num_rows(rows) - 1
     anchor = stacked.weighted_sum(jnp.full(n + 1, elasticity).at[n].set(1.0 - n * elasticity), rows)
 
-    def of_leaf(leaf: Array, anchor: Array) -> Array:
-        numbers = products.wide(leaf)
-        pulled = numbers + jnp.asarray(elasticity, numbers.dtype) * (numbers[n][None] - numbers)
+    def pull_to_anchor(leaf: Array, anchor: Array) -> Array:
+        wide_leaf = products.wide(leaf)
+        pulled = wide_leaf + jnp.asarray(elasticity, wide_leaf.dtype) * (wide_leaf[n][None] - wide_leaf)
         return pulled.astype(leaf.dtype).at[n].set(anchor)
 
-    return jax.tree.map(of_leaf, rows, anchor)
+    return jax.tree.map(pull_to_anchor, rows, anchor)
 
 
 def _mix_cycle(key: Array, num_mixings: Array, rows: PyTree, *, matrices: np.ndarray) -> PyTree:
@@ -593,14 +595,14 @@ def _pairs_entries(key: Array, num_mixings: Array, *, partners: np.ndarray) -> s
 
 @sparse_matrices.listed_by(_pairs_entries)
 def _pairs_matrix(key: Array, num_mixings: Array, *, partners: np.ndarray) -> Array:
-    drawn = _draw_partners(key, num_mixings, partners)
-    own = jnp.eye(partners.shape[1])
-    return (own + own[drawn]) / 2
+    partner_indices = _draw_partners(key, num_mixings, partners)
+    identity = jnp.eye(partners.shape[1])
+    return (identity + identity[partner_indices]) / 2
 
 
 def _pairs_messages(key: Array, num_mixings: Array, *, partners: np.ndarray) -> Array:
-    drawn = _draw_partners(key, num_mixings, partners)
-    return (drawn != jnp.arange(partners.shape[1], dtype=jnp.int32)).astype(jnp.int32)
+    partner_indices = _draw_partners(key, num_mixings, partners)
+    return (partner_indices != jnp.arange(partners.shape[1], dtype=jnp.int32)).astype(jnp.int32)
 
 
 def draw_sample(key: Array, *, num_workers: int, num_sampled: int) -> Array:
@@ -629,8 +631,10 @@ def _mix_sample(key: Array, num_mixings: Array, rows: PyTree, *, draw: Any, num_
 def _sample_matrix(key: Array, num_mixings: Array, *, draw: Any, num_sampled: int) -> Array:
     del num_mixings
     is_sampled = draw(key)
-    both = is_sampled[:, None] & is_sampled[None, :]
-    return jnp.where(is_sampled[:, None], jnp.where(both, 1.0 / num_sampled, 0.0), jnp.eye(is_sampled.shape[0]))
+    are_both_sampled = is_sampled[:, None] & is_sampled[None, :]
+    return jnp.where(
+        is_sampled[:, None], jnp.where(are_both_sampled, 1.0 / num_sampled, 0.0), jnp.eye(is_sampled.shape[0])
+    )
 
 
 def _sample_messages(key: Array, num_mixings: Array, *, draw: Any) -> Array:
@@ -657,6 +661,7 @@ def _edge_colours(adjacency: np.ndarray) -> list[list[tuple[int, int]]]:
     strategies = (_by_saturation, "largest_first", "smallest_last", "connected_sequential_bfs")
     colourings = [networkx.greedy_color(line, strategy=strategy) for strategy in strategies]
     best = min(colourings, key=lambda colouring: len(set(colouring.values())))
+
     by_colour: dict[int, list[tuple[int, int]]] = {}
     for edge, colour in sorted(best.items()):
         i, j = sorted(edge)
@@ -670,19 +675,22 @@ def _by_saturation(graph: Any, colours: dict[Any, int]) -> Iterator[Any]:
     The next node is the one with the most colours among its neighbours; ties are broken by the number of neighbours,
     and then by the order of the nodes.
     """
-    around: dict[Any, set[int]] = {node: set() for node in graph}
-    places = {node: place for place, node in enumerate(graph)}
-    waiting = [(0, -graph.degree(node), place, node) for node, place in places.items()]
-    heapq.heapify(waiting)
-    while waiting:
-        saturation, _, _, node = heapq.heappop(waiting)
-        if node in colours or -saturation != len(around[node]):  # outdated: it was pushed again with more colours
+    neighbour_colours: dict[Any, set[int]] = {node: set() for node in graph}
+    indices = {node: index for index, node in enumerate(graph)}
+    heap = [(0, -graph.degree(node), index, node) for node, index in indices.items()]
+    heapq.heapify(heap)
+    while heap:
+        saturation, _, _, node = heapq.heappop(heap)
+        # an entry is outdated if its node was pushed again with more colours
+        if node in colours or -saturation != len(neighbour_colours[node]):
             continue
         yield node
-        for other in graph[node]:
-            if other not in colours and colours[node] not in around[other]:
-                around[other].add(colours[node])
-                heapq.heappush(waiting, (-len(around[other]), -graph.degree(other), places[other], other))
+        for neighbour in graph[node]:
+            if neighbour not in colours and colours[node] not in neighbour_colours[neighbour]:
+                neighbour_colours[neighbour].add(colours[node])
+                heapq.heappush(
+                    heap, (-len(neighbour_colours[neighbour]), -graph.degree(neighbour), indices[neighbour], neighbour)
+                )
 
 
 def _tournament(num_players: int) -> list[list[tuple[int, int]]]:
@@ -724,6 +732,7 @@ def matcha(topology: topologies.Topology, budget: float, *, optimal: bool = True
     budget = arguments.fraction("budget", budget)
     arguments.flag("optimal", optimal)
     n = topologies.num_workers(topology)
+
     laplacians = np.stack(
         [_laplacian(matching, n) for matching in _edge_colours(topology.adjacency)] or [np.zeros((n, n))]
     )
@@ -753,17 +762,17 @@ def _best_rates(laplacians: np.ndarray, budget: float) -> np.ndarray:
     mean = sum(rates[number] * laplacian for number, laplacian in enumerate(laplacians))
     # raise the eigenvalue of the mean direction, so that the smallest one is λ₂
     lifted = mean + np.ones((n, n))
-    within = [rates >= 0, rates <= 1, cvxpy.sum(rates) <= budget * len(laplacians)]
-    cvxpy.Problem(cvxpy.Maximize(cvxpy.lambda_min(lifted)), within).solve()
+    constraints = [rates >= 0, rates <= 1, cvxpy.sum(rates) <= budget * len(laplacians)]
+    cvxpy.Problem(cvxpy.Maximize(cvxpy.lambda_min(lifted)), constraints).solve()
     return np.clip(np.asarray(rates.value), 0.0, 1.0)
 
 
 def _lost(step: float, *, laplacians: np.ndarray, rates: np.ndarray) -> float:
     """Return 1 - p, from E[WᵀW] = (I - a L̄)² + a² Σ_l p_l (1 - p_l) L_l²."""
     mean = np.tensordot(rates, laplacians, 1)
-    spread = 2 * np.tensordot(rates * (1 - rates), laplacians, 1)  # L² = 2 L for a matching
-    whole = np.eye(len(mean)) - step * mean
-    return _lost_energy(whole @ whole + step**2 * spread)
+    variance = 2 * np.tensordot(rates * (1 - rates), laplacians, 1)  # L² = 2 L for a matching
+    mean_matrix = np.eye(len(mean)) - step * mean
+    return _lost_energy(mean_matrix @ mean_matrix + step**2 * variance)
 
 
 def _laplacian(matching: list[tuple[int, int]], num_workers: int) -> np.ndarray:
@@ -775,6 +784,7 @@ def _laplacian(matching: list[tuple[int, int]], num_workers: int) -> np.ndarray:
 
 
 def _draw(key: Array, rates: np.ndarray) -> Array:
+    """Return bool[l]: the matchings that are active in this mixing."""
     return jax.random.bernoulli(key, jnp.asarray(rates))
 
 
@@ -834,12 +844,13 @@ def measured_contraction(mixing: Mixing, *, key: Array, num_draws: int = 4096) -
     arguments.instance("mixing", mixing, Mixing, "e.g. mixings.constant(topologies.ring(8))")
     num_draws = arguments.positive_integer("num_draws", num_draws)
     limits.check_matrices(num_draws * (2 * mixing.block - 1), mixing.num_rows, {"num_draws": num_draws})
-    numbers = jnp.arange(2 * mixing.block - 1, dtype=jnp.int32)
-    keys = jax.random.split(key, (num_draws, len(numbers)))
-    matrices = np.asarray(jax.vmap(jax.vmap(mixing.matrix), (0, None))(keys, numbers), float)
-    lost = []
+
+    mixing_indices = jnp.arange(2 * mixing.block - 1, dtype=jnp.int32)
+    keys = jax.random.split(key, (num_draws, len(mixing_indices)))
+    matrices = np.asarray(jax.vmap(jax.vmap(mixing.matrix), (0, None))(keys, mixing_indices), float)
+    residuals = []
     for first in range(mixing.block):
         block = np.moveaxis(matrices[:, first : first + mixing.block], 1, 0)
-        product = reduce(lambda done, matrix: matrix @ done, block)
-        lost.append(_lost_energy(np.einsum("sji,sjk->ik", product, product) / num_draws))
-    return 1.0 - max(lost)
+        product = reduce(lambda product, matrix: matrix @ product, block)
+        residuals.append(_lost_energy(np.einsum("sji,sjk->ik", product, product) / num_draws))
+    return 1.0 - max(residuals)

@@ -78,15 +78,16 @@ def averagings(period: int | Period, num_steps: int, *, first_exchange: int | No
     """
     num_steps = arguments.integer("num_steps", num_steps, low=0, high=limits.LARGEST - 1)
     first = timetables.check(first_exchange)
-    own = check(period, num_workers=1)
-    longest = own.longest if isinstance(own, Period) else own
+    checked_period = cast("int | Period", check(period, num_workers=1))
+    longest = checked_period.longest if isinstance(checked_period, Period) else checked_period
     if isinstance(longest, int):  # an integer in a list takes 40 bytes
         limits.check_memory(40 * (num_steps // longest), "the list of steps", {"num_steps": num_steps})
-    if not isinstance(own, Period):
-        return list(range(first or cast(int, own), num_steps + 1, cast(int, own)))
-    steps = [first or int(own.after(jnp.int32(0)))]
+
+    if not isinstance(checked_period, Period):
+        return list(range(first or checked_period, num_steps + 1, checked_period))
+    steps = [first or int(checked_period.after(jnp.int32(0)))]
     while steps[-1] <= num_steps:
-        steps.append(int(own.after(jnp.int32(steps[-1]))))
+        steps.append(int(checked_period.after(jnp.int32(steps[-1]))))
     return steps[:-1]
 
 
@@ -109,6 +110,7 @@ def check(
         if has_own:
             return arguments.one_or_each("period", period, num_workers=num_workers)
         return arguments.positive_integer("period", period)
+
     try:
         length = jax.eval_shape(period.length, jax.ShapeDtypeStruct((), jnp.int32))
     except jax.errors.ConcretizationTypeError as error:

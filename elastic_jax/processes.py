@@ -82,6 +82,7 @@ def start(coordinator: str | None = None, *, num_processes: int | None = None, p
         raise ValueError(
             f"coordinator = {coordinator!r} is not an address; it must be 'HOST:PORT', e.g. '10.0.0.1:1234'"
         )
+
     is_local = coordinator is not None and coordinator.startswith(LOOPBACK)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
     if jax.distributed.is_initialized():
@@ -124,13 +125,13 @@ def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
     Yields:
         the numbers of workers of the runs that have used the mesh so far.
     """
-    token = layouts.default_mesh.set(mesh)
-    other = _spread.set(set())
+    mesh_token = layouts.default_mesh.set(mesh)
+    counts_token = _spread.set(set())
     try:
         yield _spread.get()
     finally:
-        layouts.default_mesh.reset(token)
-        _spread.reset(other)
+        layouts.default_mesh.reset(mesh_token)
+        _spread.reset(counts_token)
 
 
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
@@ -163,8 +164,10 @@ def check_all_in(mesh: Mesh) -> None:
 
 def exchange(mesh: Mesh | None, numbers: Sequence[int]) -> np.ndarray:
     """Return int32[processes, numbers]: the numbers of every process of the mesh; all of them must call this."""
-    given = np.asarray(numbers, np.int32)
-    return given[None] if num_in(mesh) == 1 else np.asarray(process_allgather(given)).reshape(-1, len(given))
+    local_row = np.asarray(numbers, np.int32)
+    if num_in(mesh) == 1:
+        return local_row[None]
+    return np.asarray(process_allgather(local_row)).reshape(-1, len(local_row))
 
 
 def leave(status: int = 1) -> None:
@@ -203,5 +206,7 @@ def has_given_up() -> bool:
 
 
 def _is_address(text: object) -> bool:
-    host, _, port = text.rpartition(":") if isinstance(text, str) else ("", "", "")
+    if not isinstance(text, str):
+        return False
+    host, _, port = text.rpartition(":")
     return bool(host) and port.isdecimal() and 0 < int(port) < 2**16

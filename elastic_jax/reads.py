@@ -59,7 +59,7 @@ def masks(max_delay: int, rate: float) -> ReadModel:
         max_delay: >= 0, steps.
         rate: in [0, 1].
     """
-    max_delay = arguments.integer("max_delay", max_delay, low=0)
+    max_delay = _check_max_delay(max_delay)
     rate = arguments.zero_to_one("rate", rate)
     return ReadModel(partial(_masks, rate=rate), max_delay)
 
@@ -67,21 +67,21 @@ def masks(max_delay: int, rate: float) -> ReadModel:
 @descriptions.part(name="reads.whole")
 def whole(max_delay: int) -> ReadModel:
     """A consistent read, which misses the last a writes in all coordinates, with a uniform on {0, ..., max_delay}."""
-    max_delay = arguments.integer("max_delay", max_delay, low=0)
+    max_delay = _check_max_delay(max_delay)
     return ReadModel(partial(_whole, max_delay=max_delay), max_delay)
 
 
 @descriptions.part(name="reads.oldest")
 def oldest(max_delay: int) -> ReadModel:
     """A read never sees any of the last `max_delay` >= 0 writes, so that ‖x - v‖ can be as large as with any reads."""
-    max_delay = arguments.integer("max_delay", max_delay, low=0)
+    max_delay = _check_max_delay(max_delay)
     return ReadModel(_oldest, max_delay)
 
 
 @descriptions.part(name="reads.alternating")
 def alternating(max_delay: int) -> ReadModel:
     """In odd steps a read misses all of the last `max_delay` >= 0 writes, in even steps none."""
-    max_delay = arguments.integer("max_delay", max_delay, low=0)
+    max_delay = _check_max_delay(max_delay)
     return ReadModel(_alternating, max_delay)
 
 
@@ -96,7 +96,7 @@ def largest(max_delay: int, fraction: float) -> ReadModel:
         max_delay: >= 0, steps.
         fraction: in (0, 1], of all coordinates of the model, rounded up.
     """
-    max_delay = arguments.integer("max_delay", max_delay, low=0)
+    max_delay = _check_max_delay(max_delay)
     fraction = arguments.fraction("fraction", fraction)
     return ReadModel(partial(_largest, fraction=fraction), max_delay, is_adaptive=True)
 
@@ -175,13 +175,13 @@ def view(params: PyTree, writes: PyTree, unseen: PyTree, *, max_delay: int) -> P
     also makes XLA draw the unseen coordinates once before the loop, instead of again wherever the view is used.
     """
 
-    def hide(row: Array, params: PyTree) -> PyTree:
+    def undo_write(row: Array, params: PyTree) -> PyTree:
         return jax.tree.map(
             lambda leaf, write, hidden: leaf - jnp.where(hidden[row], write[row], 0), params, writes, unseen
         )
 
     unroll = 16 if platforms.is_gpu() else None  # there, each pass would be a kernel for each leaf
-    return lax.fori_loop(0, max_delay, hide, params, unroll=unroll) if max_delay else params
+    return lax.fori_loop(0, max_delay, undo_write, params, unroll=unroll) if max_delay else params
 
 
 def staleness(unseen: PyTree, num_steps: Array, *, max_delay: int) -> Array:
@@ -196,37 +196,40 @@ MOST_AGES = (1 << 16) - 2
 """The largest age that can be drawn from 16 bits."""
 
 
+def _check_max_delay(max_delay: int) -> int:
+    return arguments.integer("max_delay", max_delay, low=0)
+
+
 def _drawn(draw: Callable[[Array, Array], Array], key: Array, writes: PyTree) -> PyTree:
     """Return `draw(leaf, key)` for each leaf, with a key of its own."""
     leaves, treedef = jax.tree.flatten(writes)
     key_of = _engine.kernels.leaf_keys(key, len(leaves))
-    return jax.tree.unflatten(
-        treedef, _engine.kernels.map_leaves(lambda place, leaf: draw(leaf, key_of(place)), leaves)
-    )
+    unseen = _engine.kernels.map_leaves(lambda index, leaf: draw(leaf, key_of(index)), leaves)
+    return jax.tree.unflatten(treedef, unseen)
 
 
 def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
     del step
 
-    def of_leaf(leaf: Array, key: Array) -> Array:
+    def draw_unseen(leaf: Array, key: Array) -> Array:
         # ⌊(τ + 1) b / 2^16⌋ of 16 bits costs a third of randint
         bits = jax.random.bits(key, leaf.shape[1:], jnp.uint16).astype(jnp.uint32)
-        drawn = ((bits * jnp.uint32(max_delay + 1)) >> 16).astype(jnp.uint16)
-        ages = jnp.arange(1, max_delay + 1, dtype=jnp.uint16)
+        read_ages = ((bits * jnp.uint32(max_delay + 1)) >> 16).astype(jnp.uint16)
+        write_ages = jnp.arange(1, max_delay + 1, dtype=jnp.uint16)
         if platforms.is_gpu():
-            return jax.vmap(lambda age: drawn >= age)(ages)
+            return jax.vmap(lambda age: read_ages >= age)(write_ages)
         # age by age in a loop: in a single expression XLA would draw the bits again for each age
-        return lax.map(lambda age: drawn >= age, ages)
+        return lax.map(lambda age: read_ages >= age, write_ages)
 
-    return _drawn(of_leaf, key, writes)
+    return _drawn(draw_unseen, key, writes)
 
 
 def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
     if rate == 1:
         return _oldest(key, step, writes)
     # compared as 32-bit integers, since a conversion to floats would make this half as expensive again
-    below = jnp.uint32(int(rate * 2**32))
-    return _drawn(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < below, key, writes)
+    threshold = jnp.uint32(int(rate * 2**32))
+    return _drawn(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < threshold, key, writes)
 
 
 def _whole(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
@@ -276,9 +279,10 @@ def _flatten(rows: PyTree) -> Array:
 def _unflatten(flat: Array, rows: PyTree) -> PyTree:
     """Convert [τ, d] to the structure [τ, ...] of `rows`, with the dtype of `flat`."""
     leaves, treedef = jax.tree.flatten(rows)
-    ends = np.cumsum([leaf.size // leaf.shape[0] for leaf in leaves]).tolist()
-    parts = [
-        flat[:, end - leaf.size // leaf.shape[0] : end].reshape(leaf.shape)
-        for leaf, end in zip(leaves, ends, strict=True)
-    ]
+    parts = []
+    start = 0
+    for leaf in leaves:
+        end = start + leaf.size // leaf.shape[0]
+        parts.append(flat[:, start:end].reshape(leaf.shape))
+        start = end
     return jax.tree.unflatten(treedef, parts)

@@ -54,17 +54,17 @@ class Shares(NamedTuple):
 
 def check(shares: Shares | Callable[[int], Shares], *, num_workers: int) -> Shares:
     """Return `shares` after checking that it is for `num_workers`; call it first if it is a function of that number."""
-    made: Any = shares(num_workers) if callable(shares) and not isinstance(shares, Shares) else shares
-    if not isinstance(made, Shares):
+    resolved: Any = shares(num_workers) if callable(shares) and not isinstance(shares, Shares) else shares
+    if not isinstance(resolved, Shares):
         arguments.instance("shares", shares, Shares, "e.g. shares.directed_ring(8)")
-    return arguments.for_workers("shares", made, num_workers)
+    return arguments.for_workers("shares", resolved, num_workers)
 
 
 def _column_stochastic(name: str, matrix: Any) -> np.ndarray:
     """Return `matrix` as float64[n, n] >= 0; its columns must sum to 1 and its diagonal must be positive."""
     checked = arguments.square_matrix(name, matrix)
     if checked.min() < 0:
-        i, j = (int(place) for place in np.unravel_index(int(checked.argmin()), checked.shape))
+        i, j = np.unravel_index(checked.argmin(), checked.shape)
         raise ValueError(f"{name} has the entry {checked[i, j]:.6g} at [{i}, {j}]; it must be a share, in [0, 1]")
     sums = checked.T.sum(axis=1)
     worst = int(np.argmax(np.abs(sums - 1)))
@@ -86,13 +86,13 @@ def _strongly_connected(name: str, matrices: np.ndarray) -> None:
     import networkx  # slow to import and rarely needed
 
     edges = np.any(matrices > 0, axis=0).T
-    parts = networkx.number_strongly_connected_components(
+    num_components = networkx.number_strongly_connected_components(
         networkx.from_numpy_array(edges, create_using=networkx.DiGraph)
     )
-    if parts != 1:
+    if num_components != 1:
         raise ValueError(
-            f"{name} has {parts} parts that cannot all reach each other; it must be strongly connected: pushes must "
-            "lead from every worker to every other"
+            f"{name} has {num_components} parts that cannot all reach each other; it must be strongly connected: "
+            "pushes must lead from every worker to every other"
         )
 
 
@@ -134,16 +134,17 @@ def spread(shares: Shares, *, delay: int = 0) -> float | None:
         return None
     sizes = {"delay": delay, "num_workers": shares.num_workers}
     limits.check_matrices(2 * len(shares.matrices), shares.num_workers * (1 + delay), sizes)
+
     rounds = np.stack([_with_flights(matrix, delay) for matrix in shares.matrices])
     largest = 0.0
     for phase in range(len(rounds)):
         # A_{t-1}, A_{t-2}, ... for all t with t mod c = phase
-        before = np.roll(rounds, -phase, axis=0)[::-1]
-        limit = _limit(before)  # step 1
-        in_phase = None if limit is None else _of_phase(before, limit, shares.num_workers, phase)
-        if in_phase is None:
+        past_rounds = np.roll(rounds, -phase, axis=0)[::-1]
+        limit = _limit(past_rounds)  # step 1
+        phase_spread = None if limit is None else _of_phase(past_rounds, limit, shares.num_workers, phase)
+        if phase_spread is None:
             return None
-        largest = max(largest, in_phase)
+        largest = max(largest, phase_spread)
     return largest if largest > NEGLIGIBLE else 0.0
 
 
@@ -152,18 +153,18 @@ def _with_flights(matrix: np.ndarray, delay: int) -> np.ndarray:
     if not delay:
         return matrix
     n = len(matrix)
-    own = np.diag(matrix.diagonal())
+    self_shares = np.diag(matrix.diagonal())
     extended = np.zeros((n * (1 + delay),) * 2)
-    extended[:n, :n] = own
-    extended[-n:, :n] = matrix - own
+    extended[:n, :n] = self_shares
+    extended[-n:, :n] = matrix - self_shares
     # messages of the first n rows arrive, and all others move one round nearer
     extended[: n * delay, n:] += np.eye(n * delay)
     return extended
 
 
-def _limit(before: np.ndarray) -> np.ndarray | None:
+def _limit(past_rounds: np.ndarray) -> np.ndarray | None:
     """Return π, float64[N], the limit of all columns of A_{t-1} ... A_{t-m}; None if they have no common limit."""
-    power = np.linalg.multi_dot([np.eye(before.shape[1]), *before, np.eye(before.shape[1])])
+    power = np.linalg.multi_dot([np.eye(past_rounds.shape[1]), *past_rounds, np.eye(past_rounds.shape[1])])
     for _ in range(64):
         power = power @ power
         power /= power.T.sum(axis=1)
@@ -172,50 +173,49 @@ def _limit(before: np.ndarray) -> np.ndarray | None:
     return None
 
 
-def _of_phase(before: np.ndarray, limit: np.ndarray, num_workers: int, phase: int) -> float | None:
+def _of_phase(past_rounds: np.ndarray, limit: np.ndarray, n: int, phase: int) -> float | None:
     """Return the largest sum over all t of one phase; None if they do not converge within `MOST_ROUNDS`."""
-    n = num_workers
-    limit = limit[:num_workers, None]
+    limit = limit[:n, None]
+
     # step 2: upper bounds of the sums
     total = np.zeros(n)
     upper_bounds = {}
-    for t, product in enumerate(_products(before, n, MOST_ROUNDS), start=1):
+    for t, product in enumerate(_products(past_rounds, n, MOST_ROUNDS), start=1):
         term = np.abs(limit - product).sum(axis=1)
         weights = product.sum(axis=1)
         total += term
-        off = np.abs(weights - n * limit[:, 0])
-        if t % len(before) == phase:
-            upper_bounds[t] = float(((total + t * off) / weights).max())
-        if max(term.max(), off.max()) <= NEGLIGIBLE and upper_bounds:
+        weight_errors = np.abs(weights - n * limit[:, 0])
+        if t % len(past_rounds) == phase:
+            upper_bounds[t] = float(((total + t * weight_errors) / weights).max())
+        if max(term.max(), weight_errors.max()) <= NEGLIGIBLE and upper_bounds:
             break
     else:
         return None
+
     # step 3: exact sums, largest bounds first
     largest = upper_bounds[max(upper_bounds)]
-    for number, t in enumerate(sorted(upper_bounds, key=lambda t: -upper_bounds[t])):
+    for rank, t in enumerate(sorted(upper_bounds, key=lambda t: -upper_bounds[t])):
         if upper_bounds[t] <= largest * (1 + PRECISION):
             return max(largest, upper_bounds[t])
-        largest = max(largest, _exactly(before, n, t) if number < MOST_EXACT else upper_bounds[t])
+        largest = max(largest, _exactly(past_rounds, n, t) if rank < MOST_EXACT else upper_bounds[t])
     return largest
 
 
-def _exactly(before: np.ndarray, num_workers: int, t: int) -> float:
+def _exactly(past_rounds: np.ndarray, n: int, t: int) -> float:
     """Return max_i (1/w_t^i) Σ_{m <= t} Σ_j |w_t^i/n - (R_m)_ij|."""
-    n = num_workers
-    totals = np.zeros(num_workers)
-    weights = np.ones(n)
-    for product in _products(before, n, t):
+    totals = np.zeros(n)
+    for product in _products(past_rounds, n, t):
         weights = product.sum(axis=1)
-    for product in _products(before, n, t):
+    for product in _products(past_rounds, n, t):
         totals += np.abs(weights[:, None] / n - product).sum(axis=1)
     return float((totals / weights).max())
 
 
-def _products(before: np.ndarray, num_workers: int, number: int) -> Iterator[np.ndarray]:
+def _products(past_rounds: np.ndarray, num_workers: int, number: int) -> Iterator[np.ndarray]:
     """Yield the blocks of R_1, R_2, ... that act on the workers, float64[n, n]."""
-    product = np.eye(num_workers, before.shape[1])
+    product = np.eye(num_workers, past_rounds.shape[1])
     for m in range(number):
-        product = product @ before[m % len(before)]
+        product = product @ past_rounds[m % len(past_rounds)]
         yield product[:, :num_workers]
 
 
@@ -326,8 +326,8 @@ def _in_turn(matrices: np.ndarray) -> Shares:
 
 def _equal_shares(adjacency: np.ndarray) -> np.ndarray:
     """Return P for an adjacency matrix bool[n sender, n receiver]."""
-    takes = adjacency.T | np.eye(len(adjacency), dtype=bool)
-    return takes / takes.T.sum(axis=1)
+    receives = adjacency.T | np.eye(len(adjacency), dtype=bool)
+    return receives / receives.T.sum(axis=1)
 
 
 def _to(num_workers: int, distance: int) -> np.ndarray:
@@ -342,17 +342,19 @@ def _push_in_turn(key: Array, num_rounds: Array, rows: PyTree, *, matrices: np.n
 
 
 def _push_by(matrix: np.ndarray, rows: PyTree) -> tuple[PyTree, PyTree]:
-    own = matrix.diagonal()
-    others = matrix - np.diag(own)
-    sent = products.product_or_rolls(others, None, rows) if others.any() else jax.tree.map(jnp.zeros_like, rows)
-    return stacked.scale_rows(jnp.asarray(own), rows), sent
+    self_shares = matrix.diagonal()
+    sent_shares = matrix - np.diag(self_shares)
+    sent = (
+        products.product_or_rolls(sent_shares, None, rows) if sent_shares.any() else jax.tree.map(jnp.zeros_like, rows)
+    )
+    return stacked.scale_rows(jnp.asarray(self_shares), rows), sent
 
 
 def _push_to_everybody(key: Array, num_rounds: Array, rows: PyTree) -> tuple[PyTree, PyTree]:
     del key, num_rounds
     n = stacked.num_rows(rows)
-    kept = stacked.scale(1.0 / n, rows)
-    return kept, stacked.subtract(stacked.broadcast(stacked.worker_mean(rows), n), kept)
+    retained_rows = stacked.scale(1.0 / n, rows)
+    return retained_rows, stacked.subtract(stacked.broadcast(stacked.worker_mean(rows), n), retained_rows)
 
 
 @sparse_matrices.listed_by(products.entries_in_turn)
@@ -387,16 +389,16 @@ def random_peers(num_workers: int) -> Shares:
 
 def _receivers(key: Array, num_workers: int) -> Array:
     """Return int32[n]: the other worker that each one pushes to."""
-    own = jnp.arange(num_workers, dtype=jnp.int32)
-    return (own + jax.random.randint(key, (num_workers,), 1, num_workers, jnp.int32)) % num_workers
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    return (workers + jax.random.randint(key, (num_workers,), 1, num_workers, jnp.int32)) % num_workers
 
 
 def _to_others(key: Array, num_workers: int) -> Array:
     """Return float[n receiver, n sender]: 0.5 where a sender has drawn the receiver; 0 if n = 1."""
     if num_workers == 1:
         return jnp.zeros((1, 1))
-    own = jnp.arange(num_workers, dtype=jnp.int32)
-    return jnp.where(own[:, None] == _receivers(key, num_workers)[None, :], 0.5, 0.0)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    return jnp.where(workers[:, None] == _receivers(key, num_workers)[None, :], 0.5, 0.0)
 
 
 def _kept_share(num_workers: int) -> float:

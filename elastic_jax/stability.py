@@ -60,50 +60,55 @@ def largest_step_size(
     """
     arguments.function("build", build, "of a variant, e.g. local_sgd.build")
     num_workers = arguments.worker_count(num_workers)
-    own = np.ones(num_workers) if curvatures is None else np.array(arguments.positive("curvatures", curvatures))
-    if len(own) != num_workers:
+    h = np.ones(num_workers) if curvatures is None else np.array(arguments.positive("curvatures", curvatures))
+    if len(h) != num_workers:
         raise ValueError(f"curvatures = {curvatures!r}; it must be {num_workers} numbers, one for each worker")
+
     with platforms.float64_on_cpu():
         algorithm = build(_oracle, num_workers=num_workers, step_size=1.0)
         if algorithm.update_rule is not None:
             raise ValueError(f"{UNDEFINED}: updates are {algorithm.update_rule}")
         if _is_lossy(algorithm):
             raise ValueError(f"{UNDEFINED}: messages are compressed, and in one dimension that has no effect")
+
         trajectories = jax.jit(jax.vmap(partial(_trajectory, algorithm), (None, 0)))
-        one, other = (trajectories(jax.random.key(seed), np.outer(np.full(NUM_TRIED, 0.01), own)) for seed in (0, 1))
-        if not np.allclose(one, other, rtol=1e-9, atol=1e-12 * START):
+        first_run, second_run = (
+            trajectories(jax.random.key(seed), np.outer(np.full(NUM_TRIED, 0.01), h)) for seed in (0, 1)
+        )
+        if not np.allclose(first_run, second_run, rtol=1e-9, atol=1e-12 * START):
             raise ValueError(
                 f"{UNDEFINED}: the schedule is random; give a fixed one, such as delays.constant(8) or "
                 "clocks.constant(1.0)"
             )
+
         low = LOWEST
         high = HIGHEST
         for _ in range(3):
-            tried = np.geomspace(low, high, NUM_TRIED)
-            is_stable = _converges(np.asarray(trajectories(jax.random.key(0), np.outer(tried, own))))
+            step_sizes = np.geomspace(low, high, NUM_TRIED)
+            is_stable = _converges(np.asarray(trajectories(jax.random.key(0), np.outer(step_sizes, h))))
             if not is_stable[0] or is_stable.all():
-                which = "any" if is_stable.all() else "no"
+                quantifier = "any" if is_stable.all() else "no"
                 raise ValueError(
-                    f"{UNDEFINED}: the method converges with {which} step size in [{LOWEST:g}, {HIGHEST:g}]"
+                    f"{UNDEFINED}: the method converges with {quantifier} step size in [{LOWEST:g}, {HIGHEST:g}]"
                 )
-            first = int(np.argmin(is_stable))
-            low = tried[first - 1]
-            high = tried[first]
+            first_unstable = int(np.argmin(is_stable))
+            low = step_sizes[first_unstable - 1]
+            high = step_sizes[first_unstable]
     return math.sqrt(low * high)
 
 
 def _is_lossy(algorithm: Algorithm) -> bool:
     """Return whether messages with many numbers are compressed."""
-    bound = base.hyper_parameters(algorithm)
-    compressor = bound.get("compressor")
+    parameters = base.hyper_parameters(algorithm)
+    compressor = parameters.get("compressor")
     is_compressed = compressor is not None and compressors.residual_fraction(compressor, jnp.zeros(64)) != 0
-    return is_compressed or bound.get("quantizer") is not None or "rank" in bound
+    return is_compressed or parameters.get("quantizer") is not None or "rank" in parameters
 
 
 def _oracle(_: Array, views: Array, curvatures: Array, workers: Array, /) -> tuple[Array, Array]:
     """Return losses and gradients of h_i x²/2. Step size 1 and curvature α h_i act like step size α and h_i."""
-    own = curvatures[workers]
-    return own * views[:, 0] ** 2 / 2, own[:, None] * views
+    h = curvatures[workers]
+    return h * views[:, 0] ** 2 / 2, h[:, None] * views
 
 
 def _trajectory(algorithm: Algorithm, key: Array, curvatures: Array) -> Array:
@@ -113,8 +118,8 @@ def _trajectory(algorithm: Algorithm, key: Array, curvatures: Array) -> Array:
         new_state, info = algorithm.step(base.step_key(key, t), state, curvatures)
         return new_state, jnp.maximum(jnp.max(jnp.abs(info.views)), jnp.abs(algorithm.global_params(state))[0])
 
-    begin = algorithm.init(base.step_key(key, 2**31 - 1), jnp.full(1, START))
-    return lax.scan(step, begin, jnp.arange(NUM_STEPS, dtype=jnp.int32))[1]
+    initial_state = algorithm.init(base.step_key(key, 2**31 - 1), jnp.full(1, START))
+    return lax.scan(step, initial_state, jnp.arange(NUM_STEPS, dtype=jnp.int32))[1]
 
 
 def _converges(distances: np.ndarray) -> np.ndarray:

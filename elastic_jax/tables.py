@@ -55,6 +55,7 @@ class _Note(_Added):
 
 
 def _with_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
+    """Return the columns of the table, and the lines of text that go below it."""
     notes = {c.heading: c.cells[0] for c in columns if isinstance(c, _Note) and len(set(c.cells)) == 1}
     return [c for c in columns if c.heading not in notes], [f"{heading} {text}" for heading, text in notes.items()]
 
@@ -87,15 +88,15 @@ def as_latex(columns: Sequence[Column]) -> str:
     Text is shown as it is. A character missing from the document's fonts is shown by its number, with a warning.
     """
     columns, notes = _with_notes(columns)
-    below = "".join(f"\\multicolumn{{{len(columns)}}}{{@{{}}l}}{{{note}}} \\\\\n" for note in notes)
-    kinds = "".join("r" if _has_numbers(column) else "l" for column in columns)
+    footer = "".join(f"\\multicolumn{{{len(columns)}}}{{@{{}}l}}{{{note}}} \\\\\n" for note in notes)
+    alignments = "".join("r" if _has_numbers(column) else "l" for column in columns)
     exponents = list(map(_common_exponent, columns))
     scaled = [column._replace(unit=column.unit * 10.0**e) for column, e in zip(columns, exponents, strict=True)]
     lines = zip(*(_shown(column, _in_mathematics, latex.escaped) for column in scaled), strict=True)
     rows = [f"{' & '.join(row)} \\\\\n" for row in (map(_stacked, columns, exponents), *lines)]
     return latex.with_definitions(
         "% \\usepackage{booktabs}; 95 % intervals of the mean over seeds\n"
-        f"\\begin{{tabular}}{{@{{}}{kinds}@{{}}}}\n\\toprule\n{rows[0]}\\midrule\n{''.join(rows[1:])}\\bottomrule\n{below}\\end{{tabular}}\n"
+        f"\\begin{{tabular}}{{@{{}}{alignments}@{{}}}}\n\\toprule\n{rows[0]}\\midrule\n{''.join(rows[1:])}\\bottomrule\n{footer}\\end{{tabular}}\n"
     )
 
 
@@ -104,24 +105,27 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
 
     None and NaN are empty cells. Text that a spreadsheet would run as a formula gets an apostrophe.
     """
-    flat: list[list[object]] = []
-    added: list[list[object]] = []
+    main_columns: list[list[object]] = []
+    trailing_columns: list[list[object]] = []
     for column in columns:
-        place = added if isinstance(column, _Added) else flat
+        target = trailing_columns if isinstance(column, _Added) else main_columns
         heading = texts.for_spreadsheet(column.plain_heading or column.heading)
         if any(isinstance(cell, Band) for cell in column.cells):
             estimates = [map(float, cell) if isinstance(cell, Band) else (cell, None, None) for cell in column.cells]
             for name, ends in zip(("", " low", " high"), zip(*estimates, strict=True), strict=True):
-                place.append([heading + name, *ends])
+                target.append([heading + name, *ends])
         else:
-            place.append([heading, *column.cells])
-    flat += [
+            target.append([heading, *column.cells])
+    main_columns += [
         [texts.for_spreadsheet(f"{c.plain_heading or c.heading} is rough"), *c.is_rough]
         for c in columns
         if any(c.is_rough)
     ]
+
     with files.expanded(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
-        csv.writer(file).writerows([_in_csv(cell) for cell in line] for line in zip(*flat, *added, strict=True))
+        csv.writer(file).writerows(
+            [_in_csv(cell) for cell in line] for line in zip(*main_columns, *trailing_columns, strict=True)
+        )
 
 
 FORMS: dict[str, Callable[[Sequence[Column]], str]] = {".tex": as_latex, ".md": as_markdown}
@@ -153,29 +157,30 @@ def _has_numbers(column: Column) -> bool:
     return any(cell is not None and not isinstance(cell, str) for cell in column.cells)
 
 
-def _shown(column: Column, number: Callable[[Band], str], text: Callable[[str], str] = str) -> list[str]:
+def _shown(column: Column, format_number: Callable[[Band], str], escape: Callable[[str], str] = str) -> list[str]:
     """Return the cells of a column as text."""
-    shown = []
-    for cell in column.cells:
+    formatted = []
+    for row, cell in enumerate(column.cells):
         if cell is None or isinstance(cell, str):
-            shown.append(text(abridged.short(cell or "–")))
+            formatted.append(escape(abridged.short(cell or "–")))
             continue
         band = cell if isinstance(cell, Band) else Band(*map(np.asarray, (cell, np.nan, np.nan)))
         if not np.isfinite(band.middle):
-            shown.append(text(column.undefined if np.isnan(band.middle) else column.infinite))
+            formatted.append(escape(column.undefined if np.isnan(band.middle) else column.infinite))
         else:
-            about = text("≈") if column.is_rough and column.is_rough[len(shown)] else ""
+            approx_sign = escape("≈") if column.is_rough and column.is_rough[row] else ""
             band = Band(*(end / column.unit for end in band))
-            if about or (column.is_rough and np.isnan(band.low)):  # a band would hide the error of the interpolation
-                band = Band(*map(np.asarray, (float(f"{band.middle:.{2 if about else 4}g}"), np.nan, np.nan)))
-            shown.append((about + number(band)).replace("$$", " "))
-    return shown
+            # a band would hide the error of the interpolation
+            if approx_sign or (column.is_rough and np.isnan(band.low)):
+                band = Band(*map(np.asarray, (float(f"{band.middle:.{2 if approx_sign else 4}g}"), np.nan, np.nan)))
+            formatted.append((approx_sign + format_number(band)).replace("$$", " "))
+    return formatted
 
 
 def _common_exponent(column: Column) -> int:
     """Return e such that all estimates of a column are short as multiples of 10^e; 0 if they are short as they are."""
-    estimates = [cell for cell in column.cells if isinstance(cell, Band)]
-    sizes = [size for band in estimates if 0 < (size := abs(float(band.middle)) / column.unit) < math.inf]
+    sizes = [abs(float(cell.middle)) / column.unit for cell in column.cells if isinstance(cell, Band)]
+    sizes = [size for size in sizes if 0 < size < math.inf]
     if not sizes or max(sizes) > 1000 * min(sizes) or 0.01 <= max(sizes) < 1e5:
         return 0
     return math.floor(math.log10(min(sizes)))
@@ -204,23 +209,26 @@ def _in_mathematics(band: Band) -> str:
     middle, low, high = map(float, band)
     if math.isnan(low):
         return f"${_power(f'{middle:.6g}' if middle.is_integer() else f'{middle:.4g}')}$"
-    half = (high - low) / 2
-    if half == 0:
+    half_width = (high - low) / 2
+    if half_width == 0:
         return f"${_power(f'{middle:.4g}')} \\pm 0$"
-    if not math.isfinite(half):
+    if not math.isfinite(half_width):
         return "${} \\, [{}, {}]$".format(*(_power(f"{end:.3g}") for end in (middle, low, high)))
-    exponent = math.floor(math.log10(max(abs(middle), half)))
+
+    exponent = math.floor(math.log10(max(abs(middle), half_width)))
     if -5 < exponent < 6:
         exponent = 0
-    middle, low, high, half = (number / 10.0**exponent for number in (middle, low, high, half))
-    first = math.floor(math.log10(half))
-    digits = max(0, (half < 3 * 10.0**first) - first)  # two digits of 0.012, one of 0.05
+    middle, low, high, half_width = (number / 10.0**exponent for number in (middle, low, high, half_width))
+    leading_exponent = math.floor(math.log10(half_width))
+    extra_digits = 1 if half_width < 3 * 10.0**leading_exponent else 0  # two digits of 0.012, one of 0.05
+    digits = max(0, extra_digits - leading_exponent)
+
     if math.isclose(high - middle, middle - low, rel_tol=1e-6):
-        shown = f"{middle:.{digits}f} \\pm {half:.{digits}f}"
-        return f"$({shown}) \\cdot 10^{{{exponent}}}$" if exponent else f"${shown}$"
-    lowest = f"{low:.{digits}f}" if round(low, digits) else _power(f"{low:.1g}")
-    shown = f"{middle:.{digits}f} \\, [{lowest}, {high:.{digits}f}]"
-    return f"${shown} \\cdot 10^{{{exponent}}}$" if exponent else f"${shown}$"
+        formula = f"{middle:.{digits}f} \\pm {half_width:.{digits}f}"
+        return f"$({formula}) \\cdot 10^{{{exponent}}}$" if exponent else f"${formula}$"
+    low_text = f"{low:.{digits}f}" if round(low, digits) else _power(f"{low:.1g}")
+    formula = f"{middle:.{digits}f} \\, [{low_text}, {high:.{digits}f}]"
+    return f"${formula} \\cdot 10^{{{exponent}}}$" if exponent else f"${formula}$"
 
 
 def _power(number: str) -> str:
@@ -229,9 +237,9 @@ def _power(number: str) -> str:
 
 
 def _in_markdown(text: str) -> str:
-    r"""Escape what Markdown would read as markup; underscores inside of words are none."""
+    r"""Escape what Markdown would read as markup; underscores inside words are not markup."""
     line = texts.visible(" ".join(text.split()))
-    return re.sub(r"(?<=[^\W_])(_+)(?=[^\W_])|[\\`*\[\]<>|$&~#_]", lambda found: found[1] or f"\\{found[0]}", line)
+    return re.sub(r"(?<=[^\W_])(_+)(?=[^\W_])|[\\`*\[\]<>|$&~#_]", lambda match: match[1] or f"\\{match[0]}", line)
 
 
 def _in_csv(cell: object) -> object:

@@ -112,9 +112,10 @@ def from_adjacency(
     if _is_sparse(adjacency):
         matrix = _whole("adjacency", adjacency)
         if matrix.dtype != bool and not np.isin(matrix[matrix != 0], 1).all():
-            other = next(entry for entry in matrix[matrix != 0].tolist() if entry != 1)
-            raise ValueError(f"adjacency has an entry {other}; all must be 0 or 1, as in adjacency != 0")
+            invalid_entry = next(entry for entry in matrix[matrix != 0].tolist() if entry != 1)
+            raise ValueError(f"adjacency has an entry {invalid_entry}; all must be 0 or 1, as in adjacency != 0")
         return from_adjacency(matrix.astype(bool), weights=weights, name=name, grid=grid)
+
     matrix = arguments.array("adjacency", adjacency)
     if matrix.dtype != bool or matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or not matrix.size:
         raise ValueError(f"adjacency = {arguments.describe(matrix)}; it must be bool[n, n] with n >= 1")
@@ -146,45 +147,50 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
     Raises:
         TypeError, ValueError: naming the condition that does not hold.
     """
-    made: Any = topology(num_workers) if num_workers is not None and callable(topology) else topology
-    if is_graph(made) and not isinstance(made, Topology):
-        made = from_networkx(made)
-    if not isinstance(made, Topology):
+    resolved: Any = topology(num_workers) if num_workers is not None and callable(topology) else topology
+    if is_graph(resolved) and not isinstance(resolved, Topology):
+        resolved = from_networkx(resolved)
+    if not isinstance(resolved, Topology):
         arguments.instance("topology", topology, Topology, "e.g. topologies.ring(8)")
-    matrix = np.asarray(made.mixing_matrix)
-    adjacency = np.asarray(made.adjacency)
-    what = f"topology = {made.name}"
+
+    matrix = np.asarray(resolved.mixing_matrix)
+    adjacency = np.asarray(resolved.adjacency)
+    subject = f"topology = {resolved.name}"
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.shape != adjacency.shape:
         raise ValueError(
-            f"{what} has a mixing matrix of shape {matrix.shape} and an adjacency of shape "
+            f"{subject} has a mixing matrix of shape {matrix.shape} and an adjacency of shape "
             f"{adjacency.shape}; both must be [n, n]"
         )
     if num_workers is not None and matrix.shape[0] != num_workers:
-        raise ValueError(f"{what} has {matrix.shape[0]} workers; it must have num_workers = {num_workers}")
+        raise ValueError(f"{subject} has {matrix.shape[0]} workers; it must have num_workers = {num_workers}")
+
     weights = sparse_matrices.entries(matrix)
     if not np.isfinite(weights.values).all():
-        raise ValueError(f"{what} has a mixing matrix with an entry {matrix.min()}; all must be finite")
+        raise ValueError(f"{subject} has a mixing matrix with an entry {matrix.min()}; all must be finite")
     if sparse_matrices.asymmetry(matrix, weights) > ROUNDING:
-        raise ValueError(f"{what} has a mixing matrix that is not symmetric")
+        raise ValueError(f"{subject} has a mixing matrix that is not symmetric")
     sums = matrix.sum(axis=1)
-    if np.abs(sums - 1).max() > ROUNDING:
-        worst = int(np.argmax(np.abs(sums - 1)))
+    row_errors = np.abs(sums - 1)
+    if row_errors.max() > ROUNDING:
+        worst = row_errors.argmax()
         raise ValueError(
-            f"{what} has a mixing matrix whose row {worst} sums to {sums[worst]}; it must be doubly "
+            f"{subject} has a mixing matrix whose row {worst} sums to {sums[worst]}; it must be doubly "
             "stochastic: all rows and columns sum to 1"
         )
+
     is_edge = adjacency[weights.rows, weights.columns].astype(bool) | (weights.rows == weights.columns)
-    outside = np.flatnonzero((np.abs(weights.values) > ROUNDING) & ~is_edge)
-    if outside.size:
-        i = weights.rows[outside[0]]
-        j = weights.columns[outside[0]]
-        raise ValueError(f"{what} mixes workers {i} and {j}, which are not neighbours")
+    non_edges = np.flatnonzero((np.abs(weights.values) > ROUNDING) & ~is_edge)
+    if non_edges.size:
+        i = weights.rows[non_edges[0]]
+        j = weights.columns[non_edges[0]]
+        raise ValueError(f"{subject} mixes workers {i} and {j}, which are not neighbours")
+
     edges = sparse_matrices.entries(adjacency)
-    _check_connected(edges, len(matrix), what)
+    _check_connected(edges, len(matrix), subject)
     deviation = _norm_of_deviations(matrix, weights)
     if deviation > 1 - ROUNDING:
-        raise ValueError(f"{what} has ‖W - J‖₂ = {deviation:.6g}; it must be below 1{_why_not(matrix, edges)}")
-    return made
+        raise ValueError(f"{subject} has ‖W - J‖₂ = {deviation:.6g}; it must be below 1{_why_not(matrix, edges)}")
+    return resolved
 
 
 def is_graph(value: Any) -> bool:
@@ -248,10 +254,10 @@ def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries) ->
     return float(np.linalg.norm(matrix - 1.0 / len(matrix), 2))
 
 
-def _check_connected(edges: sparse_matrices.Entries, num_workers: int, what: str) -> None:
+def _check_connected(edges: sparse_matrices.Entries, num_workers: int, subject: str) -> None:
     parts = sparse_matrices.num_parts(edges, num_workers)
     if parts != 1:
-        raise ValueError(f"{what} falls into {parts} parts; it must be connected")
+        raise ValueError(f"{subject} falls into {parts} parts; it must be connected")
 
 
 def _why_not(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
@@ -308,11 +314,12 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
     incidence = np.zeros((n, len(smaller)))
     incidence[smaller, np.arange(len(smaller))] = 1.0
     incidence[larger, np.arange(len(smaller))] = -1.0
-    of_edges = cvxpy.Variable(len(smaller))
-    deviations = np.eye(n) - incidence @ cvxpy.diag(of_edges) @ incidence.T - np.full((n, n), 1.0 / n)
+
+    edge_weights = cvxpy.Variable(len(smaller))
+    deviations = np.eye(n) - incidence @ cvxpy.diag(edge_weights) @ incidence.T - np.full((n, n), 1.0 / n)
     cvxpy.Problem(cvxpy.Minimize(cvxpy.norm(deviations, 2))).solve()
     matrix = np.zeros((n, n))
-    matrix[smaller, larger] = matrix[larger, smaller] = of_edges.value
+    matrix[smaller, larger] = matrix[larger, smaller] = edge_weights.value
     return _completed(matrix)
 
 
@@ -352,7 +359,9 @@ def complete(num_workers: int, *, weights: str = "metropolis") -> Topology:
     n = arguments.worker_count(num_workers)
     if n <= sparse_matrices.MOST_WORKERS:  # above, that limit is the one to name
         limits.check_matrices(4, n, {"num_workers": n})  # W, and the row, column and weight of each edge
-    return from_adjacency(_complete(n), weights=weights, name=f"complete({n})", grid=(n,))
+    adjacency = ~sparse_matrices.empty(n, bool)
+    np.fill_diagonal(adjacency, False)
+    return from_adjacency(adjacency, weights=weights, name=f"complete({n})", grid=(n,))
 
 
 @descriptions.part(name="topologies.ring")
@@ -372,9 +381,9 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
             f"num_rows = {rows} and num_columns = {columns} are too many workers for a graph; their product must be at "
             f"most {sparse_matrices.MOST_WORKERS}"
         )
-    here = np.arange(rows * columns)
-    row, column = np.divmod(here, columns)
-    adjacency = _between(here, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns])
+    workers = np.arange(rows * columns)
+    row, column = np.divmod(workers, columns)
+    adjacency = _between(workers, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns])
     return from_adjacency(adjacency, weights=weights, name=f"torus({rows}, {columns})", grid=(rows, columns))
 
 
@@ -384,8 +393,8 @@ def hypercube(num_workers: int, *, weights: str = "metropolis") -> Topology:
     n = arguments.worker_count(num_workers)
     if n & (n - 1):
         raise ValueError(f"num_workers = {n} is not a power of two; a hypercube has 1, 2, 4, 8, ... workers")
-    here = np.arange(n)
-    adjacency = _between(here, [here ^ (1 << digit) for digit in range(n.bit_length() - 1)])
+    workers = np.arange(n)
+    adjacency = _between(workers, [workers ^ (1 << digit) for digit in range(n.bit_length() - 1)])
     return from_adjacency(adjacency, weights=weights, name=f"hypercube({n})", grid=(2,) * (n.bit_length() - 1) or (1,))
 
 
@@ -424,6 +433,7 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
     seed = arguments.integer("seed", seed, low=0)
     sparse_matrices.empty(n, bool)  # raises an error if there are too many workers
     limits.check_matrices(1, n, {"num_workers": n})
+
     generator = np.random.default_rng(seed)
     for _ in range(MOST_DRAWS):
         upper = np.triu(generator.random((n, n)) < rate, 1)
@@ -438,21 +448,15 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
 
 def _circulant(num_workers: int, distances: list[int]) -> np.ndarray:
     """Return bool[n, n]: True for workers at one of the distances on a ring."""
-    here = np.arange(num_workers)
-    return _between(here, [(here + distance) % num_workers for distance in distances])
+    workers = np.arange(num_workers)
+    return _between(workers, [(workers + distance) % num_workers for distance in distances])
 
 
-def _between(here: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
-    """Return bool[n, n]: True between here[k] and each ends[...][k], except from a worker to itself."""
-    adjacency = sparse_matrices.empty(len(here), bool)
-    for there in ends:
-        adjacency[here, there] = adjacency[there, here] = True
-    np.fill_diagonal(adjacency, False)
-    return adjacency
-
-
-def _complete(num_workers: int) -> np.ndarray:
-    adjacency = ~sparse_matrices.empty(num_workers, bool)
+def _between(workers: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
+    """Return bool[n, n]: True between workers[k] and each ends[...][k], except from a worker to itself."""
+    adjacency = sparse_matrices.empty(len(workers), bool)
+    for partners in ends:
+        adjacency[workers, partners] = adjacency[partners, workers] = True
     np.fill_diagonal(adjacency, False)
     return adjacency
 
