@@ -24,8 +24,8 @@ def first(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool
     below = np.flatnonzero(values <= goal)
     if not below.size:
         return np.inf
-    around = slice(max(0, below[0] - 1), below[0] + 1)  # the curve falls here, and `interp` needs ascending positions
-    return float(np.interp(goal, values[around][::-1], positions[around][::-1]))
+    bracket = slice(max(0, below[0] - 1), below[0] + 1)  # the curve falls here, and `interp` needs ascending positions
+    return float(np.interp(goal, values[bracket][::-1], positions[bracket][::-1]))
 
 
 def rough_bracket(
@@ -41,11 +41,11 @@ def rough_bracket(
     reached = np.flatnonzero(excess <= 0)
     if not reached.size:
         return None
-    place = reached[0]
-    if excess[place] == 0 and (place == 0 or np.any(excess[place + 1 : place + 2] < 0)):
+    index = reached[0]
+    if excess[index] == 0 and (index == 0 or np.any(excess[index + 1 : index + 2] < 0)):
         return None
-    before = steps[place - 1].item() if place else 0
-    after = steps[place].item()
+    before = steps[index - 1].item() if index else 0
+    after = steps[index].item()
     return (before, after) if are_far_apart(before, after) else None
 
 
@@ -62,8 +62,8 @@ def finite(positions: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.nd
 
 def first_lost(steps: np.ndarray, values: np.ndarray) -> float | None:
     """Return the step from which on no measurement is finite: [m], [m] -> []; None if the last one is."""
-    place = 1 + np.flatnonzero(np.isfinite(values)).max(initial=-1)
-    return steps[place].item() if place < len(steps) else None
+    index = 1 + np.flatnonzero(np.isfinite(values)).max(initial=-1)
+    return steps[index].item() if index < len(steps) else None
 
 
 def rough_text(what: str, between: tuple[float, float], remedy: str) -> str:

@@ -23,15 +23,15 @@ def largest(
 ) -> Array:
     """Return ‖H v‖ after `num_iterations` from a fixed random v: float[], gradient / parameter units."""
 
-    def slope(x: Params) -> Params:
+    def gradient(x: Params) -> Params:
         return jax.grad(objective)(x, data)
 
     def iterate(_: int, carry: tuple[Params, Array]) -> tuple[Params, Array]:
-        image = jax.jvp(slope, (params,), (_normalized(carry[0]),))[1]
-        return image, jnp.sqrt(stacked.norm_sq(image))
+        hessian_product = jax.jvp(gradient, (params,), (_normalized(carry[0]),))[1]
+        return hessian_product, jnp.sqrt(stacked.norm_sq(hessian_product))
 
-    begin = optax.tree_utils.tree_random_like(jax.random.key(0), params)
-    return lax.fori_loop(0, num_iterations, iterate, (begin, jnp.zeros_like(stacked.norm_sq(params))))[1]
+    initial_direction = optax.tree_utils.tree_random_like(jax.random.key(0), params)
+    return lax.fori_loop(0, num_iterations, iterate, (initial_direction, jnp.zeros_like(stacked.norm_sq(params))))[1]
 
 
 def _normalized(direction: Params) -> Params:

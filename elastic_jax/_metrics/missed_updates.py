@@ -30,10 +30,12 @@ def update(carried: dict[str, Any], moment: Any, *, of_bound: bool) -> dict[str,
     info = moment.info
     arguments = arguments_of(moment.algorithm)
     route = find(moment.algorithm)
+
     accounts: list[Array] = []
     distances = jnp.nan if of_bound else jnp.sqrt(stacked.distances_sq(info.views, moment.params))
     if of_bound and not isinstance(route, str):
         distances, accounts = settle(follow(route, arguments, moment), carried["accounts"])
+
     squares = jnp.stack([mean_of_active(info, distances**2), mean_of_active(info, stacked.norms_sq(info.updates))])
     step_size = arguments.get("step_size")
     unit = jnp.asarray(jnp.nan if step_size is None or callable(step_size) else step_size, float)

@@ -94,14 +94,17 @@ def add_rows(pairs: Pairs, rows: Stacked[PyTree], is_common: Array) -> Pairs:
     is_pair = is_common & pairs.has_deviations
     is_full = is_pair & (pairs.num_pairs == len(pairs.sums) * pairs.length)
     columns = [product, spread, stacked.norm_sq(mean)][: pairs.sums.shape[1]]
-    joined = jnp.concatenate([pairs.sums.reshape(NUM_BLOCKS, 2, -1).sum(1), jnp.zeros_like(pairs.sums[NUM_BLOCKS:])])
-    sums = jnp.where(is_full, joined, pairs.sums)
+    # When all blocks are full, neighbours are merged, so that a run of any length needs the same memory.
+    merged_blocks = jnp.concatenate(
+        [pairs.sums.reshape(NUM_BLOCKS, 2, -1).sum(1), jnp.zeros_like(pairs.sums[NUM_BLOCKS:])]
+    )
+    sums = jnp.where(is_full, merged_blocks, pairs.sums)
     length = jnp.where(is_full, 2 * pairs.length, pairs.length)
-    added = jnp.where(is_pair, jnp.stack(columns).astype(sums.dtype), 0)
+    increment = jnp.where(is_pair, jnp.stack(columns).astype(sums.dtype), 0)
     return Pairs(
         deviations=stacked.where(is_common, deviations, pairs.deviations),
         has_deviations=pairs.has_deviations | is_common,
-        sums=sums.at[jnp.minimum(pairs.num_pairs // length, len(sums) - 1)].add(added),
+        sums=sums.at[jnp.minimum(pairs.num_pairs // length, len(sums) - 1)].add(increment),
         num_pairs=pairs.num_pairs + is_pair.astype(jnp.int32),
         length=length,
     )
@@ -145,8 +148,9 @@ def _with_band(pairs: Pairs, sums: Array) -> Array:
         number.astype(sums.dtype) for number in (pairs.num_pairs, pairs.length, pairs.num_pairs // pairs.length)
     )
     mean = jnp.sum(sums) / num_pairs
+
     is_full = jnp.arange(len(sums), dtype=jnp.int32) < pairs.num_pairs // pairs.length
     center = jnp.sum(jnp.where(is_full, sums, 0)) / (length * num_full)
     variance = jnp.sum(jnp.where(is_full, (sums / length - center) ** 2, 0)) / (num_full - 1)
-    half = jnp.where(num_full >= NUM_BLOCKS, QUANTILE * jnp.sqrt(variance / num_full), jnp.nan)
-    return jnp.stack([mean, mean - half, mean + half])
+    half_width = jnp.where(num_full >= NUM_BLOCKS, QUANTILE * jnp.sqrt(variance / num_full), jnp.nan)
+    return jnp.stack([mean, mean - half_width, mean + half_width])

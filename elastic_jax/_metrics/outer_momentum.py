@@ -43,19 +43,21 @@ def start(algorithm: Algorithm, params: Params) -> Alignment:
 
 def add(alignment: Alignment, algorithm: Algorithm, state: PyTree, new_state: PyTree, info: Info) -> Alignment:
     """Return the sum after one more step, which changes nothing without an outer momentum."""
-    old, new = (find(algorithm, each, alignment.pseudo_grad) for each in (state, new_state))
-    if old is None or new is None:
+    momentum = find(algorithm, state, alignment.pseudo_grad)
+    new_momentum = find(algorithm, new_state, alignment.pseudo_grad)
+    if momentum is None or new_momentum is None:
         return alignment
-    moved = stacked.weighted_sum(info.weights, stacked.only_rows(info.workers >= 0, stacked.wide(info.updates)))
-    pseudo_grad = stacked.subtract(alignment.pseudo_grad, moved)
+    mean_update = stacked.weighted_sum(info.weights, stacked.only_rows(info.workers >= 0, stacked.wide(info.updates)))
+    pseudo_grad = stacked.subtract(alignment.pseudo_grad, mean_update)
 
-    is_updated = jax.tree.map(lambda one, other: jnp.any(one != other), old, new)
-    parts = [
-        jax.tree.map(lambda leaf, is_due: jnp.where(is_due, leaf, 0), each, is_updated) for each in (pseudo_grad, old)
+    is_updated = jax.tree.map(lambda one, other: jnp.any(one != other), momentum, new_momentum)
+    due_grad, due_momentum = [
+        jax.tree.map(lambda leaf, is_due: jnp.where(is_due, leaf, 0), tree, is_updated)
+        for tree in (pseudo_grad, momentum)
     ]
-    lengths = stacked.norm_sq(parts[0]) * stacked.norm_sq(parts[1])
-    is_counted = lengths > 0
-    cosine = stacked.vdot(*parts) / jnp.sqrt(jnp.where(is_counted, lengths, 1))
+    norms_sq_product = stacked.norm_sq(due_grad) * stacked.norm_sq(due_momentum)
+    is_counted = norms_sq_product > 0
+    cosine = stacked.vdot(due_grad, due_momentum) / jnp.sqrt(jnp.where(is_counted, norms_sq_product, 1))
     return Alignment(
         pseudo_grad=jax.tree.map(lambda leaf, is_due: jnp.where(is_due, 0, leaf), pseudo_grad, is_updated),
         total=alignment.total + jnp.where(is_counted, cosine, 0).astype(alignment.total.dtype),
@@ -81,13 +83,14 @@ def find(algorithm: Algorithm, state: PyTree, params: Params) -> Params | None:
     def has_momentum(node: PyTree) -> bool:
         return any(name in FIELDS for name in getattr(node, "_fields", ()))
 
-    found: dict[int, Array] = {}
+    momenta: dict[int, Array] = {}
     for node in filter(has_momentum, jax.tree.leaves(state, is_leaf=has_momentum)):
         momentum = jax.tree.leaves(next(getattr(node, name) for name in FIELDS if hasattr(node, name)))
         if len(momentum) == len(leaves) and all(
             part.shape == leaf.shape or part.size == 0 for part, leaf in zip(momentum, leaves, strict=True)
         ):
-            found.update({place: products.wide(part) for place, part in enumerate(momentum) if part.size})
-    if any(leaf.size and place not in found for place, leaf in enumerate(leaves)):
+            momenta.update({index: products.wide(part) for index, part in enumerate(momentum) if part.size})
+
+    if any(leaf.size and index not in momenta for index, leaf in enumerate(leaves)):
         return None
-    return jax.tree.unflatten(treedef, [found.get(place, leaf) for place, leaf in enumerate(leaves)])
+    return jax.tree.unflatten(treedef, [momenta.get(index, leaf) for index, leaf in enumerate(leaves)])

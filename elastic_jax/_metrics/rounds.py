@@ -63,15 +63,15 @@ def add_to_ratio(ratio: Ratio, info: Info, terms: Callable[[PyTree], tuple[Array
     dtype = ratio.numerator.dtype
 
     def compute(moves: PyTree) -> tuple[Array, Array]:
-        first, second = terms(moves)
-        return first.astype(dtype), second.astype(dtype)
+        numerator, denominator = terms(moves)
+        return numerator.astype(dtype), denominator.astype(dtype)
 
     def skip(moves: PyTree) -> tuple[Array, Array]:
         del moves
         return jnp.zeros((), dtype), jnp.zeros((), dtype)
 
-    first, second = lax.cond(is_finished, compute, skip, ratio.round.moves)
-    return Ratio(current, ratio.numerator + first, ratio.denominator + second)
+    numerator, denominator = lax.cond(is_finished, compute, skip, ratio.round.moves)
+    return Ratio(current, ratio.numerator + numerator, ratio.denominator + denominator)
 
 
 def read_ratio(ratio: Ratio) -> Array:

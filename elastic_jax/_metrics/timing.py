@@ -59,14 +59,14 @@ def own_times(algorithm: Algorithm) -> str | None:
     """Return the name of the hyper-parameter with which an algorithm determines its own times; None without one."""
     from elastic_jax import deadlines, schedules  # which import much, and not every run has simulated seconds
 
-    bound = base.hyper_parameters(algorithm)
-    deadline = bound.get("deadline")
-    holders = {
-        "clock": isinstance(bound.get("clock"), Clock),
-        "schedule": isinstance(bound.get("schedule"), schedules.Schedule),
+    parameters = base.hyper_parameters(algorithm)
+    deadline = parameters.get("deadline")
+    has_clock = {
+        "clock": isinstance(parameters.get("clock"), Clock),
+        "schedule": isinstance(parameters.get("schedule"), schedules.Schedule),
         "deadline": isinstance(deadline, deadlines.Deadline) and deadline.has_clock,
     }
-    return next((name for name, is_holder in holders.items() if is_holder), None)
+    return next((name for name, is_timed in has_clock.items() if is_timed), None)
 
 
 def _are_leaving(algorithm: Algorithm) -> bool:
@@ -97,8 +97,8 @@ def advance(times: Times, moment: Any, *, clock: Clock | None, link: Link) -> tu
         clock: X; None if `Info.elapsed` is the time that all workers need for their gradients.
         link: between the workers.
     """
-    (numbers, *later), duration = step(times, 0.0, moment, compute_seconds(times.numbers, moment, clock), link)
-    return Times(numbers, *(each - duration for each in later)), duration
+    (numbers, *timestamps), duration = step(times, 0.0, moment, compute_seconds(times.numbers, moment, clock), link)
+    return Times(numbers, *(timestamp - duration for timestamp in timestamps)), duration
 
 
 def compute_seconds(numbers: Array, moment: Any, clock: Clock | None) -> Array:
@@ -112,24 +112,23 @@ def compute_seconds(numbers: Array, moment: Any, clock: Clock | None) -> Array:
 
 def active_workers(moment: Any) -> Array:
     """Return `Info.workers` with an index out of range for each empty slot, which updates can drop."""
-    active: Array = jnp.where(moment.info.workers >= 0, moment.info.workers, moment.algorithm.num_workers)
-    return active
+    return jnp.where(moment.info.workers >= 0, moment.info.workers, moment.algorithm.num_workers)
 
 
 def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Link) -> tuple[Times, Array]:
     """Return the times after one step and T_{t+1}, given T_t = `now` and X_t^i = `seconds` float[k]."""
     info = moment.info
     t = moment.num_steps
-    how = moment.algorithm.communication
+    communication = moment.algorithm.communication
     active = active_workers(moment)
     num_rows = len(times.arrivals)
     dtype = times.ready.dtype
 
     # begin: b^i, when x_{t-s} existed if i reads old parameters
     begun = times.ready
-    if how.reads_old:
-        readers, existed = layouts.for_scatter(active, times.params[(t - info.staleness) % num_rows])
-        begun = begun.at[readers].max(existed, mode="drop")
+    if communication.reads_old:
+        readers, available_at = layouts.for_scatter(active, times.params[(t - info.staleness) % num_rows])
+        begun = begun.at[readers].max(available_at, mode="drop")
 
     # compute: a^i = b^i + X^i
     ended = begun + _of_all(seconds.astype(dtype), active, begun)
@@ -137,28 +136,31 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     # communicate: when everything has arrived
     bits = _of_all(info.bits_sent.astype(dtype), active, begun)
     is_present = _of_all(jnp.ones_like(active), active, begun) > 0 if _are_leaving(moment.algorithm) else None
-    sent = begun if how.is_sent_first else ended
+    sent = begun if communication.is_sent_first else ended
     arrivals = times.arrivals
     free = times.free
-    if how.waits is not None:
-        arrivals = _one_by_one(arrivals, link, sent, bits, t, _messages(how.waits, moment))
-    elif how.collective != "none":
+    if communication.waits is not None:
+        arrivals = _one_by_one(arrivals, link, sent, bits, t, _messages(communication.waits, moment))
+    elif communication.collective != "none":
         is_reached = jnp.zeros(bits.shape, bool)
-        for size, own in _operations(how, moment, bits, is_present):
-            free, gets_result = _together(how, link, jnp.maximum(sent, free), free, own.astype(dtype), size)
+        for size, operation_bits in _operations(communication, moment, bits, is_present):
+            free, gets_result = _together(
+                communication, link, jnp.maximum(sent, free), free, operation_bits.astype(dtype), size
+            )
             is_reached |= gets_result
-        if not how.reads_old:  # otherwise workers wait for the parameters that they read, at the beginning of a step
-            arrivals = _with_later(arrivals, t + 1 + how.max_wait, jnp.where(is_reached, free, -jnp.inf))
+        # workers that read old parameters wait for them at the beginning of a step instead
+        if not communication.reads_old:
+            arrivals = _with_later(arrivals, t + 1 + communication.max_wait, jnp.where(is_reached, free, -jnp.inf))
 
     # wait: b^i = max(a^i, arrivals), T = max_i b^i
     row = (t + 1) % num_rows
     ready = jnp.maximum(ended, arrivals[row])
-    later = jnp.maximum(now, jnp.max(jnp.maximum(ready, free) if how.reads_old else ready))
+    step_end = jnp.maximum(now, jnp.max(jnp.maximum(ready, free) if communication.reads_old else ready))
     if is_present is not None:  # a worker that returns begins when all others can
-        ready = jnp.where(is_present, ready, later)
+        ready = jnp.where(is_present, ready, step_end)
     numbers = times.numbers + _of_all(jnp.ones(active.shape, times.numbers.dtype), active, begun)
     # a row of arrivals need not be cleared: its workers have waited for it, so that it is in their past
-    return Times(numbers, ready, arrivals, free, times.params.at[row].set(later)), later
+    return Times(numbers, ready, arrivals, free, times.params.at[row].set(step_end)), step_end
 
 
 def _of_all(values: Array, active: Array, like: Array) -> Array:
@@ -173,34 +175,41 @@ def _with_later(arrivals: Array, step: Array, times: Array) -> Array:
     return arrivals.at[row].set(jnp.maximum(arrivals[row], times))
 
 
-def _operations(how: Communication, moment: Any, bits: Array, is_present: Array | None) -> Sequence[tuple[int, Array]]:
+def _operations(
+    communication: Communication, moment: Any, bits: Array, is_present: Array | None
+) -> Sequence[tuple[int, Array]]:
     """Return the collective operations of a step, in the form of `Communication.levels`.
 
     All workers get the result from a server. If workers leave and return, those that are present get it, including
     those that do not send yet.
     """
-    if how.levels is not None:
-        return how.levels(moment)
-    listens = True if how.collective == "server" else False if is_present is None else is_present
+    if communication.levels is not None:
+        return communication.levels(moment)
+    listens = False if is_present is None else is_present
+    if communication.collective == "server":
+        listens = True
     return [(len(bits), jnp.where((bits > 0) | listens, bits, -1))]
 
 
-def _together(how: Communication, link: Link, ready: Array, free: Array, bits: Array, size: int) -> tuple[Array, Array]:
+def _together(
+    communication: Communication, link: Link, ready: Array, free: Array, bits: Array, size: int
+) -> tuple[Array, Array]:
     """Let the senders of each group of `size` workers wait for each other: C = max_i a^i + seconds of the operation.
 
     Returns:
-        `free` after the operation, and who gets its result, bool[n].
+        `free` after the operation, and which workers get its result, bool[n].
     """
     ready = ready.reshape(-1, size)
     bits = bits.reshape(-1, size)
     is_sender = bits > 0
-    most = jnp.max(bits, axis=1)
-    if how.collective == "server":
+    max_bits = jnp.max(bits, axis=1)
+    if communication.collective == "server":
         seconds = link.server_seconds(jnp.sum(bits, axis=1, where=is_sender))
-    elif how.collective == "all_gather":
-        seconds = _all_gather_seconds(link, most, is_sender)
+    elif communication.collective == "all_gather":
+        seconds = _all_gather_seconds(link, max_bits, is_sender)
     else:
-        seconds = _all_reduce_seconds(link, most, is_sender, how.num_rounds)
+        seconds = _all_reduce_seconds(link, max_bits, is_sender, communication.num_rounds)
+
     end = jnp.max(jnp.where(is_sender, ready, -jnp.inf), axis=1) + seconds
     gets_result = ((bits >= 0) & jnp.any(is_sender, axis=1, keepdims=True)).ravel()
     return jnp.where(gets_result, jnp.repeat(end, size), free), gets_result
@@ -208,18 +217,20 @@ def _together(how: Communication, link: Link, ready: Array, free: Array, bits: A
 
 def _all_reduce_seconds(link: Link, bits: Array, is_sender: Array, num_rounds: int) -> Any:
     """Return float[G]: first within each group of the link that has senders bool[G, size], then between these."""
-    most, num_groups = _spread(link, is_sender, bits.dtype)
-    between = link._replace(inner=None).all_reduce_seconds(bits, num_groups, num_rounds)
-    return between if link.inner is None else link.inner.all_reduce_seconds(bits, most, num_rounds) + between
+    largest_group, num_groups = _spread(link, is_sender, bits.dtype)
+    between_groups = link._replace(inner=None).all_reduce_seconds(bits, num_groups, num_rounds)
+    if link.inner is None:
+        return between_groups
+    return link.inner.all_reduce_seconds(bits, largest_group, num_rounds) + between_groups
 
 
 def _all_gather_seconds(link: Link, bits: Array, is_sender: Array) -> Any:
     """Return float[G]: the messages go around a ring of the senders bool[G, size], at the pace of its slowest hop."""
-    around = link._replace(inner=None).all_gather_seconds(bits, _count(is_sender, bits.dtype))
+    ring_seconds = link._replace(inner=None).all_gather_seconds(bits, _count(is_sender, bits.dtype))
     if link.inner is None:
-        return around
+        return ring_seconds
     is_inside = _spread(link, is_sender, bits.dtype)[1] == 1
-    return jnp.where(is_inside, _all_gather_seconds(link.inner, bits, is_sender), around)
+    return jnp.where(is_inside, _all_gather_seconds(link.inner, bits, is_sender), ring_seconds)
 
 
 def _spread(link: Link, is_sender: Array, dtype: Any) -> tuple[Array, Array]:
@@ -241,10 +252,10 @@ def _messages(waits: Any, moment: Any) -> sparse_matrices.Entries:
     """Return receivers, senders and their entry of `waits`: a list [m] if they are few, else [n, 1], [1, n], [n, n]."""
     workers = jnp.arange(moment.algorithm.num_workers, dtype=jnp.int32)
     # with few workers, a maximum over all pairs is faster than a scatter
-    if sparse_matrices.is_sparse(2 * len(workers), len(workers) ** 2) and (
-        found := sparse_matrices.listed(waits, moment)
-    ):
-        return sparse_matrices.Entries(*(jnp.asarray(each, jnp.int32) for each in found))
+    if sparse_matrices.is_sparse(2 * len(workers), len(workers) ** 2):
+        entries = sparse_matrices.listed(waits, moment)
+        if entries:
+            return sparse_matrices.Entries(*(jnp.asarray(field, jnp.int32) for field in entries))
     return sparse_matrices.Entries(workers[:, None], workers[None], waits(moment))
 
 
@@ -257,6 +268,7 @@ def _one_by_one(
     is_awaited = (waits >= 0) & _at(bits > 0, senders) & (receivers != senders)
     arrived = jnp.where(is_awaited, _at(sent, senders) + _message_seconds(link, bits, messages, is_awaited), -jnp.inf)
     arrived, waits, receivers = layouts.for_scatter(arrived, waits, receivers)
+
     if num_rows > 1:
         return arrivals.at[(t + 1 + waits) % num_rows, receivers].max(arrived)
     if waits.ndim == 1:
@@ -270,7 +282,7 @@ def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries,
     if link.inner is None:
         return _at(link.exchange_seconds(bits), senders)
 
-    def count(is_counted: Array) -> Array:  # for each sender
+    def count_per_sender(is_counted: Array) -> Array:
         ones = is_counted.astype(bits.dtype)
         if ones.ndim == 2:
             return jnp.sum(ones.T, axis=1)
@@ -280,10 +292,10 @@ def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries,
     size = min(link.group_size, len(bits))
     groups = np.arange(len(bits), dtype=np.int32) // size
     is_inside = receivers // size == senders // size
-    leaving = bits * count(is_awaited & ~is_inside) / jnp.maximum(count(is_awaited), 1)
-    on_uplink = jax.ops.segment_sum(leaving, groups, int(groups[-1]) + 1, indices_are_sorted=True)[groups]
-    inside = _message_seconds(link.inner, bits - leaving, messages, is_awaited & is_inside)
-    return jnp.where(is_inside, inside, _at(link.exchange_seconds(on_uplink), senders))
+    outgoing_bits = bits * count_per_sender(is_awaited & ~is_inside) / jnp.maximum(count_per_sender(is_awaited), 1)
+    uplink_bits = jax.ops.segment_sum(outgoing_bits, groups, int(groups[-1]) + 1, indices_are_sorted=True)[groups]
+    inner_seconds = _message_seconds(link.inner, bits - outgoing_bits, messages, is_awaited & is_inside)
+    return jnp.where(is_inside, inner_seconds, _at(link.exchange_seconds(uplink_bits), senders))
 
 
 def _at(values: Any, senders: Array) -> Any:
