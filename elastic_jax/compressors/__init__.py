@@ -121,8 +121,8 @@ def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTr
 
 def residual_fraction(compressor: Compressor, message: PyTree) -> float | None:
     """Return γ = 1 - δ, the fraction of ‖message‖² that can be lost, as in the elastic consistency paper."""
-    kept = compressor.contraction_factor(message)
-    return None if kept is None else 1.0 - kept
+    contraction = compressor.contraction_factor(message)
+    return None if contraction is None else 1.0 - contraction
 
 
 def norm_factor(compressor: Compressor, message: PyTree) -> float | None:
@@ -132,10 +132,12 @@ def norm_factor(compressor: Compressor, message: PyTree) -> float | None:
     inequality.
     """
     variance = compressor.variance_factor(message)
-    lost = residual_fraction(compressor, message)
+    residual = residual_fraction(compressor, message)
     factors = [1.0] if compressor.is_shrinking else []
-    factors += [] if variance is None else [math.sqrt(1.0 + variance)]
-    factors += [] if lost is None else [1.0 + math.sqrt(lost)]
+    if variance is not None:
+        factors.append(math.sqrt(1.0 + variance))
+    if residual is not None:
+        factors.append(1.0 + math.sqrt(residual))
     return min(factors, default=None)
 
 

@@ -63,8 +63,7 @@ def _cast(dtype: str, contraction_factor: Any) -> Compressor:
 def _rounded(leaf: Array, dtype: str) -> Array:
     """Cast by way of float32, as PyTorch does; without the barriers, XLA may skip a cast that is undone later."""
     single = lax.optimization_barrier(leaf.astype(jnp.float32)) if leaf.dtype == jnp.float64 else leaf
-    rounded: Array = lax.optimization_barrier(single.astype(dtype))
-    return rounded
+    return lax.optimization_barrier(single.astype(dtype))
 
 
 def _encode_cast(key: Array | None, message: PyTree, *, dtype: str) -> PyTree:
@@ -82,13 +81,15 @@ def _no_factors(key: Array, params: PyTree) -> tuple[Array, ...]:
 
 
 def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: str) -> tuple[PyTree, PyTree, Any]:
+    """Average the workers' rows by a ring all-reduce in half precision; see `AllReduce.mean`."""
     leaves, treedef = jax.tree.flatten(rows)
     n = len(leaves[0])
     shares = [_rounded(_rounded(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
+
     # after its first step, DDP arranges the bucket in the order in which the gradients were ready
     if split.has_groups(rows):
         ends = lax.cond(num_steps == 0, lambda: _ring_ends(shares), lambda: _ring_ends(shares[::-1])[::-1])
-        trees = (jax.tree.unflatten(treedef, each) for each in (shares, ends))  # flax's boxes tell the layout
+        trees = (jax.tree.unflatten(treedef, flat) for flat in (shares, ends))  # flax's boxes tell the layout
         sums = jax.tree.leaves(split.over_workers(_sum_in_order, *trees))
     else:
         sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
@@ -109,11 +110,14 @@ def _ring_sum(rows: Array) -> Array:
     length = _chunk_length(size, n)
     chunks = jnp.pad(rows, ((0, 0), (0, n * length - size))).reshape(n, n, length)
 
-    def own(hop: Array | int) -> Array:
+    def local_chunks(hop: Array | int) -> Array:
         return jax.vmap(lambda row, chunk: row[chunk])(chunks, (jnp.arange(n, dtype=jnp.int32) + hop) % n)
 
     sums: Array = lax.fori_loop(
-        jnp.int32(2), jnp.int32(n + 1), lambda hop, sums: jnp.roll(sums, -1, axis=0) + own(hop), own(1)
+        jnp.int32(2),
+        jnp.int32(n + 1),
+        lambda hop, sums: jnp.roll(sums, -1, axis=0) + local_chunks(hop),
+        local_chunks(1),
     )
     return sums.reshape(-1)[:size]
 
@@ -138,13 +142,12 @@ def _ring_ends(leaves: list[Array]) -> list[Array]:
     return ends
 
 
-def _sum_in_order(own: Array, ends: Array) -> Array:
+def _sum_in_order(local_rows: Array, ends: Array) -> Array:
     """Add up this device's part of the entries, each from worker c - 1 down to c."""
-    rows = split.parts(own)
+    rows = split.parts(local_rows)
     ends = split.own_part(ends)
 
-    def value(hop: Array | int) -> Array:
+    def addend(hop: Array | int) -> Array:
         return jnp.take_along_axis(rows, (ends[None] - hop) % len(rows), axis=0)[0]
 
-    total: Array = lax.fori_loop(jnp.int32(2), jnp.int32(len(rows) + 1), lambda hop, part: part + value(hop), value(1))
-    return total
+    return lax.fori_loop(jnp.int32(2), jnp.int32(len(rows) + 1), lambda hop, part: part + addend(hop), addend(1))

@@ -83,10 +83,10 @@ def apply(
 
 def _of_leaf(function: Callable[[Any, Array], Array], regions: list[Region], leaf: Array, key: Array | None) -> Array:
     matrix = leaf.reshape(shape(leaf))
-    changed: dict[Parts, list[Array]] = {rows: [] for rows, _ in regions}
-    for place, (rows, columns) in enumerate(regions):
-        changed[rows].append(_changed(partial(function, _keys(key, place, rows, columns)), matrix, rows, columns))
-    return jnp.block(list(changed.values())).astype(leaf.dtype).reshape(leaf.shape)
+    blocks: dict[Parts, list[Array]] = {rows: [] for rows, _ in regions}
+    for index, (rows, columns) in enumerate(regions):
+        blocks[rows].append(_changed(partial(function, _keys(key, index, rows, columns)), matrix, rows, columns))
+    return jnp.block(list(blocks.values())).astype(leaf.dtype).reshape(leaf.shape)
 
 
 def _of_band(
@@ -95,21 +95,24 @@ def _of_band(
     """Replace the chunks of one band, with the keys that they have in the whole leaf."""
     device = lax.axis_index(MODEL_AXIS)
     result = band
-    for place, region in enumerate(regions):
-        across = region[bands.axis]
-        keys = _keys(key, place, *region)
+    for index, region in enumerate(regions):
+        parts = region[bands.axis]
+        keys = _keys(key, index, *region)
         # Shorter last chunks belong to one device, which has just treated them as whole ones. The others drop theirs.
-        owner, start = divmod(across.start, bands.length)
-        own = across._replace(start=start) if across.start else across._replace(number=bands.length // across.length)
-        rows, columns = (region[0], own) if bands.axis else (own, region[1])
+        owner, start = divmod(parts.start, bands.length)
+        local = parts._replace(start=start) if parts.start else parts._replace(number=bands.length // parts.length)
+        rows, columns = (region[0], local) if bands.axis else (local, region[1])
+
         if keys is not None:
-            first = 0 if across.start else device * own.number * (1 if bands.axis else columns.number)
+            stride = 1 if bands.axis else columns.number
+            first_key = 0 if parts.start else device * local.number * stride
             grid = np.arange(rows.number)[:, None] * region[1].number + np.arange(columns.number)
-            keys = keys[first + grid.reshape(-1).astype(np.int32)]
-        changed = _changed(partial(function, keys), band, rows, columns)
-        if across.start:
-            changed = jnp.where(device == owner, changed, result[rows.all, columns.all])
-        result = result.at[rows.all, columns.all].set(changed)
+            keys = keys[first_key + grid.reshape(-1).astype(np.int32)]
+
+        block = _changed(partial(function, keys), band, rows, columns)
+        if parts.start:
+            block = jnp.where(device == owner, block, result[rows.all, columns.all])
+        result = result.at[rows.all, columns.all].set(block)
     return result
 
 
@@ -117,12 +120,12 @@ def _changed(function: Callable[[Array], Array], matrix: Array, rows: Parts, col
     """Return one region of a matrix, with `function` applied to its chunks."""
     region = matrix[rows.all, columns.all]
     grid = region.reshape(rows.number, rows.length, columns.number, columns.length).swapaxes(1, 2)
-    changed = function(grid.reshape(-1, rows.length, columns.length)).reshape(grid.shape)
-    return changed.swapaxes(1, 2).reshape(region.shape)
+    new_grid = function(grid.reshape(-1, rows.length, columns.length)).reshape(grid.shape)
+    return new_grid.swapaxes(1, 2).reshape(region.shape)
 
 
-def _keys(key: Array | None, place: int, rows: Parts, columns: Parts) -> Array | None:
-    return None if key is None else jax.random.split(jax.random.fold_in(key, place), rows.number * columns.number)
+def _keys(key: Array | None, index: int, rows: Parts, columns: Parts) -> Array | None:
+    return None if key is None else jax.random.split(jax.random.fold_in(key, index), rows.number * columns.number)
 
 
 def _regions(leaf: Any, longest: int = SIDE**2, divisor: int | None = None) -> list[Region]:
@@ -137,9 +140,10 @@ def _regions(leaf: Any, longest: int = SIDE**2, divisor: int | None = None) -> l
 def _parts(side: int, longest: int) -> list[Parts]:
     length = math.ceil(side / math.ceil(side / longest))
     number, rest = divmod(side, length)
-    return [Parts(0, number, length)] + [Parts(number * length, 1, rest)] * (rest > 0)
+    full = Parts(0, number, length)
+    return [full, Parts(number * length, 1, rest)] if rest else [full]
 
 
 def _equal_parts(side: int, longest: int) -> Parts:
-    length = next(each for each in range(min(side, longest), 0, -1) if side % each == 0)
+    length = next(divisor for divisor in range(min(side, longest), 0, -1) if side % divisor == 0)
     return Parts(0, side // length, length)

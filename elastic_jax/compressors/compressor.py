@@ -139,7 +139,14 @@ def scoped(
     """
     arguments.one_of("scope", scope, SCOPES)
     whole = scope == "model"
-    of_vectors = Compressor(
+    if whole:
+        gathers = "message"
+    elif scope == "chunk" or _takes_any_shape(compress):
+        gathers = "nothing"
+    else:
+        gathers = "leaves"
+
+    compressor = Compressor(
         encode=partial(_encode_model if whole else _encode_leaves, compress=compress),
         decode=decode_whole,
         bits=total_of(scope, bits),
@@ -147,14 +154,14 @@ def scoped(
         variance_factor=partial(_worst, factor=variance, whole=whole, worst=max),
         is_pathwise=is_pathwise,
         is_shrinking=is_shrinking,
-        gathers="message" if whole else "nothing" if scope == "chunk" or _takes_any_shape(compress) else "leaves",
+        gathers=gathers,
     )
     if scope != "chunk":
-        return of_vectors
-    return of_vectors._replace(
+        return compressor
+    return compressor._replace(
         encode=partial(_encode_chunks, compress=compress),
-        contraction_factor=partial(_worst_of_chunks, factor=of_vectors.contraction_factor),
-        variance_factor=partial(_worst_of_chunks, factor=of_vectors.variance_factor),
+        contraction_factor=partial(_worst_of_chunks, factor=compressor.contraction_factor),
+        variance_factor=partial(_worst_of_chunks, factor=compressor.variance_factor),
     )
 
 
@@ -170,9 +177,9 @@ def _takes_any_shape(compress: Callable[..., Array]) -> bool:
 
 def total_of(scope: str, bits: Callable[[int, int], int]) -> Callable[[PyTree], int]:
     """Return the function that adds up `bits(d, bits per number)` over all vectors of a message."""
-    return (
-        partial(_bits_of_chunks, bits=bits) if scope == "chunk" else partial(_bits, bits=bits, whole=scope == "model")
-    )
+    if scope == "chunk":
+        return partial(_bits_of_chunks, bits=bits)
+    return partial(_bits, bits=bits, whole=scope == "model")
 
 
 def decode_whole(key: Array, code: PyTree, reference: PyTree) -> PyTree:
@@ -182,34 +189,35 @@ def decode_whole(key: Array, code: PyTree, reference: PyTree) -> PyTree:
 
 
 def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:
-    def flattened(key: Array, leaf: Array) -> Array:
+    def compress_as_vector(key: Array, leaf: Array) -> Array:
         return compress(key, leaf.reshape(-1)).reshape(leaf.shape)
 
-    def of_leaf(place: Any, leaf: Array) -> Array:
+    def compress_leaf(index: Any, leaf: Array) -> Array:
         if split.is_split(leaf):
-            return compress(key_of(place), leaf) if _takes_any_shape(compress) else leaf
-        return split.whole(flattened, key_of(place), leaf) if leaf.size else leaf
+            return compress(key_of(index), leaf) if _takes_any_shape(compress) else leaf
+        return split.whole(compress_as_vector, key_of(index), leaf) if leaf.size else leaf
 
     leaves, treedef = jax.tree.flatten(message)
     key_of = (lambda _: key) if len(leaves) == 1 else _engine.kernels.leaf_keys(key, len(leaves))
-    parts = _engine.kernels.map_leaves(of_leaf, leaves)
-    before = None
-    for place, leaf in enumerate(leaves):
+    parts = _engine.kernels.map_leaves(compress_leaf, leaves)
+
+    previous = None
+    for index, leaf in enumerate(leaves):
         if split.is_split(leaf) and not _takes_any_shape(compress):  # these are gathered one after the other
-            parts[place] = before = split.after(before, flattened, key_of(place), leaf)
+            parts[index] = previous = split.after(previous, compress_as_vector, key_of(index), leaf)
     return jax.tree.unflatten(treedef, parts)
 
 
 def _encode_chunks(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:
-    def of_one_size(keys: Array, blocks: Array) -> Array:
+    def compress_chunks(keys: Array, blocks: Array) -> Array:
         return jax.vmap(compress)(keys, blocks.reshape(len(blocks), -1)).reshape(blocks.shape)
 
-    def of_leaf(place: Any, leaf: Array) -> Array:
-        return chunks.apply(of_one_size, leaf, key=key_of(place)) if leaf.size else leaf
+    def compress_leaf(index: Any, leaf: Array) -> Array:
+        return chunks.apply(compress_chunks, leaf, key=key_of(index)) if leaf.size else leaf
 
     leaves, treedef = jax.tree.flatten(message)
     key_of = _engine.kernels.leaf_keys(key, len(leaves))
-    return jax.tree.unflatten(treedef, _engine.kernels.map_leaves(of_leaf, leaves))
+    return jax.tree.unflatten(treedef, _engine.kernels.map_leaves(compress_leaf, leaves))
 
 
 def _encode_model(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:
@@ -218,11 +226,17 @@ def _encode_model(key: Array, message: PyTree, *, compress: Callable[[Array, Arr
     return unravel(compress(key, flat))
 
 
+def _nonempty_leaves(message: PyTree) -> list[Array]:
+    return [leaf for leaf in jax.tree.leaves(message) if leaf.size]
+
+
 def sizes(message: PyTree, whole: bool) -> list[tuple[int, int]]:
     """Return (number of entries, bits per number) of every vector that is compressed, without empty ones."""
-    leaves = [leaf for leaf in jax.tree.leaves(message) if leaf.size]
-    width = [(leaf.size, 8 * leaf.dtype.itemsize) for leaf in leaves]
-    return [(sum(size for size, _ in width), max(bits for _, bits in width))] if whole and width else width
+    vectors = [(leaf.size, 8 * leaf.dtype.itemsize) for leaf in _nonempty_leaves(message)]
+    if whole and vectors:
+        lengths, widths = zip(*vectors, strict=True)
+        return [(sum(lengths), max(widths))]
+    return vectors
 
 
 def _bits(message: PyTree, *, bits: Callable[[int, int], int], whole: bool) -> int:
@@ -230,23 +244,24 @@ def _bits(message: PyTree, *, bits: Callable[[int, int], int], whole: bool) -> i
 
 
 def _bits_of_chunks(message: PyTree, *, bits: Callable[[int, int], int]) -> int:
-    leaves = [leaf for leaf in jax.tree.leaves(message) if leaf.size]
+    leaves = _nonempty_leaves(message)
     return sum(number * bits(size, 8 * leaf.dtype.itemsize) for leaf in leaves for number, size in chunks.sizes(leaf))
 
 
 def _worst_of_chunks(message: PyTree, *, factor: Callable[[PyTree], float | None]) -> float | None:
     """Return the factor of a tree with one vector for each size of the message's chunks."""
-    leaves = [leaf for leaf in jax.tree.leaves(message) if leaf.size]
+    leaves = _nonempty_leaves(message)
     return factor([jax.ShapeDtypeStruct((size,), leaf.dtype) for leaf in leaves for _, size in chunks.sizes(leaf)])
 
 
 def _worst(
     message: PyTree, *, factor: Callable[[int], float | None], whole: bool, worst: Callable[[list[float]], float]
 ) -> float | None:
+    """Return the worst factor over the vectors of a message; None if that of any vector is unknown."""
     factors = [factor(size) for size, _ in sizes(message, whole)]
     known = [value for value in factors if value is not None]
-    nothing_lost = 1.0 if worst is min else 0.0
-    return worst(known or [nothing_lost]) if len(known) == len(factors) else None
+    lossless = 1.0 if worst is min else 0.0
+    return worst(known or [lossless]) if len(known) == len(factors) else None
 
 
 def contraction_of_unbiased(variance: float) -> float | None:

@@ -165,8 +165,8 @@ def powers_of_two(num_bits: int = 4, *, scope: str = "leaf") -> Compressor:
 def _powers_of_two(key: Array, vector: Array, *, num_powers: int) -> Array:
     del key
     ratios, largest = _relative(vector)
-    parts, exponents = jnp.frexp(jnp.abs(ratios))  # ratio = part 2^exponent, part in [1/2, 1)
-    nearest = jnp.where(parts < 0.75, exponents - 1, exponents)
+    mantissas, exponents = jnp.frexp(jnp.abs(ratios))  # ratio = mantissa 2^exponent, mantissa in [1/2, 1)
+    nearest = jnp.where(mantissas < 0.75, exponents - 1, exponents)
     powers = jnp.ldexp(jnp.ones_like(ratios), jnp.maximum(nearest, 1 - num_powers))
     is_sent = jnp.abs(ratios) >= 2.0**-num_powers
     # multiply by zero instead of selecting zeros, so that a NaN is sent and not hidden
@@ -178,9 +178,9 @@ def _bits_powers(size: int, width: int, *, num_bits: int) -> int:
 
 
 def _contraction_of_powers(size: int, *, num_powers: int) -> float:
-    others = size - 1
-    lost = others / (4**num_powers + others)
-    return 1.0 - (max(lost, others / (16 + 9 * others)) if num_powers > 1 else lost)
+    num_others = size - 1
+    residual = num_others / (4**num_powers + num_others)
+    return 1.0 - (max(residual, num_others / (16 + 9 * num_others)) if num_powers > 1 else residual)
 
 
 # Compressors that send one bit per entry, its sign, and one or two numbers for the magnitude.
@@ -269,10 +269,12 @@ def _two_means(key: Array, vector: Array) -> Array:
     num_minus = jnp.sum(is_minus, dtype=jnp.uint32)
     exact = wide(vector)
 
-    def mean(chosen: Array, count: Array) -> Array:
-        return (jnp.sum(exact, where=chosen) / jnp.maximum(count, 1).astype(exact.dtype)).astype(vector.dtype)
+    def masked_mean(mask: Array, count: Array) -> Array:
+        return (jnp.sum(exact, where=mask) / jnp.maximum(count, 1).astype(exact.dtype)).astype(vector.dtype)
 
-    return jnp.where(is_minus, mean(is_minus, num_minus), mean(~is_minus, np.uint32(vector.size) - num_minus))
+    return jnp.where(
+        is_minus, masked_mean(is_minus, num_minus), masked_mean(~is_minus, np.uint32(vector.size) - num_minus)
+    )
 
 
 @any_shape
@@ -287,10 +289,12 @@ def _signs(vector: Array) -> Array:
 
 
 def _one_entry(size: int) -> float:
+    """Return δ = 1/d of `scaled_sign` and `two_means`."""
     return 1.0 / size
 
 
 def _kept_by_wrong_scale(size: int) -> float | None:
+    """Return δ of `sign_l2`."""
     return 2.0 / math.sqrt(size) - 1.0 if size < 4 else None
 
 
@@ -326,14 +330,14 @@ def four_means(*, scope: str = "leaf") -> Compressor:
 def _four_means(key: Array, vector: Array) -> Array:
     del key
     ratios, largest = _relative(vector)
-    away = ratios - jnp.mean(ratios)
-    deviation = jnp.sqrt(jnp.mean(away * away))
-    bins = jnp.clip(jnp.round(away / jnp.where(deviation == 0, 1, 1.5 * deviation)), -2, 1)
+    centered = ratios - jnp.mean(ratios)
+    deviation = jnp.sqrt(jnp.mean(centered * centered))
+    bins = jnp.clip(jnp.round(centered / jnp.where(deviation == 0, 1, 1.5 * deviation)), -2, 1)
     sent = ratios * 0  # so that a NaN is sent and not hidden
-    for place in range(-2, 2):
-        is_in = bins == place
-        number = jnp.maximum(jnp.sum(is_in, dtype=jnp.uint32), 1).astype(ratios.dtype)
-        sent = jnp.where(is_in, sent + jnp.sum(ratios, where=is_in) / number, sent)
+    for level in range(-2, 2):
+        is_in_bin = bins == level
+        count = jnp.maximum(jnp.sum(is_in_bin, dtype=jnp.uint32), 1).astype(ratios.dtype)
+        sent = jnp.where(is_in_bin, sent + jnp.sum(ratios, where=is_in_bin) / count, sent)
     return (sent * largest).astype(vector.dtype)
 
 
@@ -342,6 +346,7 @@ def _bits_of_bins(size: int, width: int) -> int:
 
 
 def _kept_by_bins(size: int) -> float:
+    """Return δ of `four_means`."""
     return (7 + 9 / size) / 16 if size < 4 else 3 * (math.sqrt(7 * size + 9) - 3) / (4 * size)
 
 
@@ -392,33 +397,33 @@ def chunk_top_k(k: int, *, chunk_size: int = 64, values: Compressor | None = Non
     Source: github.com/bloc97/DeMo (read); Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706
     (second hand).
     """
-    cut: dict[str, Any] = {
+    settings: dict[str, Any] = {
         "k": arguments.positive_integer("k", k),
         "divisor": arguments.positive_integer("chunk_size", chunk_size),
     }
     selection = Compressor(
-        encode=partial(_chunk_top_k, **cut),
+        encode=partial(_chunk_top_k, **settings),
         decode=decode_whole,
-        bits=partial(_bits_of_counts, **cut),
-        contraction_factor=partial(_kept_of_counts, **cut),
+        bits=partial(_bits_of_counts, **settings),
+        contraction_factor=partial(_kept_of_counts, **settings),
         variance_factor=UNKNOWN,
         is_pathwise=True,
         is_shrinking=True,
         is_sparse=True,
         gathers="nothing",
     )
-    return _with(values, selection, partial(_num_of_counts, **cut), whole=False)
+    return _with(values, selection, partial(_num_of_counts, **settings), whole=False)
 
 
-def _with(values: Any, selection: Compressor, number: Callable[[PyTree], int], *, whole: bool) -> Compressor:
+def _with(values: Any, selection: Compressor, count_entries: Callable[[PyTree], int], *, whole: bool) -> Compressor:
     if values is None:
         return selection
     arguments.instance("values", values, Compressor, "e.g. compressors.four_means()")
-    return with_values(selection, check_decodes_alone("values", values), num_kept=number, whole=whole)
+    return with_values(selection, check_decodes_alone("values", values), num_kept=count_entries, whole=whole)
 
 
 def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree:
-    def of_chunks(keys: None, blocks: Array) -> Array:
+    def sparsify_chunks(keys: None, blocks: Array) -> Array:
         del keys
         vectors = blocks.reshape(len(blocks), -1)
         is_kept = jax.vmap(partial(largest, k=min(k, vectors.shape[1])))(jnp.abs(vectors))
@@ -426,7 +431,7 @@ def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree
 
     del key
     return _engine.kernels.map_tree(
-        lambda leaf: chunks.apply(of_chunks, leaf, divisor=divisor) if leaf.size else leaf, message
+        lambda leaf: chunks.apply(sparsify_chunks, leaf, divisor=divisor) if leaf.size else leaf, message
     )
 
 
@@ -440,16 +445,19 @@ def _counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, 
 
 
 def _num_of_counts(message: PyTree, *, k: int, divisor: int) -> int:
-    return sum(number * kept for number, _, kept, _ in _counts(message, k, divisor))
+    """Return the number of entries that `chunk_top_k` sends."""
+    return sum(number * num_sent for number, _, num_sent, _ in _counts(message, k, divisor))
 
 
 def _bits_of_counts(message: PyTree, *, k: int, divisor: int) -> int:
+    """Return the bits that `chunk_top_k` sends: a number and an index for each entry."""
     counts = _counts(message, k, divisor)
-    return sum(number * kept * (width + (size - 1).bit_length()) for number, size, kept, width in counts)
+    return sum(number * num_sent * (width + (size - 1).bit_length()) for number, size, num_sent, width in counts)
 
 
 def _kept_of_counts(message: PyTree, *, k: int, divisor: int) -> float:
-    return min((kept / size for _, size, kept, _ in _counts(message, k, divisor)), default=1.0)
+    """Return δ of `chunk_top_k`."""
+    return min((num_sent / size for _, size, num_sent, _ in _counts(message, k, divisor)), default=1.0)
 
 
 @descriptions.part(name="compressors.random_k")
@@ -493,11 +501,11 @@ def _top_k(key: Array, vector: Array, *, fraction: float) -> Array:
 
 @any_shape
 def _random_k(key: Array, vector: Array, *, fraction: float, is_scaled: bool) -> Array:
-    kept = num_kept(fraction, vector.size)
+    num_sent = num_kept(fraction, vector.size)
     select = split.largest if split.is_split(vector) else largest
-    chosen = select(jax.random.uniform(key, vector.shape, jnp.float32), kept)
-    factor = vector.size / kept if is_scaled else 1.0
-    return jnp.where(chosen, vector * jnp.asarray(factor, vector.dtype), 0)
+    is_selected = select(jax.random.uniform(key, vector.shape, jnp.float32), num_sent)
+    factor = vector.size / num_sent if is_scaled else 1.0
+    return jnp.where(is_selected, vector * jnp.asarray(factor, vector.dtype), 0)
 
 
 def _kept_fraction(size: int, *, fraction: float) -> float:
@@ -543,11 +551,10 @@ def largest(magnitudes: Array, k: int) -> Array:
     """
     d = magnitudes.size
     if platforms.is_gpu():  # for k > 16 its top-k is a full sort, which is cheap only for short vectors
-        return by_indices(magnitudes, k) if k <= 16 or d <= 4096 else by_digits(magnitudes, k)
-    # above LARGE, both are equally fast at k/d = 0.7 to 1.3 %, depending on the processor
-    if d <= LARGE or k <= d // 200:
-        return by_indices(magnitudes, k)
-    return by_digits(magnitudes, k)
+        is_top_k_faster = k <= 16 or d <= 4096
+    else:  # above LARGE, both are equally fast at k/d = 0.7 to 1.3 %, depending on the processor
+        is_top_k_faster = d <= LARGE or k <= d // 200
+    return by_indices(magnitudes, k) if is_top_k_faster else by_digits(magnitudes, k)
 
 
 def by_indices(magnitudes: Array, k: int) -> Array:
@@ -568,35 +575,38 @@ def by_digits(magnitudes: Array, k: int) -> Array:
     size = magnitudes.size
     width = 8 * magnitudes.dtype.itemsize
     bits = lax.bitcast_convert_type(magnitudes, jnp.dtype(f"uint{width}"))
-    of_bits = _shifts(width)
-    of_places = _shifts((size - 1).bit_length())
-    shifts = jnp.asarray(of_bits + of_places, jnp.uint32)
+    value_shifts = _shifts(width)
+    index_shifts = _shifts((size - 1).bit_length())
+    shifts = jnp.asarray(value_shifts + index_shifts, jnp.uint32)
 
     def next_digit(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        number, wanted, fates = carry
+        position, wanted, status = carry
         from_end = np.uint32(size - 1) - lax.iota(jnp.uint32, size)
-        words = (bits >> shifts[number].astype(bits.dtype)).astype(jnp.uint32), from_end >> shifts[number]
-        digits = (jnp.where(number < len(of_bits), *words) & np.uint32(2**_DIGIT - 1)).astype(jnp.int32)
-        is_open = (fates == _OPEN) & (wanted > 0) if platforms.is_gpu() else fates == _OPEN
+        words = (bits >> shifts[position].astype(bits.dtype)).astype(jnp.uint32), from_end >> shifts[position]
+        digits = (jnp.where(position < len(value_shifts), *words) & np.uint32(2**_DIGIT - 1)).astype(jnp.int32)
+
+        is_open = status == _OPEN
+        if platforms.is_gpu():  # its loop continues after the selection is complete
+            is_open &= wanted > 0
         counts = jnp.zeros(2**_DIGIT, jnp.int32).at[jnp.where(is_open, digits, 2**_DIGIT)].add(1, mode="drop")
         at_least = lax.cumsum(counts, reverse=True)
         digit = jnp.sum(at_least >= wanted, dtype=jnp.int32) - 1
-        fates = jnp.where(is_open, jnp.sign(digits - digit).astype(jnp.int8), fates)
-        return number + 1, jnp.where(at_least[digit] == wanted, 0, wanted - at_least[digit] + counts[digit]), fates
+        status = jnp.where(is_open, jnp.sign(digits - digit).astype(jnp.int8), status)
+        return position + 1, jnp.where(at_least[digit] == wanted, 0, wanted - at_least[digit] + counts[digit]), status
 
     # `wanted` of the open entries are still to be chosen; 0 stands for all of them
     start = jnp.int32(0), jnp.asarray(k, jnp.int32), jnp.full(size, _OPEN, jnp.int8)
     if platforms.is_gpu():  # all passes, since the host would wait for the test of each
-        fates: Array = lax.fori_loop(0, len(shifts), lambda _, carry: next_digit(carry), start)[2]
+        status: Array = lax.fori_loop(0, len(shifts), lambda _, carry: next_digit(carry), start)[2]
     else:
-        fates = lax.while_loop(lambda carry: (carry[1] > 0) & (carry[0] < len(shifts)), next_digit, start)[2]
-    return fates >= _OPEN
+        status = lax.while_loop(lambda carry: (carry[1] > 0) & (carry[0] < len(shifts)), next_digit, start)[2]
+    return status >= _OPEN
 
 
 _DIGIT = 11
 """Bits of a digit."""
 _OPEN = 0
-"""The fate of an entry whose digits so far are those of the k-th largest; 1 is kept, and -1 is not."""
+"""The status of an entry whose digits so far are those of the k-th largest; 1 is kept, and -1 is not."""
 
 
 def _shifts(num_bits: int) -> list[int]:

@@ -115,10 +115,10 @@ def _bound(
     is_running: bool,
 ) -> Compressor:
     """Return the compressor for messages within `distance` of the receiver."""
-    form: dict[str, Any] = {"num_levels": num_levels, "rounding": rounding, "is_rotated": is_rotated}
+    settings: dict[str, Any] = {"num_levels": num_levels, "rounding": rounding, "is_rotated": is_rotated}
     return Compressor(
-        encode=partial(_encode_lattice, distance=distance, **form),
-        decode=partial(_decode_lattice, distance=distance, **form),
+        encode=partial(_encode_lattice, distance=distance, **settings),
+        decode=partial(_decode_lattice, distance=distance, **settings),
         bits=partial(_bits, num_levels=num_levels, is_running=is_running),
         contraction_factor=UNKNOWN,
         variance_factor=UNKNOWN,
@@ -126,8 +126,8 @@ def _bound(
         is_shrinking=False,
         nearness=Nearness(
             norm=partial(_norm, is_rotated=is_rotated),
-            within=partial(_bound, margin=margin, is_running=is_running, **form),
-            num_failures=partial(_num_failures, distance=distance, **form),
+            within=partial(_bound, margin=margin, is_running=is_running, **settings),
+            num_failures=partial(_num_failures, distance=distance, **settings),
             margin=margin,
             is_running=is_running,
         ),
@@ -143,7 +143,7 @@ def _encode_lattice(
     coins = seed(key, COINS)
     width = _width(num_levels)
 
-    def code(start: Start, leaf: Array) -> Array:
+    def encode_leaf(start: Start, leaf: Array) -> Array:
         is_packed = is_rotated or not split.is_split(leaf)  # a word would hold codes of several devices
         x = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, x.dtype, num_levels, rounding)
@@ -151,7 +151,7 @@ def _encode_lattice(
         colours = _colours(phases, _roundings(coins, start, x, rounding), num_levels)
         return pack(colours, width) if is_packed else colours.astype(word(width)[0])
 
-    return jax.tree.unflatten(jax.tree.structure(message), _each(code, _leaves("message", message)))
+    return jax.tree.unflatten(jax.tree.structure(message), _each(encode_leaf, _leaves("message", message)))
 
 
 def _decode_lattice(
@@ -167,27 +167,31 @@ def _decode_lattice(
     leaves = _leaves("reference", reference)
     width = _width(num_levels)
     treedef = jax.tree.structure(reference)
-    forms = [
-        packed(leaf.size, width) if is_rotated or not split.is_split(leaf) else _unpacked(leaf, width)
+    code_shapes = [
+        packed(leaf.size, width)
+        if is_rotated or not split.is_split(leaf)
+        else jax.ShapeDtypeStruct(leaf.shape, word(width)[0])
         for leaf in leaves
     ]
-    arguments.like("code", code, jax.tree.unflatten(treedef, forms), "its form")
+    arguments.like("code", code, jax.tree.unflatten(treedef, code_shapes), "its form")
     signs = _signs(key) if is_rotated else None
     shifts = seed(key, SHIFTS)
 
-    def decoded(start: Start, leaf: Array, words: Array) -> Array:
+    def decode_leaf(start: Start, leaf: Array, words: Array) -> Array:
         is_packed = is_rotated or not split.is_split(leaf)
         y = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, y.dtype, num_levels, rounding)
         phases = _phases(y, period) - _shifts(shifts, start, y, num_levels)
-        points = _points((unpack(words, width, y.size) if is_packed else words).astype(phases.dtype), num_levels)
+        colours = unpack(words, width, y.size) if is_packed else words
+        points = _points(colours.astype(phases.dtype), num_levels)
+
         # z - y in (-q s/2, q s/2]: unsigned integers wrap around like the colours
         moves = _as_signed(points - phases).astype(y.dtype) * (period * 2.0 ** -(8 * y.dtype.itemsize))
         if signs is not None:
             moves = rotate_back(moves, signs, start)
         return (wide(leaf.reshape(y.shape)) + moves).astype(leaf.dtype).reshape(leaf.shape)
 
-    return jax.tree.unflatten(treedef, _each(decoded, leaves, jax.tree.leaves(code)))
+    return jax.tree.unflatten(treedef, _each(decode_leaf, leaves, jax.tree.leaves(code)))
 
 
 def _num_failures(
@@ -204,13 +208,14 @@ def _num_failures(
     arguments.like("decoded", decoded, message, "message")
     signs = _signs(key) if is_rotated else None
 
-    def count(start: Start, leaf: Array, other: Array) -> Array:
-        difference = wide(other) - wide(leaf)
-        difference = _coordinates(signs, difference, start) if is_rotated else difference
+    def count_failures(start: Start, leaf: Array, decoded_leaf: Array) -> Array:
+        difference = wide(decoded_leaf) - wide(leaf)
+        if is_rotated:
+            difference = _coordinates(signs, difference, start)
         period = _period(distance, difference.dtype, num_levels, rounding)
         return jnp.sum(~(jnp.abs(difference) <= period / 2), dtype=jnp.int32)  # counts NaN, too
 
-    return sum(_each(count, _leaves("message", message), jax.tree.leaves(decoded)), jnp.zeros((), jnp.int32))
+    return sum(_each(count_failures, _leaves("message", message), jax.tree.leaves(decoded)), jnp.zeros((), jnp.int32))
 
 
 def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
@@ -218,12 +223,12 @@ def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
     size = stacked.num_elements(leaves)
     dtype = _widest(difference)
 
-    def of_leaf(leaf: Array) -> Array:
+    def leaf_norm(leaf: Array) -> Array:
         if is_rotated:
             return largest_rotated(wide(leaf).reshape(-1), num_coordinates=size, failure=FAILURE).astype(dtype)
         return jnp.max(jnp.abs(wide(leaf)), initial=0).astype(dtype)
 
-    return reduce(jnp.maximum, _engine.kernels.map_tree(of_leaf, leaves), jnp.zeros((), dtype))
+    return reduce(jnp.maximum, _engine.kernels.map_tree(leaf_norm, leaves), jnp.zeros((), dtype))
 
 
 def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
@@ -234,7 +239,7 @@ def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
 def _leaves(name: str, tree: PyTree) -> list[Array]:
     """Return the leaves, after checking that they are floats."""
     leaves = []
-    for path, leaf in jax.tree_util.tree_flatten_with_path(tree)[0]:
+    for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
         arguments.floats(name + jax.tree_util.keystr(path), leaf, jnp.shape(leaf))
         leaves.append(jnp.asarray(leaf))
     return leaves
@@ -244,10 +249,10 @@ def _each(function: Callable[..., Array], leaves: list[Array], *others: list[Arr
     """Return `function(start, leaf, *others)` for each leaf, with the number of entries before it."""
     starts = np.cumsum([0, *(leaf.size for leaf in leaves)]).astype(np.uint32)
 
-    def of_leaf(place: int | Array, *own: Array) -> Array:
-        return function(int(starts[place]) if isinstance(place, int) else jnp.asarray(starts)[place], *own)
+    def apply_to_leaf(index: int | Array, *arrays: Array) -> Array:
+        return function(int(starts[index]) if isinstance(index, int) else jnp.asarray(starts)[index], *arrays)
 
-    return _engine.kernels.map_leaves(of_leaf, leaves, *others)
+    return _engine.kernels.map_leaves(apply_to_leaf, leaves, *others)
 
 
 def _widest(tree: PyTree) -> np.dtype:
@@ -291,57 +296,58 @@ def _phases(vector: Array, period: Array) -> Array:
     x is reduced by two products, of which the first is exact (Cody and Waite). The result is shifted to [1, 2), and its
     mantissa is the phase. NaN, infinities and numbers that are too large have an arbitrary phase.
     """
-    kind = jnp.finfo(vector.dtype)
+    float_info = jnp.finfo(vector.dtype)
     width = 8 * vector.dtype.itemsize
     word = np.dtype(f"uint{width}")
-    coarse = lax.reduce_precision(period, exponent_bits=kind.nexp, mantissa_bits=kind.nmant // 2)
+    coarse = lax.reduce_precision(period, exponent_bits=float_info.nexp, mantissa_bits=float_info.nmant // 2)
     inverse = jnp.where(period > 0, 1 / jnp.where(period > 0, period, 1), 0)
-    wholes = jnp.round(vector * inverse)
-    rest = (vector - wholes * coarse) - wholes * (period - coarse)
-    mantissas = lax.bitcast_convert_type(rest * inverse + 1.5, word)
-    return mantissas << word.type(width - kind.nmant)
+    quotient = jnp.round(vector * inverse)
+    remainder = (vector - quotient * coarse) - quotient * (period - coarse)
+    mantissas = lax.bitcast_convert_type(remainder * inverse + 1.5, word)
+    return mantissas << word.type(width - float_info.nmant)
 
 
 def _shifts(words: Words, start: Start, vector: Array, num_levels: int) -> Array:
     """Return θ in [0, s) as a phase."""
-    uniform = _words(_bits_like(words, start, vector), vector.dtype)
+    uniform = _random_words(words, start, vector)
     return uniform // uniform.dtype.type(num_levels)
 
 
 def _roundings(words: Words, start: Start, vector: Array, rounding: str) -> Array:
     """Return the offset to add before truncation: one half, or a random number for every coordinate."""
     if rounding == "stochastic":
-        return _words(_bits_like(words, start, vector), vector.dtype)
+        return _random_words(words, start, vector)
     width = 8 * vector.dtype.itemsize
     return jnp.asarray(2 ** (width - 1), np.dtype(f"uint{width}"))
 
 
-def _words(bits: Array, dtype: np.dtype) -> Array:
-    """Return the random bits as words with the width of `dtype`, in the highest bits."""
-    return bits if dtype.itemsize == 4 else bits.astype(jnp.uint64) << np.uint64(32)
+def _random_words(words: Words, start: Start, vector: Array) -> Array:
+    """Return a word as wide as each coordinate, whose highest 32 bits are random."""
+    bits = _bits_like(words, start, vector)
+    return bits if vector.dtype.itemsize == 4 else bits.astype(jnp.uint64) << np.uint64(32)
 
 
 def _colours(phases: Array, roundings: Array, num_levels: int) -> Array:
     """Return ⌊q phase/2^w + rounding/2^w⌋ mod q: uint[d] -> uint[d], computed in half words to avoid overflow."""
-    kind = phases.dtype.type
+    uint = phases.dtype.type
     width = 8 * phases.dtype.itemsize
-    half = kind(width // 2)
-    mask = kind(2 ** (width // 2) - 1)
+    half = uint(width // 2)
+    mask = uint(2 ** (width // 2) - 1)
     if num_levels == 2 ** _width(num_levels):
-        return (phases + (roundings >> kind(_width(num_levels)))) >> kind(width - _width(num_levels))
-    low = ((phases & mask) * kind(num_levels) + (roundings & mask)) >> half
-    colours = ((phases >> half) * kind(num_levels) + low + (roundings >> half)) >> half
-    return jnp.where(colours == kind(num_levels), kind(0), colours)
+        return (phases + (roundings >> uint(_width(num_levels)))) >> uint(width - _width(num_levels))
+    low = ((phases & mask) * uint(num_levels) + (roundings & mask)) >> half
+    colours = ((phases >> half) * uint(num_levels) + low + (roundings >> half)) >> half
+    return jnp.where(colours == uint(num_levels), uint(0), colours)
 
 
 def _points(colours: Array, num_levels: int) -> Array:
     """Return c/q 2^w, rounded to the nearest integer: uint[d] -> uint[d]."""
-    kind = colours.dtype.type
+    uint = colours.dtype.type
     width = 8 * colours.dtype.itemsize
     if num_levels == 2 ** _width(num_levels):
-        return colours << kind(width - _width(num_levels))
-    wholes, rest = divmod(2**width, num_levels)
-    return colours * kind(wholes) + (colours * kind(rest) + kind(num_levels // 2)) // kind(num_levels)
+        return colours << uint(width - _width(num_levels))
+    quotient, remainder = divmod(2**width, num_levels)
+    return colours * uint(quotient) + (colours * uint(remainder) + uint(num_levels // 2)) // uint(num_levels)
 
 
 def _as_signed(words: Array) -> Array:
@@ -382,9 +388,9 @@ def rotate(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
         words: two results of `seed`, for the signs of the blocks and for those of the last block.
         start: number of coordinates of the message before this vector.
     """
-    size, block, whole = _parts(vector)
-    blocks = _hadamard(_signed(vector[:whole], words[0], start), block, is_inverse=False)
-    if whole == size:
+    size, block, blocks_end = _parts(vector)
+    blocks = _hadamard(_signed(vector[:blocks_end], words[0], start), block, is_inverse=False)
+    if blocks_end == size:
         return blocks
     mixed = lax.dynamic_update_slice(vector, blocks, (0,))
     last = _hadamard(_signed(mixed[-block:], words[1], start), block, is_inverse=False)
@@ -399,12 +405,12 @@ def rotate_back(vector: Array, words: tuple[Words, Words], start: Start) -> Arra
         words: those of `rotate`.
         start: that of `rotate`.
     """
-    size, block, whole = _parts(vector)
-    if whole < size:
+    size, block, blocks_end = _parts(vector)
+    if blocks_end < size:
         last = _signed(_hadamard(vector[-block:], block, is_inverse=True), words[1], start)
         vector = lax.dynamic_update_slice(vector, last, (size - block,))
-    blocks = _signed(_hadamard(vector[:whole], block, is_inverse=True), words[0], start)
-    return blocks if whole == size else lax.dynamic_update_slice(vector, blocks, (0,))
+    blocks = _signed(_hadamard(vector[:blocks_end], block, is_inverse=True), words[0], start)
+    return blocks if blocks_end == size else lax.dynamic_update_slice(vector, blocks, (0,))
 
 
 def largest_rotated(vector: Array, *, num_coordinates: int, failure: float) -> Array:
@@ -419,14 +425,14 @@ def largest_rotated(vector: Array, *, num_coordinates: int, failure: float) -> A
         num_coordinates: N, the number of coordinates of the whole message.
         failure: δ, the probability that any of the N coordinates exceeds the bound.
     """
-    size, block, whole = _parts(vector)
+    size, block, blocks_end = _parts(vector)
     if not size:
         return jnp.zeros((), vector.dtype)
     largest = jnp.max(jnp.abs(vector))
     ratios = vector / jnp.where(largest > 0, largest, 1)  # squares neither overflow nor underflow
     squares = ratios * ratios
-    lengths_sq = jnp.sum(squares[:whole].reshape(-1, block), axis=1)
-    longest_sq = jnp.maximum(jnp.max(lengths_sq), lengths_sq[-1] + jnp.sum(squares[whole:]))
+    lengths_sq = jnp.sum(squares[:blocks_end].reshape(-1, block), axis=1)
+    longest_sq = jnp.maximum(jnp.max(lengths_sq), lengths_sq[-1] + jnp.sum(squares[blocks_end:]))
     factor = math.sqrt(min(2 * math.log(2 * num_coordinates / failure), block) / block)
     return factor * jnp.sqrt(longest_sq) * largest
 
@@ -448,8 +454,8 @@ def _hadamard(vector: Array, block: int, *, is_inverse: bool) -> Array:
     sides = (1 << (exponent // 2), 1 << (exponent - exponent // 2))
     m, n = sides[::-1] if is_inverse else sides
     by_rows = products.matmul(vector.reshape(-1, n), _matrix(n, vector.dtype))
-    turned = by_rows.reshape(-1, m, n).swapaxes(1, 2).reshape(-1, m)
-    return products.matmul(turned, _matrix(m, vector.dtype)).reshape(-1)
+    transposed = by_rows.reshape(-1, m, n).swapaxes(1, 2).reshape(-1, m)
+    return products.matmul(transposed, _matrix(m, vector.dtype)).reshape(-1)
 
 
 def _matrix(size: int, dtype: np.dtype) -> Array:
@@ -481,12 +487,8 @@ def word(width: int) -> tuple[np.dtype, int]:
 
 def packed(size: int, width: int) -> jax.ShapeDtypeStruct:
     """Return the shape and dtype of `size` packed codes of `width` bits."""
-    dtype, number = word(width)
-    return jax.ShapeDtypeStruct((-(-size // number),), dtype)
-
-
-def _unpacked(leaf: Array, width: int) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(leaf.shape, word(width)[0])
+    dtype, codes_per_word = word(width)
+    return jax.ShapeDtypeStruct((-(-size // codes_per_word),), dtype)
 
 
 def pack(codes: Array, width: int) -> Array:
@@ -496,23 +498,23 @@ def pack(codes: Array, width: int) -> Array:
         codes: unsigned integers of any dtype.
         width: bits per code.
     """
-    dtype, number = word(width)
+    dtype, codes_per_word = word(width)
     num_words = packed(codes.size, width).shape[0]
     narrow = codes.astype(dtype)
-    if number == 1 or not codes.size:
+    if codes_per_word == 1 or not codes.size:
         return narrow
     num_whole, num_left = divmod(codes.size, num_words)  # full rows, and codes in the last, partial one
     rows = narrow[: num_whole * num_words].reshape(num_whole, num_words)
-    if num_whole == number == 2:
+    if num_whole == codes_per_word == 2:
         return rows[0] | (rows[1] << dtype.type(width))
 
-    def add(place: Array, words: Array) -> Array:
-        return words | (rows[place] << (place.astype(dtype) * dtype.type(width)))
+    def pack_row(index: Array, words: Array) -> Array:
+        return words | (rows[index] << (index.astype(dtype) * dtype.type(width)))
 
     # XLA does not fuse a loop with the code after it, which would compute each code several times
-    words = lax.fori_loop(0, num_whole, add, jnp.zeros(num_words, dtype))
-    left = narrow[num_whole * num_words :] << dtype.type(num_whole * width % (8 * dtype.itemsize))
-    return lax.dynamic_update_slice(words, words[:num_left] | left, (0,))
+    words = lax.fori_loop(0, num_whole, pack_row, jnp.zeros(num_words, dtype))
+    last_row = narrow[num_whole * num_words :] << dtype.type(num_whole * width % (8 * dtype.itemsize))
+    return lax.dynamic_update_slice(words, words[:num_left] | last_row, (0,))
 
 
 def unpack(words: Array, width: int, size: int) -> Array:
@@ -523,15 +525,18 @@ def unpack(words: Array, width: int, size: int) -> Array:
         width: bits per code.
         size: d, the number of codes.
     """
-    dtype, number = word(width)
+    dtype, codes_per_word = word(width)
     mask = dtype.type(2**width - 1)
-    if number <= 2:
-        return words if number == 1 else jnp.concatenate([words & mask, words >> dtype.type(width)])[:size]
+    if codes_per_word == 1:
+        return words
+    if codes_per_word == 2:
+        return jnp.concatenate([words & mask, words >> dtype.type(width)])[:size]
 
-    def put(place: Array, rows: Array) -> Array:
-        return rows.at[place].set((words >> (place.astype(dtype) * dtype.type(width))) & mask)
+    def unpack_row(index: Array, rows: Array) -> Array:
+        return rows.at[index].set((words >> (index.astype(dtype) * dtype.type(width))) & mask)
 
-    return lax.fori_loop(0, number, put, jnp.zeros((number, words.size), dtype)).reshape(-1)[:size]
+    rows = lax.fori_loop(0, codes_per_word, unpack_row, jnp.zeros((codes_per_word, words.size), dtype))
+    return rows.reshape(-1)[:size]
 
 
 # Random bits that sender and receiver both derive from their shared key, with a few operations per coordinate.
@@ -553,7 +558,7 @@ _LENGTHS = range(4096, 63, -1)
 """Candidate lengths of the rows in which coordinates are hashed, best first."""
 
 
-def seed(key: Array, use: int) -> tuple[Array, Array]:
+def seed(key: Array, use: int) -> Words:
     """Return the words a, b for one use of a key: key[] -> uint32[], uint32[]; they differ between uses.
 
     Args:
@@ -563,15 +568,15 @@ def seed(key: Array, use: int) -> tuple[Array, Array]:
     data = jax.random.key_data(key).reshape(-1)
     first = data[0]
     second = data[-1]
-    for place in range(1, data.size - 1):
-        first, second = second, first + data[place]
+    for index in range(1, data.size - 1):
+        first, second = second, first + data[index]
     for number in range(NUM_ROUNDS):
         constant = jnp.uint32(GOLDEN * (NUM_ROUNDS * use + number + 1) % 2**32)
         first, second = second, first + _scramble(second + constant)
     return first, second
 
 
-def bits(words: tuple[Array, Array], start: Start, size: int) -> Array:
+def bits(words: Words, start: Start, size: int) -> Array:
     """Return h_j for j = start, ..., start + size - 1: uint32[size]. The highest bits are the most random ones.
 
     Args:
@@ -588,7 +593,7 @@ def bits(words: tuple[Array, Array], start: Start, size: int) -> Array:
     return _hashed(mixed, words)
 
 
-def _bits_like(words: tuple[Array, Array], start: Start, leaf: Array) -> Array:
+def _bits_like(words: Words, start: Start, leaf: Array) -> Array:
     """Return `bits` for the coordinates of a vector, or of a split leaf: uint32[...]."""
     if leaf.ndim == 1 and not split.is_split(leaf):
         return bits(words, start, leaf.size)
@@ -599,12 +604,12 @@ def _counter(start: Start) -> Any:
     return start if isinstance(start, Array) else np.uint32(start % 2**32)
 
 
-def _hashed(mixed: Array, words: tuple[Array, Array]) -> Array:
+def _hashed(mixed: Array, words: Words) -> Array:
     mixed = mixed ^ (mixed >> np.uint32(15))
     return SECOND * (mixed + words[1])
 
 
-def scrambled_bits(words: tuple[Array, Array], start: Start, size: int) -> Array:
+def scrambled_bits(words: Words, start: Start, size: int) -> Array:
     """Return `bits` hashed once more, at three times the cost, for uses that need practically independent bits."""
     return _scramble(bits(words, start, size) + words[1])
 

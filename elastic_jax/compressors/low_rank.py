@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 from functools import partial
 from typing import Any
 
@@ -81,27 +80,27 @@ def power_sgd(rank: int = 1, *, min_compression_rate: float = 2.0) -> Compressor
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
     """
-    which: dict[str, Any] = {
+    settings: dict[str, Any] = {
         "rank": arguments.positive_integer("rank", rank),
         "rate": arguments.real("min_compression_rate", min_compression_rate, low=1.0),
     }
     return power(rank)._replace(
-        encode=partial(_encode, **which, num_iterations=1),
-        bits=partial(num_bits, **which),
-        contraction_factor=partial(_kept, **which),
-        all_reduce=AllReduce(partial(first_factors, **which), partial(_mean, **which), has_factors=True),
+        encode=partial(_encode, **settings, num_iterations=1),
+        bits=partial(num_bits, **settings),
+        contraction_factor=partial(_kept, **settings),
+        all_reduce=AllReduce(partial(first_factors, **settings), partial(_mean, **settings), has_factors=True),
     )
 
 
 def first_factors(key: Array, params: PyTree, *, rank: int, rate: float = 1.0) -> tuple[Array, ...]:
     """Return a Gaussian Q [b, r] for each matrix of `params` that is compressed."""
 
-    def drawn(place: Any, leaf: Array) -> Array:
-        return jax.random.normal(key_of(place), (leaf.shape[-1], rank), leaf.dtype)
+    def draw_factor(index: Any, leaf: Array) -> Array:
+        return jax.random.normal(key_of(index), (leaf.shape[-1], rank), leaf.dtype)
 
     matrices = [leaf for leaf in jax.tree.leaves(params) if sides(leaf, rank, rate)]
     key_of = _engine.kernels.leaf_keys(key, len(matrices))
-    return tuple(_engine.kernels.map_leaves(drawn, matrices))
+    return tuple(_engine.kernels.map_leaves(draw_factor, matrices))
 
 
 def shared_step(
@@ -112,20 +111,19 @@ def shared_step(
     is_factored = [sides(jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rank, rate) for leaf in leaves]
     matrices = list(itertools.compress(leaves, is_factored))
     factored = iter(_engine.kernels.map_leaves(lambda _, leaf, factor: _in_factors(leaf, factor), matrices, factors))
-    means, sent, new = zip(
-        *(
-            next(factored) if is_matrix else (stacked.worker_mean(leaf), leaf, None)
-            for leaf, is_matrix in zip(leaves, is_factored, strict=True)
-        ),
-        strict=True,
-    )
-    new_factors = tuple(each for each in new if each is not None)
+
+    results = [
+        next(factored) if is_matrix else (stacked.worker_mean(leaf), leaf, None)
+        for leaf, is_matrix in zip(leaves, is_factored, strict=True)
+    ]
+    means, sent, leaf_factors = zip(*results, strict=True)
+    new_factors = tuple(factor for factor in leaf_factors if factor is not None)
     return jax.tree.unflatten(treedef, means), jax.tree.unflatten(treedef, sent), new_factors
 
 
-def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, **which: Any) -> tuple[PyTree, PyTree, Any]:
+def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, **settings: Any) -> tuple[PyTree, PyTree, Any]:
     del num_steps
-    return shared_step(rows, factors, **which)
+    return shared_step(rows, factors, **settings)
 
 
 def _in_factors(rows: Array, factor: Array) -> tuple[Array, Array, Array]:
@@ -143,8 +141,7 @@ def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
     """Return (a, b) for a leaf that is sent as factors of this rank, or None if it is sent uncompressed."""
     if len(leaf.shape) < 2 or not leaf.size:
         return None
-    rows = math.prod(leaf.shape[:-1])
-    columns = leaf.shape[-1]
+    rows, columns = split.as_matrix(leaf.shape)
     return (rows, columns) if rate * rank * (rows + columns) < rows * columns else None
 
 
@@ -160,12 +157,12 @@ def _right(matrix: Array, left: Array) -> Array:
 
 
 def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate: float = 1.0) -> PyTree:
-    def of_leaf(place: Any, leaf: Array) -> Array | None:
-        return _of_rank(key_of(place), leaf, rank, num_iterations) if sides(leaf, rank, rate) else None
+    def compress_leaf(index: Any, leaf: Array) -> Array | None:
+        return _of_rank(key_of(index), leaf, rank, num_iterations) if sides(leaf, rank, rate) else None
 
     leaves, treedef = jax.tree.flatten(message)
     key_of = _engine.kernels.leaf_keys(key, len(leaves))
-    pairs = zip(leaves, _engine.kernels.map_leaves(of_leaf, leaves), strict=True)
+    pairs = zip(leaves, _engine.kernels.map_leaves(compress_leaf, leaves), strict=True)
     return jax.tree.unflatten(treedef, [leaf if sent is None else sent for leaf, sent in pairs])
 
 
@@ -180,12 +177,14 @@ def _of_rank(key: Array, leaf: Array, rank: int, num_iterations: int) -> Array:
 
 def num_bits(message: PyTree, *, rank: int, rate: float = 1.0) -> int:
     """Return the bits of the factors of all matrices, and of the uncompressed leaves."""
-    return sum(
-        8 * leaf.dtype.itemsize * (rank * sum(found) if (found := sides(leaf, rank, rate)) else leaf.size)
-        for leaf in jax.tree.leaves(message)
-    )
+    total = 0
+    for leaf in jax.tree.leaves(message):
+        shape = sides(leaf, rank, rate)
+        total += 8 * leaf.dtype.itemsize * (rank * sum(shape) if shape else leaf.size)
+    return total
 
 
 def _kept(message: PyTree, *, rank: int, rate: float = 1.0) -> float:
+    """Return δ, the smallest r/min(a, b) over the compressed matrices."""
     factored_sides = [sides(leaf, rank, rate) for leaf in jax.tree.leaves(message)]
-    return min((rank / min(each) for each in factored_sides if each), default=1.0)
+    return min((rank / min(shape) for shape in factored_sides if shape), default=1.0)

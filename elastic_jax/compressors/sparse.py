@@ -10,6 +10,7 @@ import jax
 from jax import Array
 from jax.flatten_util import ravel_pytree
 
+from elastic_jax import stacked
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, decode_whole
@@ -29,12 +30,12 @@ def with_values(
         num_kept: `num_kept(message) -> int`, the number of entries that are sent.
         whole: whether S selects from the whole model.
     """
-    bound: dict[str, Any] = {"selection": selection, "values": values, "num_kept": num_kept, "whole": whole}
+    settings: dict[str, Any] = {"selection": selection, "values": values, "num_kept": num_kept, "whole": whole}
     return Compressor(
-        encode=partial(_encode_values, **bound),
+        encode=partial(_encode_values, **settings),
         decode=decode_whole,
-        bits=partial(_bits, **bound),
-        contraction_factor=partial(_contraction, **bound),
+        bits=partial(_bits, **settings),
+        contraction_factor=partial(_contraction, **settings),
         variance_factor=UNKNOWN,
         is_pathwise=selection.is_pathwise and values.is_pathwise,
         is_shrinking=selection.is_shrinking and values.is_shrinking,
@@ -58,32 +59,35 @@ def _encode_values(
             flat, unravel = ravel_pytree(selected)
         return unravel(_encode_leaves(key, [flat], [num_kept(message)], values)[0])
     leaves, treedef = jax.tree.flatten(selected)
-    return jax.tree.unflatten(treedef, _encode_leaves(key, leaves, [num_kept(leaf) for leaf in leaves], values))
+    return jax.tree.unflatten(treedef, _encode_leaves(key, leaves, list(map(num_kept, leaves)), values))
 
 
 def _encode_leaves(key: Array, leaves: list[Array], numbers_kept: list[int], values: Compressor) -> list[Array]:
     """Compress the non-zero entries of sparse leaves, each of which has at most the given number of them."""
 
-    def compress(key: Array, kept: list[Array]) -> Any:
-        return values.decode(key, values.encode(key, kept), kept)
+    def compress(key: Array, nonzeros: list[Array]) -> Any:
+        return values.decode(key, values.encode(key, nonzeros), nonzeros)
 
-    kept, put_back = zip(*map(split.nonzeros, leaves, numbers_kept), strict=True) if leaves else ((), ())
-    return [put(numbers) for put, numbers in zip(put_back, split.whole(compress, key, list(kept)), strict=True)]
+    nonzeros, scatters = zip(*map(split.nonzeros, leaves, numbers_kept), strict=True) if leaves else ((), ())
+    return [
+        scatter(numbers) for scatter, numbers in zip(scatters, split.whole(compress, key, list(nonzeros)), strict=True)
+    ]
 
 
 def _bits(
     message: PyTree, *, selection: Compressor, values: Compressor, num_kept: Callable[[PyTree], int], whole: bool
 ) -> int:
-    """Return the bits of the places, which are those of the selection without its numbers, and of the values."""
-    kept = _kept(message, num_kept, whole=whole)
-    return selection.bits(message) - sum(8 * one.dtype.itemsize * one.size for one in kept) + values.bits(kept)
+    """Return the bits of the indices, which are those of the selection without its numbers, and of the values."""
+    value_shapes = _kept(message, num_kept, whole=whole)
+    return selection.bits(message) - 8 * stacked.num_bytes(value_shapes) + values.bits(value_shapes)
 
 
 def _contraction(
     message: PyTree, *, selection: Compressor, values: Compressor, num_kept: Callable[[PyTree], int], whole: bool
 ) -> float | None:
-    factors = selection.contraction_factor(message), values.contraction_factor(_kept(message, num_kept, whole=whole))
-    return None if factors[0] is None or factors[1] is None else factors[0] * factors[1]
+    selection_factor = selection.contraction_factor(message)
+    values_factor = values.contraction_factor(_kept(message, num_kept, whole=whole))
+    return None if selection_factor is None or values_factor is None else selection_factor * values_factor
 
 
 def _kept(message: PyTree, num_kept: Callable[[PyTree], int], *, whole: bool) -> list[jax.ShapeDtypeStruct]:

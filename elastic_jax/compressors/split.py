@@ -53,15 +53,15 @@ def after(before: Array | None, function: Callable[[Array, Array], Array], key: 
     spec = layouts.specs(leaf, mesh)
     axis = spec.index(MODEL_AXIS)
 
-    def of_part(before: Array | None, key: Array, own: Array) -> Array:
+    def gather_and_apply(before: Array | None, key: Array, shard: Array) -> Array:
         if before is not None:  # always true, but XLA must wait for it; on a CPU it does not wait at a barrier
             entry = before.reshape(-1)[0]
-            own = jnp.where(jnp.isnan(entry) | (entry < 0) | (entry >= 0), own, 0)
-        changed = function(key, lax.all_gather(own, MODEL_AXIS, axis=axis, tiled=True))
-        return lax.dynamic_slice_in_dim(changed, lax.axis_index(MODEL_AXIS) * own.shape[axis], own.shape[axis], axis)
+            shard = jnp.where(jnp.isnan(entry) | (entry < 0) | (entry >= 0), shard, 0)
+        result = function(key, lax.all_gather(shard, MODEL_AXIS, axis=axis, tiled=True))
+        return lax.dynamic_slice_in_dim(result, lax.axis_index(MODEL_AXIS) * shard.shape[axis], shard.shape[axis], axis)
 
     specs = (None if before is None else layouts.specs(before, mesh), PartitionSpec(), spec)
-    return layouts.on_each(of_part, mesh, specs, spec)(before, key, leaf)
+    return layouts.on_each(gather_and_apply, mesh, specs, spec)(before, key, leaf)
 
 
 def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
@@ -87,26 +87,34 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
     def count(masks: list[Array]) -> Any:
         return sum(jnp.sum(mask, dtype=jnp.uint32) for mask in masks)
 
-    def kept(end: Array) -> list[Array]:
-        places = (numbers(bits.shape, int(start)) for bits, start in zip(patterns, starts, strict=False))
-        return [(bits > least) | ((bits == least) & (at < end)) for bits, at in zip(patterns, places, strict=True)]
+    def select(end: Array) -> list[Array]:
+        indices = (numbers(bits.shape, int(start)) for bits, start in zip(patterns, starts, strict=False))
+        return [
+            (bits > threshold) | ((bits == threshold) & (index < end))
+            for bits, index in zip(patterns, indices, strict=True)
+        ]
 
-    least = _highest(lambda value: count([bits >= value for bits in patterns]) >= np.uint32(k), word, 8 * word.itemsize)
-    end = _highest(lambda end: count(kept(end)) <= np.uint32(k), np.dtype("uint32"), int(starts[-1]).bit_length())
+    threshold = _highest(
+        lambda value: count([bits >= value for bits in patterns]) >= np.uint32(k), word, 8 * word.itemsize
+    )
+    end = _highest(lambda end: count(select(end)) <= np.uint32(k), np.dtype("uint32"), int(starts[-1]).bit_length())
+
     # In a loop of one pass, so that XLA reads the numbers that were counted. Otherwise it may compute them again for
     # each use of a mask, with other rounding, and the k-th largest is sent by one use and not by another.
-    none = [jnp.zeros(leaf.shape, bool) for leaf in leaves]
-    _, masks = lax.while_loop(lambda carry: carry[0], lambda _: (jnp.zeros((), bool), kept(end)), (end > 0, none))
+    empty_masks = [jnp.zeros(leaf.shape, bool) for leaf in leaves]
+    _, masks = lax.while_loop(
+        lambda carry: carry[0], lambda _: (jnp.zeros((), bool), select(end)), (end > 0, empty_masks)
+    )
     return jax.tree.unflatten(treedef, masks)
 
 
 def _highest(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) -> Array:
     """Return the highest unsigned integer of `num_bits` bits for which a condition holds that holds for all below."""
 
-    def try_bit(found: Array, bit: Array) -> tuple[Array, None]:
-        return jnp.where(holds(found | bit), found | bit, found), None
+    def try_bit(prefix: Array, bit: Array) -> tuple[Array, None]:
+        return jnp.where(holds(prefix | bit), prefix | bit, prefix), None
 
-    bits = np.array([1 << place for place in reversed(range(min(num_bits, 8 * dtype.itemsize)))], dtype)
+    bits = np.array([1 << position for position in reversed(range(min(num_bits, 8 * dtype.itemsize)))], dtype)
     return lax.scan(try_bit, jnp.zeros((), dtype), jnp.asarray(bits))[0]
 
 
@@ -132,19 +140,19 @@ def nonzeros(leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]
     """Return the non-zero entries of a leaf in order, then zeros: [number]; and a function that puts others there."""
     if is_split(leaf):
         return bands(leaf).nonzeros(leaf, number)
-    places, kept = whole(partial(_taken, number=number), leaf)
-    return kept, partial(whole, partial(_put, leaf.shape), places)
+    indices, values = whole(partial(_taken, number=number), leaf)
+    return values, partial(whole, partial(_put, leaf.shape), indices)
 
 
 def _taken(leaf: Array, number: int) -> tuple[Array, Array]:
     """Return the places of the first `number` non-zero entries, d where there are fewer, and their values."""
     vector = leaf.reshape(-1)
-    places = jnp.searchsorted(jnp.cumsum(vector != 0, dtype=jnp.int32), jnp.arange(1, number + 1, dtype=jnp.int32))
-    return places, vector.at[places].get(mode="fill", fill_value=0)
+    indices = jnp.searchsorted(jnp.cumsum(vector != 0, dtype=jnp.int32), jnp.arange(1, number + 1, dtype=jnp.int32))
+    return indices, vector.at[indices].get(mode="fill", fill_value=0)
 
 
-def _put(shape: tuple[int, ...], places: Array, values: Array) -> Array:
-    return jnp.zeros(math.prod(shape), values.dtype).at[places].set(values, mode="drop").reshape(shape)
+def _put(shape: tuple[int, ...], indices: Array, values: Array) -> Array:
+    return jnp.zeros(math.prod(shape), values.dtype).at[indices].set(values, mode="drop").reshape(shape)
 
 
 class Bands(NamedTuple):
@@ -164,55 +172,61 @@ class Bands(NamedTuple):
     def replace(self, function: Callable[..., Array], leaf: Array, *shared: PyTree) -> Array:
         """Return the leaf with every band replaced by `function(band, *shared)`."""
         specs = (self._spec(self.axis), *[PartitionSpec()] * len(shared))
-        return self._joined(layouts.on_each(function, self.mesh, specs, specs[0])(self._cut(leaf), *shared))
+        return self._to_leaf(layouts.on_each(function, self.mesh, specs, specs[0])(self._to_bands(leaf), *shared))
 
     def nonzeros(self, leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
         """Return what `nonzeros` does; the devices share only these numbers."""
-        size = self.mesh.shape[MODEL_AXIS]
+        num_devices = self.mesh.shape[MODEL_AXIS]
         band_shape = tuple(
             self.length if axis == self.axis else side for axis, side in enumerate(as_matrix(self.shape))
         )
 
-        def take(band: Array) -> tuple[Array, tuple[Array, Array]]:
-            places, own = _taken(band, min(number, band.size))
+        def gather_nonzeros(band: Array) -> tuple[Array, tuple[Array, Array]]:
+            indices, local_values = _taken(band, min(number, band.size))
             runs = band if self.axis else band.reshape(1, -1)  # entries that are consecutive in the leaf
             counts = lax.all_gather(jnp.sum(runs != 0, axis=1, dtype=jnp.int32), MODEL_AXIS, axis=1)
-            ends = jnp.cumsum(counts.reshape(-1), dtype=jnp.int32).reshape(-1, size)
+            ends = jnp.cumsum(counts.reshape(-1), dtype=jnp.int32).reshape(-1, num_devices)
             device = lax.axis_index(MODEL_AXIS)
-            of_others = ends[:, device] - jnp.cumsum(counts[:, device], dtype=jnp.int32)  # before each run
-            ranks = jnp.arange(len(own), dtype=jnp.int32) + of_others[places // runs.shape[1]]
-            ranks = jnp.where(places < band.size, ranks, number)
-            return lax.psum(_put((number,), ranks, own), MODEL_AXIS), (places, ranks)
+            num_on_other_devices = ends[:, device] - jnp.cumsum(counts[:, device], dtype=jnp.int32)  # before each run
+            ranks = jnp.arange(len(local_values), dtype=jnp.int32) + num_on_other_devices[indices // runs.shape[1]]
+            ranks = jnp.where(indices < band.size, ranks, number)
+            return lax.psum(_put((number,), ranks, local_values), MODEL_AXIS), (indices, ranks)
 
-        def put(where: tuple[Array, Array], values: Array) -> Array:
-            return _put(band_shape, where[0], values[where[1]])
+        def scatter_values(positions: tuple[Array, Array], values: Array) -> Array:
+            indices, ranks = positions
+            return _put(band_shape, indices, values[ranks])
 
         spec = self._spec(self.axis)
-        own = self._spec(0)
+        per_device = self._spec(0)
         shared = PartitionSpec()
-        kept, where = layouts.on_each(take, self.mesh, spec, (shared, own))(self._cut(leaf))
-        return kept, lambda values: self._joined(layouts.on_each(put, self.mesh, (own, shared), spec)(where, values))
+        entries, positions = layouts.on_each(gather_nonzeros, self.mesh, spec, (shared, per_device))(
+            self._to_bands(leaf)
+        )
+        return entries, lambda values: self._to_leaf(
+            layouts.on_each(scatter_values, self.mesh, (per_device, shared), spec)(positions, values)
+        )
 
-    def _cut(self, leaf: Array) -> Array:
+    def _to_bands(self, leaf: Array) -> Array:
         sides = as_matrix(self.shape)
-        return self._resized(reshaped(leaf, sides) if leaf.ndim > 2 else leaf.reshape(sides), None)
+        return self._resize(reshaped(leaf, sides) if leaf.ndim > 2 else leaf.reshape(sides), None)
 
-    def _joined(self, matrix: Array) -> Array:
-        matrix = self._resized(matrix, as_matrix(self.shape)[self.axis])
+    def _to_leaf(self, matrix: Array) -> Array:
+        matrix = self._resize(matrix, as_matrix(self.shape)[self.axis])
         return reshaped(matrix, self.shape) if len(self.shape) > 2 else matrix.reshape(self.shape)
 
-    def _resized(self, matrix: Array, side: int | None) -> Array:
+    def _resize(self, matrix: Array, side: int | None) -> Array:
         """Add or remove zeros at the end; None: up to the end of the last band."""
-        size = self.mesh.shape[MODEL_AXIS]
-        more = (side or size * self.length) - matrix.shape[self.axis]
-        if not more:
+        num_devices = self.mesh.shape[MODEL_AXIS]
+        padding = (side or num_devices * self.length) - matrix.shape[self.axis]
+        if not padding:
             return matrix
         # while the other axis is split, no entry has to move for this
-        other = 1 - self.axis if matrix.shape[1 - self.axis] >= size else self.axis
-        edges = [(0, more * (axis == self.axis), 0) for axis in range(2)]
-        return self._along(lax.pad(self._along(matrix, other), jnp.zeros((), matrix.dtype), edges), other)
+        split_axis = 1 - self.axis if matrix.shape[1 - self.axis] >= num_devices else self.axis
+        edges = [(0, padding if axis == self.axis else 0, 0) for axis in range(2)]
+        padded = lax.pad(self._shard_along(matrix, split_axis), jnp.zeros((), matrix.dtype), edges)
+        return self._shard_along(padded, split_axis)
 
-    def _along(self, array: Array, axis: int) -> Array:
+    def _shard_along(self, array: Array, axis: int) -> Array:
         return lax.with_sharding_constraint(array, NamedSharding(self.mesh, self._spec(axis)))
 
     def _spec(self, axis: int) -> PartitionSpec:
@@ -245,18 +259,18 @@ def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) 
     mesh = layouts.mesh_of(rows)
     assert mesh is not None
 
-    def of_own(own: Array, *more: Array) -> Array:
-        part = function(own.reshape(len(own), -1), *(each.reshape(-1) for each in more))
-        joined: Array = lax.all_gather(part, AXIS, tiled=True)
-        return joined[: own[0].size].reshape(own.shape[1:])
+    def reduce_shard(shard: Array, *extras: Array) -> Array:
+        part = function(shard.reshape(len(shard), -1), *(extra.reshape(-1) for extra in extras))
+        gathered: Array = lax.all_gather(part, AXIS, tiled=True)
+        return gathered[: shard[0].size].reshape(shard.shape[1:])
 
-    def of_leaf(leaf: Array, spec: PartitionSpec, *more: Array) -> Any:
+    def reduce_leaf(leaf: Array, spec: PartitionSpec, *extras: Array) -> Any:
         if not leaf.size:
             return leaf[0]
-        of_one = PartitionSpec(*spec[1:])
-        return layouts.on_each(of_own, mesh, (spec, *[of_one] * len(more)), of_one)(leaf, *more)
+        row_spec = PartitionSpec(*spec[1:])
+        return layouts.on_each(reduce_shard, mesh, (spec, *[row_spec] * len(extras)), row_spec)(leaf, *extras)
 
-    return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (AXIS,)), *others)
+    return jax.tree.map(reduce_leaf, rows, layouts.specs(rows, mesh, (AXIS,)), *others)
 
 
 def parts(own: Array) -> Array:
