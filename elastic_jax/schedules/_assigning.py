@@ -125,33 +125,38 @@ def _assigning(rule: str, num_workers: int, num_awaited: int, num_jobs: int | No
     c = n if num_jobs is None else arguments.integer("num_jobs", num_jobs, low=1, high=max_jobs)
     b = arguments.integer("num_awaited", num_awaited, low=1, high=c)
     clock = clocks.check(clock, num_workers=n)
-    is_whole = rule.startswith("shuffled") and b == c and n % b == 0  # each update is within one permutation
-    is_known = rule == "pure" and b == 1 and c == n
+
+    is_shuffled = rule.startswith("shuffled")
+    updates_within_permutation = is_shuffled and b == c and n % b == 0
+    second_moment: float | None = None
+    if b == c:
+        second_moment = 0.0
+    elif rule == "pure" and b == 1 and c == n:
+        second_moment = clock.staleness_second_moment(n)
     return Schedule(
         init=partial(_start_assigned, rule=rule, clock=clock, num_workers=n, num_jobs=c),
         next_round=partial(_next_round, rule=rule, clock=clock, num_awaited=b),
         num_workers=n,
         num_awaited=b,
         num_slots=0 if b == c else c,
-        may_repeat=b > 1 and rule != "pure" and not is_whole,
-        state_bytes=12 * c + 8 * n + (4 * n + 4) * rule.startswith("shuffled"),
-        staleness_second_moment=0.0 if b == c else clock.staleness_second_moment(n) if is_known else None,
+        may_repeat=b > 1 and rule != "pure" and not updates_within_permutation,
+        state_bytes=12 * c + 8 * n + (4 * n + 4 if is_shuffled else 0),
+        staleness_second_moment=second_moment,
     )
 
 
 def _start_assigned(
     key: Array, message_seconds: float, *, rule: str, clock: Clock, num_workers: int, num_jobs: int
 ) -> Assigned:
-    n = num_workers
     is_shuffled = rule.startswith("shuffled")
     key_order, key = jax.random.split(key)
     state = Assigned(
         workers=jnp.arange(num_jobs, dtype=jnp.int32),
         read_steps=jnp.zeros(num_jobs, jnp.int32),
         remaining_times=jnp.zeros(num_jobs, jnp.float32),
-        busy_times=jnp.zeros(n, jnp.float32),
-        numbers=jnp.zeros(n, jnp.int32),
-        order=jax.random.permutation(key_order, n).astype(jnp.int32) if is_shuffled else (),
+        busy_times=jnp.zeros(num_workers, jnp.float32),
+        numbers=jnp.zeros(num_workers, jnp.int32),
+        order=jax.random.permutation(key_order, num_workers).astype(jnp.int32) if is_shuffled else (),
         num_assigned=jnp.zeros((), jnp.int32) if is_shuffled else (),
     )
     slots = jnp.arange(num_jobs, dtype=jnp.int32)
@@ -162,19 +167,20 @@ def _next_round(
     key: Array, state: Assigned, t: Array, message_seconds: float, *, rule: str, clock: Clock, num_awaited: int
 ) -> tuple[Assigned, Round]:
     if num_awaited == 1:  # twice as fast as `first_done` here, at n = 64
-        negative, first = lax.top_k(-state.remaining_times, 1)
+        negated_times, first = lax.top_k(-state.remaining_times, 1)
         slots = first.astype(jnp.int32)
-        elapsed = -negative[0]
+        elapsed = -negated_times[0]
     else:
         slots, elapsed = first_done(state.remaining_times, num_awaited)
     arrived = state.workers[slots]
     read_steps = state.read_steps[slots]
-    later = state._replace(
+
+    advanced_state = state._replace(
         # a job that finishes at the same time as the last one is left for the next update
         remaining_times=clock.snap_to_unit(state.remaining_times - elapsed, message_seconds),
         busy_times=clock.snap_to_unit(jnp.maximum(state.busy_times - elapsed, 0.0), message_seconds),
     )
-    new_state = _assign(key, later, slots, t + 1, message_seconds, rule=rule, clock=clock)
+    new_state = _assign(key, advanced_state, slots, t + 1, message_seconds, rule=rule, clock=clock)
     next_reads = jnp.full(num_awaited, t + 1, jnp.int32)
     return new_state, by_worker(arrived, read_steps, slots, next_reads, elapsed)
 
@@ -185,23 +191,23 @@ def _assign(
     """Assign new jobs at x of `version` to these slots, one after the other."""
 
     def assign_one(state: Assigned, new_job: tuple[Array, Array]) -> tuple[Assigned, None]:
-        place, slot = new_job
-        key_worker, key_time = jax.random.split(jax.random.fold_in(key, place))
+        index, slot = new_job
+        key_worker, key_time = jax.random.split(jax.random.fold_in(key, index))
         worker, state = _next_worker(key_worker, state, slot, rule=rule)
         seconds = clock.draw(key_time, worker[None], state.numbers[worker][None])[0] + message_seconds
         # a worker does its jobs one after the other, so this one begins when all its earlier jobs are finished
-        done = clock.snap_to_unit(state.busy_times[worker] + seconds, message_seconds)
+        finish_time = clock.snap_to_unit(state.busy_times[worker] + seconds, message_seconds)
         new_state = state._replace(
             workers=state.workers.at[slot].set(worker),
             read_steps=state.read_steps.at[slot].set(version),
-            remaining_times=state.remaining_times.at[slot].set(done),
-            busy_times=state.busy_times.at[worker].set(done),
+            remaining_times=state.remaining_times.at[slot].set(finish_time),
+            busy_times=state.busy_times.at[worker].set(finish_time),
             numbers=state.numbers.at[worker].add(1),
         )
         return new_state, None
 
-    places = jnp.arange(slots.shape[0], dtype=jnp.int32)
-    return lax.scan(assign_one, state, (places, slots))[0]
+    indices = jnp.arange(slots.shape[0], dtype=jnp.int32)
+    return lax.scan(assign_one, state, (indices, slots))[0]
 
 
 def _next_worker(key: Array, state: Assigned, slot: Array, *, rule: str) -> tuple[Array, Assigned]:
@@ -210,8 +216,8 @@ def _next_worker(key: Array, state: Assigned, slot: Array, *, rule: str) -> tupl
         return state.workers[slot], state
     if rule == "random":
         return jax.random.randint(key, (), 0, n, jnp.int32), state
-    place = state.num_assigned % n
+    index = state.num_assigned % n
     order = state.order
     if rule == "shuffled":
-        order = lax.cond(place == 0, lambda: jax.random.permutation(key, n).astype(jnp.int32), lambda: state.order)
-    return order[place], state._replace(order=order, num_assigned=state.num_assigned + 1)
+        order = lax.cond(index == 0, lambda: jax.random.permutation(key, n).astype(jnp.int32), lambda: state.order)
+    return order[index], state._replace(order=order, num_assigned=state.num_assigned + 1)

@@ -42,8 +42,8 @@ def start(key: Array, clock: Clock, num_workers: int, *, message_seconds: float 
 
 def next_done(jobs: Jobs) -> tuple[Array, Array]:
     """Return the worker that finishes next, int32[], and the seconds until then, float32[]."""
-    done, seconds = first_done(jobs.remaining_times, 1)
-    return done[0], seconds
+    workers, seconds = first_done(jobs.remaining_times, 1)
+    return workers[0], seconds
 
 
 def first_done(times: Array, number: int) -> tuple[Array, Array]:
@@ -55,10 +55,10 @@ def first_done(times: Array, number: int) -> tuple[Array, Array]:
     """
     if number == 1:
         shortest = jnp.min(times)
-        places = jnp.arange(times.shape[0], dtype=jnp.int32)
-        return jnp.min(jnp.where(times > shortest, times.shape[0], places))[None], shortest
-    negative, first = (lax.optimization_barrier(result) for result in lax.top_k(-times, number))
-    return first.astype(jnp.int32), -negative[-1]
+        indices = jnp.arange(times.shape[0], dtype=jnp.int32)
+        return jnp.min(jnp.where(times > shortest, times.shape[0], indices))[None], shortest
+    negated_times, first = (lax.optimization_barrier(result) for result in lax.top_k(-times, number))
+    return first.astype(jnp.int32), -negated_times[-1]
 
 
 def wait(jobs: Jobs, seconds: Array) -> Jobs:
@@ -69,15 +69,15 @@ def wait(jobs: Jobs, seconds: Array) -> Jobs:
 def begin(key: Array, jobs: Jobs, clock: Clock, is_begun: Array, *, message_seconds: float | Array = 0.0) -> Jobs:
     """Let workers bool[n] begin a gradient; any gradient that they were computing is discarded."""
     workers = jnp.arange(is_begun.shape[0], dtype=jnp.int32)
-    fresh = clock.draw(key, workers, jobs.numbers) + message_seconds
-    times = clock.snap_to_unit(jnp.where(is_begun, fresh, jobs.remaining_times), message_seconds)
+    new_times = clock.draw(key, workers, jobs.numbers) + message_seconds
+    times = clock.snap_to_unit(jnp.where(is_begun, new_times, jobs.remaining_times), message_seconds)
     return Jobs(times, jobs.numbers + is_begun.astype(jnp.int32))
 
 
 def begin_some(key: Array, jobs: Jobs, clock: Clock, workers: Array, *, message_seconds: float | Array = 0.0) -> Jobs:
     """Let workers int32[k], all different, begin a gradient; only k times are drawn."""
-    fresh = clock.draw(key, workers, jobs.numbers[workers]) + message_seconds
-    times = clock.snap_to_unit(jobs.remaining_times.at[workers].set(fresh), message_seconds)
+    new_times = clock.draw(key, workers, jobs.numbers[workers]) + message_seconds
+    times = clock.snap_to_unit(jobs.remaining_times.at[workers].set(new_times), message_seconds)
     return Jobs(times, jobs.numbers.at[workers].set(jobs.numbers[workers] + 1))
 
 

@@ -68,7 +68,7 @@ def replay(table: Round, *, num_workers: int) -> Schedule:
     table = Round(*leaves)
     staleness = np.arange(len(table.workers), dtype=np.int32)[:, None] - table.read_steps
     _check(table, staleness, n)
-    num_slots = 0 if not staleness.any() else 1 + int(max(table.slots.max(), table.kept_slots.max()))
+    num_slots = 1 + int(max(table.slots.max(), table.kept_slots.max())) if staleness.any() else 0
     return Schedule(
         init=_nothing,
         next_round=partial(_next_recorded, table=table),
@@ -106,17 +106,20 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, num_awaited: int
     num_rounds = len(workers) // k
     if not num_rounds:
         raise ValueError(f"{path} has {len(workers)} lines; it must have at least num_awaited = {k}")
+
     workers, reads, times = (values[: num_rounds * k].reshape(num_rounds, k) for values in (workers, reads, times))
     elapsed = np.empty(num_rounds, np.float32)  # few and small arrays, since a log may be large
     elapsed[0] = times[0, -1]
     np.subtract(times[1:, -1], times[:-1, -1], out=elapsed[1:])
     del times
+
     repeats = np.zeros(workers.shape, np.int32)
     if k > 1:
         reads = np.take_along_axis(reads, np.argsort(workers, axis=1, kind="stable"), axis=1)
         workers.sort(axis=1)
-        for place in range(1, k):
-            repeats[:, place] = (repeats[:, place - 1] + 1) * (workers[:, place] == workers[:, place - 1])
+        for column in range(1, k):
+            repeats[:, column] = (repeats[:, column - 1] + 1) * (workers[:, column] == workers[:, column - 1])
+
     updates = np.arange(1, num_rounds + 1, dtype=np.int32)[:, None]
     depth = int((updates - reads).max())  # x_s is stored in slot s mod depth
     leaves: list[Any] = [workers, reads, reads % depth, updates % depth, updates, repeats, elapsed]
@@ -135,12 +138,14 @@ def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> t
     )
     read = csv_tables.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
     times, workers, *reads = table.read(table.find(seconds, csv_tables.workers(num_workers), read))
+
     hint = "they count from the start, and clocks.from_csv reads durations of steps"
     for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
         problem = f"seconds = {times[row]:g} is less than {times[row - 1]:g} in the line before"
         raise table.error(row, f"{problem}; times must not decrease: {hint}")
     if 2 * len(set(zip(workers[-1000:], times[-1000:], strict=True))) <= len(times[-1000:]):
         warnings.warn(f"{path}: workers arrive repeatedly at the same seconds; {hint}", UserWarning, stacklevel=3)
+
     if not reads:
         return workers, _last_reads(workers, num_awaited), times
     for row in np.flatnonzero(reads[0] > np.arange(len(times), dtype=np.int32) // num_awaited)[:1]:
@@ -162,12 +167,12 @@ def _check(table: Round, staleness: np.ndarray, num_workers: int) -> None:
     if len(shape) != 2 or not table.workers.size or table.read_steps.shape != shape or len(table.elapsed) != shape[0]:
         raise ValueError(f"table has workers {list(shape)}; it must be int32[T, K], as `record` makes it")
     if table.workers.min() < 0 or table.workers.max() >= num_workers:
-        wrong = table.workers[(table.workers < 0) | (table.workers >= num_workers)][0]
-        raise ValueError(f"table has the worker {wrong}; it must be in [0, {num_workers - 1}]")
+        unknown_worker = table.workers[(table.workers < 0) | (table.workers >= num_workers)][0]
+        raise ValueError(f"table has the worker {unknown_worker}; it must be in [0, {num_workers - 1}]")
     if staleness.min() < 0 or table.read_steps.min() < 0:
-        t, place = (int(index) for index in np.argwhere((staleness < 0) | (table.read_steps < 0))[0])
+        t, column = np.argwhere((staleness < 0) | (table.read_steps < 0))[0]
         raise ValueError(
-            f"table has a gradient of update {t} at x_{table.read_steps[t, place]}; it must be one of x_0, ..., x_{t}"
+            f"table has a gradient of update {t} at x_{table.read_steps[t, column]}; it must be one of x_0, ..., x_{t}"
         )
     for row in np.flatnonzero(~(np.isfinite(table.elapsed) & (table.elapsed >= 0)))[:1]:
         raise ValueError(f"table has elapsed = {table.elapsed[row]} in round {row}; it must be >= 0")

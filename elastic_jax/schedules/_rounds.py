@@ -26,19 +26,22 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
     """Store x_t or x_{t+1} for workers that read after this round: [C, ...] -> [C, ...]."""
     if not schedule.num_slots:
         return snapshots
-    if (m := len(found.kept_slots)) > 2 * schedule.num_awaited:  # one for each worker who may read; most repeat a slot
-        slots, places = layouts.for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
-        last = jnp.full(schedule.num_slots, -1, jnp.int32).at[slots].max(places)
-        is_kept = last >= 0
-        is_new = found.next_reads[last] > t
+
+    m = len(found.kept_slots)
+    if m > 2 * schedule.num_awaited:  # one entry for each worker that may read; most repeat a slot
+        slots, indices = layouts.for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
+        last_write = jnp.full(schedule.num_slots, -1, jnp.int32).at[slots].max(indices)
+        is_kept = last_write >= 0
+        is_new = found.next_reads[last_write] > t
         # x_{t+1} first: it depends on the rows that were read, so that XLA need not keep a copy of them
-        return stacked.fill_rows(stacked.fill_rows(snapshots, is_kept & is_new, new_params), is_kept & ~is_new, params)
+        snapshots = stacked.fill_rows(snapshots, is_kept & is_new, new_params)
+        return stacked.fill_rows(snapshots, is_kept & ~is_new, params)
 
-    def put(place: Array, slots: PyTree) -> PyTree:
-        row = stacked.where(found.next_reads[place] > t, new_params, params)
-        return stacked.put_row(slots, found.kept_slots[place], row)
+    def store_snapshot(index: Array, slots: PyTree) -> PyTree:
+        row = stacked.where(found.next_reads[index] > t, new_params, params)
+        return stacked.put_row(slots, found.kept_slots[index], row)
 
-    return lax.fori_loop(0, m, put, snapshots)
+    return lax.fori_loop(0, m, store_snapshot, snapshots)
 
 
 def gradients(
@@ -55,14 +58,15 @@ def gradients(
     if k != n or not schedule.may_repeat:
         return oracle(keys, views, data, found.workers)
     if k // 2 % layouts.num_groups(layouts.mesh_of(views)):  # every device would compute all gradients of a half
-        twice = jax.tree.map(lambda leaf: jnp.repeat(leaf, 2, axis=0), (keys, views, found.workers))
+        keys, views, workers = jax.tree.map(lambda leaf: jnp.repeat(leaf, 2, axis=0), (keys, views, found.workers))
         oracle = base.unchecked(oracle)  # so that the copies are not counted as gradients
-        return jax.tree.map(lambda leaf: leaf[::2], oracle(*twice[:2], data, twice[2]))
-    parts = []
-    for part in (slice(0, k // 2), slice(k // 2, k)):
-        rows = pytrees.take(views, part)
-        parts.append(oracle(keys[part], rows, data, found.workers[part]))
-    return stacked.concatenate(*parts)
+        return jax.tree.map(lambda leaf: leaf[::2], oracle(keys, views, data, workers))
+
+    results = []
+    for half in (slice(0, k // 2), slice(k // 2, k)):
+        rows = pytrees.take(views, half)
+        results.append(oracle(keys[half], rows, data, found.workers[half]))
+    return stacked.concatenate(*results)
 
 
 class Compensation(NamedTuple):

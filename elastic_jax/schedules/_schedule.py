@@ -62,8 +62,8 @@ class Schedule(NamedTuple):
             staleness: the largest staleness in the schedule, steps.
         """
         del num_workers
-        promised = self.staleness_second_moment
-        return promised is not None and (promised == 0 or promised >= staleness**2)
+        second_moment = self.staleness_second_moment
+        return second_moment is not None and (second_moment == 0 or second_moment >= staleness**2)
 
     def with_link(self, link: Link) -> Schedule:
         """Return the schedule for messages that take time, for which E[s²] is unknown.
@@ -83,7 +83,7 @@ def check(schedule: Any, *, num_workers: int) -> Schedule:
     Raises:
         TypeError, ValueError: it is not a schedule, or is for another number of workers.
     """
-    made: Any = schedule(num_workers) if callable(schedule) and not isinstance(schedule, Schedule) else schedule
-    if not isinstance(made, Schedule):
+    resolved: Any = schedule(num_workers) if callable(schedule) and not isinstance(schedule, Schedule) else schedule
+    if not isinstance(resolved, Schedule):
         arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
-    return arguments.for_workers("schedule", made, num_workers)
+    return arguments.for_workers("schedule", resolved, num_workers)

@@ -105,8 +105,12 @@ def k_batch_async(
     """
     schedule = _waiting(num_workers, num_awaited, clock, rule="k_batch_async")
     n = schedule.num_workers
-    if members is None or (check_fits(members, num_workers=n) and not members.is_changing):
+    if members is None:
         return schedule
+    check_fits(members, num_workers=n)
+    if not members.is_changing:
+        return schedule
+
     next_round = partial(
         _next_of_present, next_round=schedule.next_round, clock=clocks.check(clock, num_workers=n), members=members
     )
@@ -122,20 +126,21 @@ def k_batch_async(
 def _waiting(num_workers: int, num_awaited: int, clock: Clock | None, *, rule: str) -> Schedule:
     n = arguments.worker_count(num_workers)
     may_repeat = "batch" in rule
-    goes_on = rule.endswith("_async")
+    is_async = rule.endswith("_async")
     max_awaited = None if may_repeat else n
     k = arguments.integer("num_awaited", num_awaited, low=1, high=max_awaited)
     clock = clocks.check(clock, num_workers=n)
+
     if rule == "k_batch_fresh":
         next_round = partial(_fresh, clock=clock, num_awaited=k)
     else:
-        next_round = partial(_repeating if may_repeat else _resting, clock=clock, num_awaited=k, goes_on=goes_on)
+        next_round = partial(_repeating if may_repeat else _resting, clock=clock, num_awaited=k, goes_on=is_async)
     return Schedule(
         init=partial(_start, clock=clock, num_workers=n),
         next_round=next_round,
         num_workers=n,
         num_awaited=k,
-        num_slots=n if goes_on and not (rule == "k_async" and k == n) else 0,
+        num_slots=n if is_async and not (rule == "k_async" and k == n) else 0,
         may_repeat=may_repeat and k > 1,
         state_bytes=12 * n,
         staleness_second_moment=clock.staleness_second_moment(n, num_awaited=k, rule=rule),
@@ -174,25 +179,25 @@ def _repeating(
     """Take the next gradient K times; its worker starts again at once. If others are stopped, all restart after it."""
     last = num_awaited - 1
 
-    def arrive(carry: tuple[Waiting, Array], place: Array) -> tuple[tuple[Waiting, Array], tuple[Array, Array]]:
-        (jobs, reads), before = carry
+    def arrive(carry: tuple[Waiting, Array], index: Array) -> tuple[tuple[Waiting, Array], tuple[Array, Array]]:
+        (jobs, reads), elapsed = carry
         worker, seconds = next_done(jobs)
         read_step = reads[worker]
-        own = jax.random.fold_in(key, place)
-        jobs = begin_one(own, wait(jobs, seconds), clock, worker, message_seconds=message_seconds)
+        key_job = jax.random.fold_in(key, index)
+        jobs = begin_one(key_job, wait(jobs, seconds), clock, worker, message_seconds=message_seconds)
         # only the K-th worker reads the result of the update; the others start again before it
-        reads = reads.at[worker].set(t + (place == last).astype(jnp.int32))
-        return (Waiting(jobs, reads), before + seconds), (worker, read_step)
+        reads = reads.at[worker].set(t + (index == last).astype(jnp.int32))
+        return (Waiting(jobs, reads), elapsed + seconds), (worker, read_step)
 
     start = (state, jnp.zeros((), jnp.float32))
     (new_state, elapsed), (arrived, read_steps) = lax.scan(arrive, start, jnp.arange(num_awaited, dtype=jnp.int32))
     next_reads = jnp.full(num_awaited, t, jnp.int32).at[last].add(1)
     if not goes_on:
         all_workers = jnp.ones(state.read_steps.shape, bool)
-        own = jax.random.fold_in(key, num_awaited)
+        key_restart = jax.random.fold_in(key, num_awaited)
         # the last worker has already started again; undo this, so that no recorded time is skipped
         jobs = new_state.jobs._replace(numbers=new_state.jobs.numbers.at[arrived[last]].add(-1))
-        jobs = begin(own, jobs, clock, all_workers, message_seconds=message_seconds)
+        jobs = begin(key_restart, jobs, clock, all_workers, message_seconds=message_seconds)
         new_state = Waiting(jobs, jnp.full_like(state.read_steps, t + 1))
     return new_state, by_worker(arrived, read_steps, arrived, next_reads, elapsed)
 
@@ -203,16 +208,16 @@ def _fresh(
     """Take the next gradient until K have arrived that were begun at x_t; older ones are discarded."""
 
     def arrive(carry: tuple[Waiting, Array, Array, Array, Array]) -> tuple[Waiting, Array, Array, Array, Array]:
-        (jobs, reads), before, arrived, count, number = carry
+        (jobs, reads), elapsed, arrived, num_fresh, num_arrivals = carry
         worker, seconds = next_done(jobs)
         is_fresh = reads[worker] == t
         # a discarded gradient takes its time, too, and its worker starts again
-        arrived = jnp.where(is_fresh, arrived.at[count].set(worker), arrived)
-        count = count + is_fresh.astype(jnp.int32)
-        own = jax.random.fold_in(key, number)
-        jobs = begin_one(own, wait(jobs, seconds), clock, worker, message_seconds=message_seconds)
-        reads = reads.at[worker].set(t + (count == num_awaited).astype(jnp.int32))
-        return Waiting(jobs, reads), before + seconds, arrived, count, number + 1
+        arrived = jnp.where(is_fresh, arrived.at[num_fresh].set(worker), arrived)
+        num_fresh = num_fresh + is_fresh.astype(jnp.int32)
+        key_job = jax.random.fold_in(key, num_arrivals)
+        jobs = begin_one(key_job, wait(jobs, seconds), clock, worker, message_seconds=message_seconds)
+        reads = reads.at[worker].set(t + (num_fresh == num_awaited).astype(jnp.int32))
+        return Waiting(jobs, reads), elapsed + seconds, arrived, num_fresh, num_arrivals + 1
 
     start = (state, jnp.zeros((), jnp.float32), jnp.zeros(num_awaited, jnp.int32), jnp.int32(0), jnp.int32(0))
     new_state, elapsed, arrived, *_ = lax.while_loop(lambda carry: carry[3] < num_awaited, arrive, start)
@@ -236,20 +241,20 @@ def _start_present(key: Array, message_seconds: float, *, init: Any, num_workers
 def _next_of_present(
     key: Array, state: Present, t: Array, message_seconds: float, *, next_round: Any, clock: Clock, members: MemberModel
 ) -> tuple[Present, Round]:
-    """Draw who is present; discard the jobs of those who left, and let those who return begin one at x_t."""
+    """Draw the present workers; discard the jobs of those that left, and start a job at x_t for those that return."""
     (jobs, read_steps), was_present = state
     is_present = members.draw(key, t, was_present)
-    returns = is_present & ~was_present
+    is_returning = is_present & ~was_present
     n = is_present.shape[0]
-    jobs = begin(jax.random.fold_in(key, _RETURN), jobs, clock, returns, message_seconds=message_seconds)
+    jobs = begin(jax.random.fold_in(key, _RETURN), jobs, clock, is_returning, message_seconds=message_seconds)
     jobs = jobs._replace(remaining_times=jnp.where(is_present, jobs.remaining_times, jnp.inf))
-    waiting, done = next_round(key, Waiting(jobs, jnp.where(returns, t, read_steps)), t, message_seconds)
+    waiting, arrivals = next_round(key, Waiting(jobs, jnp.where(is_returning, t, read_steps)), t, message_seconds)
 
     # where no worker returns, the slot of the first gradient takes x_t, which is then replaced
-    slots = jnp.where(returns, jnp.arange(n, dtype=jnp.int32), done.kept_slots[0])
-    kept_slots = jnp.append(slots, done.kept_slots)
-    next_reads = jnp.append(jnp.full(n, t), done.next_reads)
-    return Present(waiting, is_present), done._replace(kept_slots=kept_slots, next_reads=next_reads)
+    slots = jnp.where(is_returning, jnp.arange(n, dtype=jnp.int32), arrivals.kept_slots[0])
+    kept_slots = jnp.append(slots, arrivals.kept_slots)
+    next_reads = jnp.append(jnp.full(n, t), arrivals.next_reads)
+    return Present(waiting, is_present), arrivals._replace(kept_slots=kept_slots, next_reads=next_reads)
 
 
 _RETURN = 0x726574
@@ -263,7 +268,7 @@ def by_worker(workers: Array, read_steps: Array, slots: Array, next_reads: Array
     order = jnp.argsort(workers, stable=True)
     arrived = workers[order]
     # sorted by worker, so the position minus that of the worker's first gradient counts its earlier ones
-    places = jnp.arange(arrived.shape[0], dtype=jnp.int32)
-    firsts = jnp.searchsorted(arrived, arrived, side="left").astype(jnp.int32)
+    positions = jnp.arange(arrived.shape[0], dtype=jnp.int32)
+    first_positions = jnp.searchsorted(arrived, arrived, side="left").astype(jnp.int32)
     slots = slots[order]
-    return Round(arrived, read_steps[order], slots, slots, next_reads[order], places - firsts, elapsed)
+    return Round(arrived, read_steps[order], slots, slots, next_reads[order], positions - first_positions, elapsed)

@@ -78,12 +78,13 @@ def growth(clock: Clock, num_workers: int, num_awaited: int = 1, *, rule: str = 
     arguments.one_of("rule", rule, RULES)
     if k0 == p:
         return Growth(k0, (0.0,) * p)
-    slopes, first = (np.ones(p), 1.0) if "batch" in rule else _slopes(clock, k0, p)
+
+    slopes, initial_slope = (np.ones(p), 1.0) if "batch" in rule else _slopes(clock, k0, p)
     costs = (np.arange(1, p + 1) - 0.5) ** 2 * slopes  # g at k - 1/2
     # K never falls below K_0, so the first K_0 thresholds are 0
     costs[:k0] = 0.0
     with np.errstate(divide="ignore", invalid="ignore"):
-        ratios = np.where(costs > 0, costs / (k0**2 * first), 0.0)
+        ratios = np.where(costs > 0, costs / (k0**2 * initial_slope), 0.0)
     # if waiting for more gradients costs less than for fewer, K skips the smaller numbers
     return Growth(k0, tuple(np.maximum.accumulate(ratios).tolist()))
 

@@ -46,6 +46,5 @@ def tree_distances(read_steps: Any) -> np.ndarray:
             f"read_steps = {arguments.describe(steps)}; it must be int[T, K], with entries in [0, t] for update t"
         )
     order = np.argsort(steps, axis=1, kind="stable")
-    places = np.argsort(order, axis=1, kind="stable")
-    distances: np.ndarray = (updates - steps) * steps.shape[1] + places
-    return distances
+    ranks = np.argsort(order, axis=1, kind="stable")
+    return (updates - steps) * steps.shape[1] + ranks
