@@ -82,8 +82,8 @@ def from_loss(
         [[-1.0], [-3.0]]
     """
     arguments.function("loss", loss, "(params, batch) -> float[]")
-    checked = one_worker.OfLoss(one_worker.from_loss, loss=loss, **_in_parts(num_microbatches, batch_size))
-    return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
+    worker_fn = one_worker.OfLoss(one_worker.from_loss, loss=loss, **_in_parts(num_microbatches, batch_size))
+    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
 @descriptions.part(name="oracles.from_value_and_grad")
@@ -112,10 +112,10 @@ def from_value_and_grad(
         TypeError, ValueError: as `from_loss`.
     """
     arguments.function("value_and_grad", value_and_grad, "(params, batch) -> (loss, grad)")
-    checked = partial(
+    worker_fn = partial(
         one_worker.from_value_and_grad, value_and_grad=value_and_grad, **_in_parts(num_microbatches, batch_size)
     )
-    return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
+    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
 @descriptions.part(name="oracles.from_grad")
@@ -144,8 +144,8 @@ def from_grad(
         TypeError, ValueError: as `from_loss`.
     """
     arguments.function("grad", grad, "(params, batch) -> gradient")
-    checked = partial(one_worker.from_grad, grad=grad, **_in_parts(num_microbatches, batch_size))
-    return _build(checked, batch_size, takes_key, strategy, chunk, mesh)
+    worker_fn = partial(one_worker.from_grad, grad=grad, **_in_parts(num_microbatches, batch_size))
+    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
 def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
@@ -176,8 +176,8 @@ def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
     Raises:
         ValueError: flax's dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
     """
-    of_loss = _of_loss(oracle)
-    if of_loss is None or of_loss.batch is not None or descriptions.is_ours(of_loss.keywords["loss"]):
+    wrapper = _of_loss(oracle)
+    if wrapper is None or wrapper.batch is not None or descriptions.is_ours(wrapper.keywords["loss"]):
         return
     if traced := _traced(oracle, params, data):
         _engine.forward_pass.check_state(traced, params, _batch(oracle, data), stacklevel=2)
@@ -193,16 +193,16 @@ def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, .
         params: [...]; only shapes and dtypes matter.
         data: the data of the step; an oracle of `supervised.build` does not need them.
     """
-    of_loss = _of_loss(oracle)
-    if of_loss is None or (data is None and of_loss.batch is None):
+    wrapper = _of_loss(oracle)
+    if wrapper is None or (data is None and wrapper.batch is None):
         return None
     shapes = jax.eval_shape(lambda tree: tree, params)
-    asked = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree_util.tree_leaves_with_path(shapes)]
-    if of_loss.ranks[0] != asked:
+    cache_key = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree_util.tree_leaves_with_path(shapes)]
+    if wrapper.ranks[0] != cache_key:
         _engine.forward_pass.check_ranks()
         traced = _traced(oracle, shapes, data, is_needed=True)
-        of_loss.ranks = asked, traced and _engine.forward_pass.ranks(traced)
-    return of_loss.ranks[1]
+        wrapper.ranks = cache_key, traced and _engine.forward_pass.ranks(traced)
+    return wrapper.ranks[1]
 
 
 def _of_loss(oracle: Any) -> one_worker.OfLoss | None:
@@ -212,15 +212,17 @@ def _of_loss(oracle: Any) -> one_worker.OfLoss | None:
 
 def _batch(oracle: Any, data: PyTree) -> PyTree:
     """Return the shapes of one worker's batch."""
-    known = oracle.keywords["value_and_grad"].batch
+    known_shapes = oracle.keywords["value_and_grad"].batch
     size = oracle.keywords["batch_size"]
-    if known is not None:
-        return known
+    if known_shapes is not None:
+        return known_shapes
     data = packing.shapes(data)
-    rows, first, leading = (data, 1, ()) if size is None else (getattr(data, "examples", ()), 2, (size,))
-    return jax.tree.map(
-        lambda leaf: jax.ShapeDtypeStruct((*leading, *jnp.shape(leaf)[first:]), jnp.result_type(leaf)), rows
-    )
+
+    def batch_shape(leaf: Any) -> jax.ShapeDtypeStruct:
+        shape = jnp.shape(leaf)[1:] if size is None else (size, *jnp.shape(leaf)[2:])
+        return jax.ShapeDtypeStruct(shape, jnp.result_type(leaf))
+
+    return jax.tree.map(batch_shape, data if size is None else getattr(data, "examples", ()))
 
 
 def _traced(oracle: Any, params: Params, data: PyTree, *, is_needed: bool = False) -> _engine.forward_pass.Pass | None:
@@ -232,12 +234,13 @@ def _traced(oracle: Any, params: Params, data: PyTree, *, is_needed: bool = Fals
 
 def _users_loss(oracle: Any, params: Params, data: PyTree) -> Any:
     """Return the jaxpr of the user's loss in an oracle from `from_loss`; None if there is none, or it fails."""
-    of_loss = _of_loss(oracle)
-    if of_loss is None or descriptions.is_ours(loss := of_loss.keywords["loss"]):
+    wrapper = _of_loss(oracle)
+    if wrapper is None or descriptions.is_ours(wrapper.keywords["loss"]):
         return None
-    key = [jax.eval_shape(jax.random.key, 0)] * oracle.keywords["takes_key"]
+    key = [jax.eval_shape(jax.random.key, 0)] if oracle.keywords["takes_key"] else []
     try:
-        return jax.make_jaxpr(partial(loss))(params, _batch(oracle, data), *key)  # not an old trace
+        # a new `partial` keeps JAX from reusing a cached trace
+        return jax.make_jaxpr(partial(wrapper.keywords["loss"]))(params, _batch(oracle, data), *key)
     except Exception:  # a wrapped step may give it other data
         return None
 
@@ -271,24 +274,27 @@ def chosen_strategy(oracle: Oracle, views: PyTree, data: PyTree) -> Choice | Non
     """
     if not _is_ours(oracle):
         return None
-    bound = oracle.keywords
+    settings = oracle.keywords
     k = stacked.num_rows(arguments.arrays("views", views))
-    num_devices = _num_devices(k, data, bound["strategy"], bound["mesh"])
+    num_devices = _num_devices(k, data, settings["strategy"], settings["mesh"])
+
     keys = jax.eval_shape(lambda: jax.random.split(jax.random.key(0), k))
     workers = jax.ShapeDtypeStruct((k,), jnp.int32)
-    draw = partial(batches.draw, batch_size=bound["batch_size"], takes_key=bound["takes_key"])
+    draw = partial(batches.draw, batch_size=settings["batch_size"], takes_key=settings["takes_key"])
     rows = (views, *jax.eval_shape(draw, keys, data, workers))
     rows = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((k // num_devices, *leaf.shape[1:]), leaf.dtype), rows)
+
     is_spread = num_devices > 1
-    chosen = strategies.resolve(
-        bound["value_and_grad"], rows, strategy=bound["strategy"], chunk=bound["chunk"], is_spread=is_spread
+    spread_by = "pmap" if settings["strategy"] == "pmap" else "shard_map"
+    resolved = strategies.resolve(
+        settings["value_and_grad"], rows, strategy=settings["strategy"], chunk=settings["chunk"], is_spread=is_spread
     )
     return Choice(
-        strategy=chosen.mapping,
-        num_groups=-(-(k // num_devices) // (chosen.chunk or k)),
-        spread=("pmap" if bound["strategy"] == "pmap" else "shard_map") if is_spread else None,
+        strategy=resolved.mapping,
+        num_groups=-(-(k // num_devices) // (resolved.chunk or k)),
+        spread=spread_by if is_spread else None,
         num_devices=num_devices,
-        rewrites_convolutions=chosen.rewrites_convolutions,
+        rewrites_convolutions=resolved.rewrites_convolutions,
     )
 
 
@@ -316,12 +322,17 @@ def time_strategies(oracle: Oracle, params: Params, data: PyTree, *, num_workers
     if not _is_ours(oracle):
         raise TypeError(f"oracle = {oracle!r} has no strategies; it must be made by elastic_jax.oracles")
     check_data(oracle, data, num_workers)
+
     keys = jax.random.split(jax.random.key(0), num_workers)
     rows = (keys, stacked.broadcast(params, num_workers), data, jnp.arange(num_workers, dtype=jnp.int32))
-    ways = [("vmap", None), ("map", None), *(("unrolled", size) for size in strategies.GROUPS if size < num_workers)]
+    candidates = [
+        ("vmap", None),
+        ("map", None),
+        *(("unrolled", size) for size in strategies.GROUPS if size < num_workers),
+    ]
     timings = []
-    for strategy, chunk in ways:
-        evaluate = jax.jit(partial(_evaluate, **{**oracle.keywords, "strategy": strategy, "chunk": chunk}))
+    for strategy, chunk in candidates:
+        evaluate = jax.jit(partial(oracle, strategy=strategy, chunk=chunk))
         timings.append(Timing(strategy, chunk, _median_seconds(partial(evaluate, *rows))))
     return sorted(timings, key=lambda timing: timing.seconds)
 

@@ -39,21 +39,23 @@ def draw(
     if batch_size is None:
         batches = packing.padded(data) if workers is None else _rows(data, workers)
         return (batches, keys) if takes_key else (batches,)
+
     shards = _check_shards(data, batch_size)
     key_pairs = jax.vmap(jax.random.split)(keys) if takes_key else None
     keys_batch = keys if key_pairs is None else key_pairs[:, 0]
     sizes = shards.sizes if workers is None else _rows(shards.sizes, workers)
-    chosen = jax.vmap(lambda key, size: jax.random.randint(key, (batch_size,), 0, size, dtype=jnp.int32))(
+    indices = jax.vmap(lambda key, size: jax.random.randint(key, (batch_size,), 0, size, dtype=jnp.int32))(
         keys_batch, sizes
     )
+
     if isinstance(shards, packing.Packed):
-        firsts = shards.firsts
-        if workers is not None:  # one that is out of range begins after the end
-            firsts = jnp.asarray(firsts).at[workers].get(mode="fill", fill_value=shards.shape[1])
-        places = firsts[:, None] + chosen
-        batches = jax.tree.map(lambda leaf: jnp.asarray(leaf).at[places].get(mode="fill"), shards.pool)
+        offsets = shards.firsts
+        if workers is not None:  # a worker that is out of range reads past the end of the pool
+            offsets = jnp.asarray(offsets).at[workers].get(mode="fill", fill_value=shards.shape[1])
+        pool_indices = offsets[:, None] + indices
+        batches = jax.tree.map(lambda leaf: jnp.asarray(leaf).at[pool_indices].get(mode="fill"), shards.pool)
     else:
-        batches = jax.tree.map(lambda leaf: _examples(leaf, workers, chosen), shards.examples)
+        batches = jax.tree.map(lambda leaf: _examples(leaf, workers, indices), shards.examples)
     return (batches,) if key_pairs is None else (batches, key_pairs[:, 1])
 
 
@@ -65,7 +67,7 @@ def check(data: PyTree, *, batch_size: int | None, num_workers: int) -> None:
         hint = f". To deal the batches of a loader to the workers, pass data.torch_batches(loader, {num_workers=})"
         raise ValueError(
             f"data = {arguments.describe(data)} is for {num_rows} workers; it must be for num_workers = {num_workers}, "
-            f"every leaf [num_workers, ...]{hint * is_whole_batch}"
+            f"every leaf [num_workers, ...]{hint if is_whole_batch else ''}"
         )
     if batch_size is not None:
         _check_shards(data, batch_size)
@@ -88,38 +90,39 @@ def count_workers(data: PyTree) -> int | None:
 def _rows(data: PyTree, workers: Array) -> PyTree:
     """Return leaf[workers] of each leaf; a worker that is out of range reads NaN."""
 
-    def of_leaf(leaf: Any) -> Any:
+    def take(leaf: Any) -> Any:
         if isinstance(leaf, packing.Packed):
-            return leaf.select(of_leaf(leaf.firsts), of_leaf(leaf.sizes))
+            return leaf.select(take(leaf.firsts), take(leaf.sizes))
         return jnp.asarray(leaf).at[workers].get(mode="fill")
 
-    return jax.tree.map(of_leaf, data, is_leaf=packing.is_packed)
+    return jax.tree.map(take, data, is_leaf=packing.is_packed)
 
 
-def _examples(leaf: Array, workers: Array | None, chosen: Array) -> Array:
-    """Return leaf[worker, chosen[worker]]: [n, m, ...] and int32[k, b] -> [k, b, ...]."""
+def _examples(leaf: Array, workers: Array | None, indices: Array) -> Array:
+    """Return leaf[worker, indices[worker]]: [n, m, ...] and int32[k, b] -> [k, b, ...]."""
     if workers is None:
         # gather from each worker's own row, which needs no communication if rows are on different devices
-        return jax.vmap(lambda row, index: row.at[index].get(mode="promise_in_bounds"))(leaf, chosen)
-    return leaf.at[workers[:, None], chosen].get(mode="fill")
+        return jax.vmap(lambda row, index: row.at[index].get(mode="promise_in_bounds"))(leaf, indices)
+    return leaf.at[workers[:, None], indices].get(mode="fill")
 
 
 def _check_shards(data: PyTree, batch_size: int) -> Shards:
-    kind = "a base.Shards: examples [n, m, ...] and sizes int32[n]"
+    expected = "a base.Shards: examples [n, m, ...] and sizes int32[n]"
     if not isinstance(data, Shards):  # the message omits the values, which may be gigabytes
         raise TypeError(
-            f"data is a {type(data).__name__}; with a batch_size the oracle draws from {kind}. For "
+            f"data is a {type(data).__name__}; with a batch_size the oracle draws from {expected}. For "
             "batches from the host, build the problem, or the oracle, with batch_size=None"
         )
     lengths = {jnp.shape(leaf)[1:2] for leaf in jax.tree.leaves(packing.shapes(data).examples)}
-    is_counted = jnp.ndim(data.sizes) == 1 and jnp.issubdtype(data.sizes.dtype, jnp.integer)
-    if len(lengths) != 1 or () in lengths or not is_counted:
-        raise ValueError(f"data = {arguments.describe(data)}; it must be {kind}, every leaf with the same m")
+    has_integer_sizes = jnp.ndim(data.sizes) == 1 and jnp.issubdtype(data.sizes.dtype, jnp.integer)
+    if len(lengths) != 1 or () in lengths or not has_integer_sizes:
+        raise ValueError(f"data = {arguments.describe(data)}; it must be {expected}, every leaf with the same m")
     longest = lengths.pop()[0]
     arguments.integer("batch_size", batch_size, low=1, high=longest)
+
     # the sizes are unknown under jit, and no process knows all of them if there are several
-    is_known = not isinstance(data.sizes, Tracer) and getattr(data.sizes, "is_fully_addressable", True)
-    if is_known and not isinstance(data.sizes, jax.ShapeDtypeStruct):
+    is_concrete = not isinstance(data.sizes, (Tracer, jax.ShapeDtypeStruct))
+    if is_concrete and getattr(data.sizes, "is_fully_addressable", True):
         sizes = np.asarray(data.sizes)
         if sizes.min() < 1 or sizes.max() > longest:
             raise ValueError(

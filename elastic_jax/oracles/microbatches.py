@@ -27,19 +27,20 @@ def mean(of_batch: OfBatch, num_microbatches: int, params: Params, batch: PyTree
     """Return the loss and the gradient of the whole batch: the equations of the module."""
     if num_microbatches == 1:
         return of_batch(params, batch, *key)[:2]
+
     # Interleaved, not consecutive: if the batch is split over devices, each keeps its own examples of every part.
     size = _part_size(batch, num_microbatches)
     parts = jax.tree.map(lambda leaf: leaf.reshape(size, num_microbatches, *leaf.shape[1:]).swapaxes(0, 1), batch)
     _check_independent(of_batch, num_microbatches, params, stacked.first(parts), takes_key=bool(key))
 
-    def add(total: Params, given: tuple[Any, ...]) -> tuple[Params, tuple[Array, Array]]:
-        loss, grad, weight = of_batch(params, *given)
+    def accumulate(total: Params, inputs: tuple[Any, ...]) -> tuple[Params, tuple[Array, Array]]:
+        loss, grad, weight = of_batch(params, *inputs)
         weight = jnp.asarray(1 if weight is None else weight).astype(products.wide_dtype(loss.dtype))
         total = jax.tree.map(lambda old, new: old + weight.astype(old.dtype) * new.astype(old.dtype), total, grad)
         return total, (loss, weight)
 
-    keys = [jax.random.split(each, num_microbatches) for each in key]
-    total, (losses, weights) = lax.scan(add, stacked.zeros(params), (parts, *keys))
+    keys = [jax.random.split(batch_key, num_microbatches) for batch_key in key]
+    total, (losses, weights) = lax.scan(accumulate, stacked.zeros(params), (parts, *keys))
     divisor = jnp.where(weights.sum() == 0, 1, weights.sum())
     loss = jnp.sum(weights * losses.astype(weights.dtype)) / divisor
     grad = jax.tree.map(lambda leaf: leaf / divisor.astype(leaf.dtype), total)
@@ -73,13 +74,15 @@ def _check_independent(
 ) -> None:
     """Refuse flax's batch normalisation, and warn of a masked mean: the parts would train another model."""
     traced = _engine.forward_pass.trace(of_batch, params, part, takes_key=takes_key)
-    if traced is not None and _engine.forward_pass.normalises_by_batch(traced):
+    if traced is None:
+        return
+    if _engine.forward_pass.normalises_by_batch(traced):
         raise ValueError(
             f"num_microbatches = {num_microbatches} cannot be combined with batch normalisation: each part would be "
             "normalised by its own statistics, which gives another gradient. It must be 1; or normalise by groups or "
             "layers"
         )
-    if traced is not None and traced.result[2] is None and _engine.forward_pass.divides_by_data(traced, ()):
+    if traced.result[2] is None and _engine.forward_pass.divides_by_data(traced, ()):
         warnings.warn(
             f"the loss divides by a total of its batch, so num_microbatches = {num_microbatches} gives another "
             "gradient than the whole batch; return oracles.Weighted(mean, that total) from the loss",

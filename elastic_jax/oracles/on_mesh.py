@@ -46,22 +46,25 @@ def spread(
             with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # a loss may constrain its activations
                 return _together(evaluate, mesh, mesh.axis_names, rows)
         return _together(evaluate, mesh, mesh.axis_names, rows) if is_large and mesh.size > 1 else evaluate(rows)
-    own = PartitionSpec(layouts.AXIS)
+
+    by_worker = PartitionSpec(layouts.AXIS)
     # without vma, because a scan in the user's loss that starts from a constant would be a type error
-    by_group = partial(
-        jax.shard_map, mesh=mesh, in_specs=own, out_specs=own, axis_names={layouts.AXIS}, check_vma=False
+    map_over_groups = partial(
+        jax.shard_map, mesh=mesh, in_specs=by_worker, out_specs=by_worker, axis_names={layouts.AXIS}, check_vma=False
     )
     if layouts.devices_per_worker(mesh) > 1:
         evaluate = partial(_together, evaluate, mesh, (layouts.MODEL_AXIS,))
     if batches.count_workers(data) in (None, k) and not packing.is_in(data):
         # all workers are active: each group has the data of its own workers, and draws only from them
-        return by_group(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
+        return map_over_groups(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
+
     # replicate these few numbers, because every leaf of the views needs them
     workers = lax.with_sharding_constraint(workers, NamedSharding(mesh, PartitionSpec()))
-    return by_group(evaluate)((views, *draw(keys, data, workers)))
+    return map_over_groups(evaluate)((views, *draw(keys, data, workers)))
 
 
 def _with_quiet_boxes(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
+    """Evaluate without the sharding constraints of flax's boxes; the gradients get the boxes of the views."""
     views, *rest = rows
     losses, grads = evaluate((layouts.without_constraints(views), *rest))
     return losses, jax.tree.unflatten(jax.tree.structure(views), jax.tree.leaves(grads))
@@ -81,30 +84,34 @@ def by_example(rows: Array) -> Array:
     Devices then exchange parameters, layer by layer. Left alone, XLA may exchange activations instead.
     """
     mesh = jax.sharding.get_abstract_mesh()
-    if layouts.MODEL_AXIS not in mesh.auto_axes or not (over := _dividing(len(rows), mesh, mesh.auto_axes)):
+    if layouts.MODEL_AXIS not in mesh.auto_axes:
         return rows
-    return lax.with_sharding_constraint(rows, PartitionSpec(over))
+    axes = _dividing(len(rows), mesh, mesh.auto_axes)
+    return lax.with_sharding_constraint(rows, PartitionSpec(axes)) if axes else rows
 
 
 def _dividing(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> tuple[str, ...]:
     """Return all of these axes if their devices divide `size`, else the last if its devices do, else none."""
-    return next((over for over in (axes, axes[-1:]) if size % math.prod(mesh.shape[axis] for axis in over) == 0), ())
+    for candidate in (axes, axes[-1:]):
+        if size % math.prod(mesh.shape[axis] for axis in candidate) == 0:
+            return candidate
+    return ()
 
 
 def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
     """Return `evaluate(rows)`, with the examples of each batch split over as many of these mesh axes as divide them."""
     views, batch, *rest = rows
-    inside = jax.sharding.get_abstract_mesh()  # in `shard_map`, the mesh whose first axis is manual
+    context_mesh = jax.sharding.get_abstract_mesh()  # in `shard_map`, the mesh whose first axis is manual
 
-    def put(leaf: Array, spec: PartitionSpec) -> Array:
-        return lax.with_sharding_constraint(leaf, NamedSharding(mesh if inside.empty else inside, spec))
+    def constrain(leaf: Array, spec: PartitionSpec) -> Array:
+        return lax.with_sharding_constraint(leaf, NamedSharding(mesh if context_mesh.empty else context_mesh, spec))
 
-    def as_state(tree: PyTree) -> PyTree:
-        return jax.tree.map(put, tree, layouts.specs(tree, mesh, (None,)))
+    def shard_like_state(tree: PyTree) -> PyTree:
+        return jax.tree.map(constrain, tree, layouts.specs(tree, mesh, (None,)))
 
-    def as_batch(leaf: Array) -> Array:
-        over = _dividing(leaf.shape[1], mesh, axes) if leaf.ndim > 1 else ()
-        return put(leaf, PartitionSpec(None, over)) if over else leaf
+    def shard_by_example(leaf: Array) -> Array:
+        batch_axes = _dividing(leaf.shape[1], mesh, axes) if leaf.ndim > 1 else ()
+        return constrain(leaf, PartitionSpec(None, batch_axes)) if batch_axes else leaf
 
-    losses, grads = evaluate((as_state(views), jax.tree.map(as_batch, batch), *rest))
-    return losses, as_state(grads)
+    losses, grads = evaluate((shard_like_state(views), jax.tree.map(shard_by_example, batch), *rest))
+    return losses, shard_like_state(grads)

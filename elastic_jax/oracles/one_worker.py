@@ -45,14 +45,14 @@ class OfLoss(partial[tuple[Array, Params]]):
 def from_loss(params: Params, *batch: Any, loss: Callable[..., Any], num_microbatches: int = 1) -> tuple[Array, Params]:
     """Return the loss and gradient of `loss(params, *batch) -> float[]`; `batch` may be followed by a key."""
 
-    def of_batch(params: Params, *batch: Any) -> tuple[Array, Params, Array | None]:
+    def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, Array | None]:
         (value, weight), grad = jax.value_and_grad(partial(_loss, loss), has_aux=True)(params, *batch)
         if weight is not None:
             is_empty = weight == 0
             value, grad = jax.tree.map(lambda leaf: lax.select(is_empty, jnp.zeros_like(leaf), leaf), (value, grad))
         return value, grad, weight
 
-    return microbatches.mean(of_batch, num_microbatches, params, *batch)
+    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
 
 
 def from_value_and_grad(
@@ -60,12 +60,12 @@ def from_value_and_grad(
 ) -> tuple[Array, Params]:
     """Return the checked result of `value_and_grad(params, *batch) -> (float[], [...])`."""
 
-    def of_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
+    def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
         result = _call("value_and_grad", value_and_grad, params, *batch)
         loss, grad = arguments.pair("value_and_grad(params, batch)", result, "(loss, grad)")
         return arguments.floats("loss", loss, ()), arguments.like("grad", grad, params, "params"), None
 
-    return microbatches.mean(of_batch, num_microbatches, params, *batch)
+    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
 
 
 def from_grad(
@@ -73,14 +73,14 @@ def from_grad(
 ) -> tuple[Array, Params]:
     """Return 0 as the loss, or NaN if the gradient is not finite, and the gradient `grad(params, *batch)`."""
 
-    def of_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
+    def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
         gradient = arguments.like("grad(params, batch)", _call("grad", grad, params, *batch), params, "params")
         leaves = jax.tree.leaves(gradient)
         is_finite = jnp.stack([jnp.all(jnp.isfinite(leaf)) for leaf in leaves]).all()
         dtype = jnp.result_type(leaves[0])
         return jnp.where(is_finite, jnp.zeros((), dtype), jnp.full((), jnp.nan, dtype)), gradient, None
 
-    return microbatches.mean(of_batch, num_microbatches, params, *batch)
+    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
 
 
 def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array, Array | None]:
@@ -104,10 +104,10 @@ def _call(name: str, function: Callable[..., Any], params: Params, *batch: Any) 
     try:
         return function(params, *batch)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
-        given = " and ".join(map(arguments.describe, batch))
+        shapes = " and ".join(map(arguments.describe, batch))
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]
         raise TypeError(
-            f"{name} = {function!r} cannot take params = {arguments.describe(params)} with batch = {given}: {cause}"
+            f"{name} = {function!r} cannot take params = {arguments.describe(params)} with batch = {shapes}: {cause}"
         ) from error
     except Exception as error:
         if recipe := _engine.forward_pass.RECIPES.get(type(error).__name__):

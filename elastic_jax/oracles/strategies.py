@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, stacked
-from elastic_jax._core import platforms
+from elastic_jax._core import platforms, pytrees
 from elastic_jax._engine.jax_internals import compile_collectives_again
 from elastic_jax.base import PyTree
 
@@ -89,16 +89,19 @@ def resolve(
     has_convolution = on_cpu and _engine.convolutions.has_convolution(function, *one_row)
     if strategy not in ("auto", "pmap"):
         return Resolved(strategy, has_convolution, None if strategy == "map" else chunk)
+
     group_size = min(k, chunk or k)
     if group_size == 1:
         return Resolved("unrolled" if k == 1 else "map", has_convolution, None)
     if not on_cpu:
         return Resolved("vmap", False, chunk)
+
     program = jax.make_jaxpr(function)(*one_row).jaxpr
     num_products = _engine.jaxprs.count(program, "dot_general")
     if has_convolution or num_products >= DEEP_MATRIX_PRODUCTS:
         group = None if is_spread else _group(k, group_size, _engine.convolutions.count_equations(function, *one_row))
         return Resolved("map" if group is None else "unrolled", has_convolution, group)
+
     # the largest intermediate is an activation if it is larger than the parameters
     largest = _engine.jaxprs.largest_bytes(program) if num_products else 0
     if largest > stacked.num_bytes(one_row[0]) and group_size * largest > CACHE_BYTES:
@@ -106,10 +109,10 @@ def resolve(
     return Resolved("vmap", False, chunk)
 
 
-def _group(k: int, most: int, num_equations: int) -> int | None:
+def _group(k: int, max_size: int, num_equations: int) -> int | None:
     """Return how many of k workers to unroll at a time (at least two groups if k >= 4), or None if it is too much."""
     size = GROUP_SIZE if k >= 2 * GROUP_SIZE else k
-    return size if size <= most and size * num_equations <= UNROLLED_EQUATIONS else None
+    return size if size <= max_size and size * num_equations <= UNROLLED_EQUATIONS else None
 
 
 def evaluate(
@@ -121,15 +124,15 @@ def evaluate(
     is_spread: bool,
 ) -> Any:
     """Return `function(*row)` for every row, leaves [k, ...] -> leaves [k, ...]; for the arguments see `resolve`."""
-    chosen = resolve(function, rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
+    resolved = resolve(function, rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
     # traced once for all workers, because JAX caches the trace of a jitted function
     function = jax.jit(function, inline=True)
-    mapped: Callable[..., Any] = partial(_MAPPINGS[chosen.mapping], function)
-    if chosen.chunk is not None:
-        shares_kernels = chosen.mapping == "unrolled" and _engine.is_on()
-        in_loop = partial(_unrolled_in_loop, function) if shares_kernels else partial(_in_loop, mapped)
-        mapped = partial(_in_groups, mapped, in_loop, chosen.chunk)
-    if chosen.rewrites_convolutions:
+    mapped: Callable[..., Any] = partial(_MAPPINGS[resolved.mapping], function)
+    if resolved.chunk is not None:
+        shares_kernels = resolved.mapping == "unrolled" and _engine.is_on()
+        loop = partial(_unrolled_in_loop, function) if shares_kernels else partial(_in_loop, mapped)
+        mapped = partial(_in_groups, mapped, loop, resolved.chunk)
+    if resolved.rewrites_convolutions:
         # a vmap by the caller, e.g. over seeds, must not create grouped convolutions again
         mapped = jax.custom_batching.sequential_vmap(_engine.convolutions.canonicalize(mapped))
     return mapped(*rows)
@@ -159,7 +162,7 @@ def _vmap(function: Callable[..., Any], *rows: PyTree) -> Any:
 
 
 def _unrolled(function: Callable[..., Any], *rows: PyTree) -> Any:
-    results = [function(*jax.tree.map(lambda leaf, i=i: leaf[i], rows)) for i in range(stacked.num_rows(rows))]
+    results = [function(*pytrees.take(rows, i)) for i in range(stacked.num_rows(rows))]
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *results)
 
 
@@ -171,17 +174,17 @@ _MAPPINGS = {"vmap": _vmap, "unrolled": _unrolled, "map": _map}
 
 
 def _in_groups(
-    mapped: Callable[..., Any], in_loop: Callable[[int, tuple[PyTree, ...]], Any], chunk: int, /, *rows: PyTree
+    mapped: Callable[..., Any], loop: Callable[[int, tuple[PyTree, ...]], Any], chunk: int, /, *rows: PyTree
 ) -> Any:
-    """Return `mapped(*rows)`, evaluated on `chunk` rows at a time by `in_loop`, and then on the rest."""
+    """Return `mapped(*rows)`, evaluated on `chunk` rows at a time by `loop`, and then on the rest."""
     k = stacked.num_rows(rows)
     if k <= chunk:
         return mapped(*rows)
     num_grouped = k - k % chunk
-    results = in_loop(chunk, jax.tree.map(lambda leaf: leaf[:num_grouped], rows))
+    results = loop(chunk, pytrees.take(rows, slice(num_grouped)))
     if num_grouped == k:
         return results
-    return stacked.concatenate(results, mapped(*jax.tree.map(lambda leaf: leaf[num_grouped:], rows)))
+    return stacked.concatenate(results, mapped(*pytrees.take(rows, slice(num_grouped, None))))
 
 
 def _in_loop(mapped: Callable[..., Any], chunk: int, rows: tuple[PyTree, ...]) -> Any:
@@ -197,19 +200,19 @@ def _unrolled_in_loop(function: Callable[..., Any], chunk: int, rows: tuple[PyTr
     rising numbers by arithmetic with constants, which would be part of the kernels.
     """
     k = stacked.num_rows(rows)
-    numbers = np.arange(k, dtype=np.uint32).reshape(-1, chunk)[::-1]
+    indices = np.arange(k, dtype=np.uint32).reshape(-1, chunk)[::-1]
 
-    def of_one(number: Any) -> Any:
-        return function(*jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, number, keepdims=False), rows))
+    def evaluate_worker(index: Any) -> Any:
+        return function(*jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, index, keepdims=False), rows))
 
-    def of_group(results: PyTree, members: tuple[Array, ...]) -> tuple[PyTree, None]:
-        for member, result in [(member, of_one(member)) for member in members]:
+    def evaluate_group(results: PyTree, members: tuple[Array, ...]) -> tuple[PyTree, None]:
+        for member, result in [(member, evaluate_worker(member)) for member in members]:
             results = stacked.put_row(results, member, result)
         return results, None
 
-    shapes = jax.eval_shape(of_one, numbers[0, 0])
+    shapes = jax.eval_shape(evaluate_worker, indices[0, 0])
     results = jax.tree.map(lambda leaf: jnp.zeros((k, *leaf.shape), leaf.dtype), shapes)
-    return lax.scan(of_group, results, tuple(numbers.T))[0]
+    return lax.scan(evaluate_group, results, tuple(indices.T))[0]
 
 
 def _merge(tree: PyTree) -> PyTree:
