@@ -47,8 +47,8 @@ def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = Fals
     stepped = local_steps(step)
     merged = stacked.add(stepped, pull(1 - merge, stepped, stacked.weighted_sum(weights, stepped)))
     rows = stacked.where(is_due, add_to_all(merged, step.shift) if has_shift else merged, stepped)
-    kept = jnp.where(is_due, merge, 1.0)
-    drift = Accounts(kept, kept * distances(step.updates, stacked.weighted_sum(weights, step.updates)))
+    rho = jnp.where(is_due, merge, 1.0)
+    drift = Accounts(rho, rho * distances(step.updates, stacked.weighted_sum(weights, step.updates)))
     return Flow([drift], params={"local_params": rows}, info={"weights": weights})
 
 
@@ -88,6 +88,7 @@ def local(
         is_due &= mixings.draw_sample(step.keys.schedule, num_workers=num_workers, num_sampled=num_sampled)
     if not is_due.ndim:
         return replace(average(step, is_due, weights), schedule=counters)
+
     stepped = local_steps(step)
     means = stacked.broadcast(stacked.weighted_sum(averagings.shares_of(is_due, weights), stepped), num_workers)
     return replace(mix_to(step, stacked.where_rows(is_due, means, stepped)), schedule=counters)
@@ -122,8 +123,10 @@ def gossip(
     has_auxiliary = mixing.num_rows > num_workers
     if has_auxiliary:
         rows = stacked.concatenate(stacked.pool(rows), step.state.auxiliary_params)
+
     mixed = mixing.mix(step.keys.schedule, timetables.num_exchanges(step.num_steps, period, first_exchange), rows)
     rows = stacked.where(timetables.is_due(step.num_steps + 1, period, first_exchange), mixed, rows)
+
     others = {}
     if has_auxiliary:
         rows, others["auxiliary_params"] = stacked.split(rows, num_workers)

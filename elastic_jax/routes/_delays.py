@@ -36,9 +36,9 @@ def recent_moves(step: Step, size: int, newest: Array, missed: Callable[[Array],
 @route("history", shapes=lambda delays: [delays.max_delay + 1])
 def delayed(step: Step, *, delays: DelayModel, num_workers: int) -> Flow:
     """All workers read an earlier x from the ring `history`: v_t^i = x_{t - τ}, with τ drawn from `delays`."""
-    drawn = delays.draw(step.keys.schedule, step.num_steps, jnp.arange(num_workers, dtype=jnp.int32))
-    moves = recent_moves(step, delays.max_delay + 1, length(step.move), lambda ages: ages <= drawn[:, None])
-    return Flow([moves], info={"staleness": jnp.minimum(drawn, step.num_steps), "weights": 1 / num_workers})
+    worker_delays = delays.draw(step.keys.schedule, step.num_steps, jnp.arange(num_workers, dtype=jnp.int32))
+    moves = recent_moves(step, delays.max_delay + 1, length(step.move), lambda ages: ages <= worker_delays[:, None])
+    return Flow([moves], info={"staleness": jnp.minimum(worker_delays, step.num_steps), "weights": 1 / num_workers})
 
 
 def is_arriving(step: Step) -> Array:
@@ -67,16 +67,16 @@ def scheduled(
     """`schedule` says who reads when. A view misses all moves since, and x misses the worker's `local_steps`."""
     t = step.num_steps
     seconds = links.round_trip_seconds(link, step.params)
-    schedule_state, done = schedule.next_round(step.keys.schedule, step.state.schedule_state, t, seconds)
+    schedule_state, arrivals = schedule.next_round(step.keys.schedule, step.state.schedule_state, t, seconds)
 
     # a slot that is written twice keeps the later parameters
-    is_written = jnp.arange(max(schedule.num_slots, 1))[:, None] == done.kept_slots[None]
-    read_steps = jnp.max(jnp.where(is_written, done.next_reads[None], -1), axis=1, initial=-1)
-    own_steps = lengths(step.updates).reshape(-1, np.max(local_steps))
+    is_written = jnp.arange(max(schedule.num_slots, 1))[:, None] == arrivals.kept_slots[None]
+    read_steps = jnp.max(jnp.where(is_written, arrivals.next_reads[None], -1), axis=1, initial=-1)
+    local_step_lengths = lengths(step.updates).reshape(-1, np.max(local_steps))
 
     def read(slots: Array) -> Array:
-        unread = jnp.where(done.read_steps < t, slots[done.slots], 0)
-        return jnp.cumsum(jnp.column_stack([unread, own_steps[:, :-1]]), axis=1).ravel()
+        unread = jnp.where(arrivals.read_steps < t, slots[arrivals.slots], 0)
+        return jnp.cumsum(jnp.column_stack([unread, local_step_lengths[:, :-1]]), axis=1).ravel()
 
     slots = Accounts(read_steps < 0, (read_steps <= t) * length(step.move), read)
     return Flow([slots], schedule={"schedule_state": schedule_state})

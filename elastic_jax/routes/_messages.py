@@ -32,8 +32,8 @@ def send(step: Step, compressor: Compressor, memories: PyTree, workers: Array) -
 @route("memories")
 def error_feedback(step: Step, *, compressor: Compressor, num_workers: int) -> Flow:
     """All views miss the mean of the `memories`, e' = e + u - C(e + u); nothing if that field is empty."""
-    _, memories, held = send(step, compressor, step.state.memories, jnp.arange(num_workers, dtype=jnp.int32))
-    return Flow([held], params={"memories": memories}, info={"weights": 1 / num_workers})
+    _, memories, accounts = send(step, compressor, step.state.memories, jnp.arange(num_workers, dtype=jnp.int32))
+    return Flow([accounts], params={"memories": memories}, info={"weights": 1 / num_workers})
 
 
 def missing_shares(is_missing: Array, substitute: bool) -> Array:

@@ -128,15 +128,15 @@ def measure_contraction(new: Array, before: Array, after: Array) -> Accounts:
 
     What an exchange adds to a length counts as new, since a factor above 1 would also multiply the slack of the bound.
     """
-    kept = jnp.where(after < before, after / before, 1.0)
-    return Accounts(kept, kept * new + jnp.maximum(after - before, 0), is_measured=True)
+    rho = jnp.where(after < before, after / before, 1.0)
+    return Accounts(rho, rho * new + jnp.maximum(after - before, 0), is_measured=True)
 
 
 def include_idle(active: Accounts, workers: Array, num_workers: int, idle_added: ArrayLike) -> Accounts:
     """Return the accounts of all workers, from those of `workers` int32[k]. The others only gain `idle_added`."""
-    kept = jnp.ones(num_workers).at[workers].set(active.kept)
+    rho = jnp.ones(num_workers).at[workers].set(active.kept)
     added = jnp.full(num_workers, idle_added, float).at[workers].set(active.added)
-    return Accounts(kept, added, lambda accounts: accounts[workers], active.is_measured)
+    return Accounts(rho, added, lambda accounts: accounts[workers], active.is_measured)
 
 
 def call_with(function: Callable[..., Any], arguments: Mapping[str, Any], *positional: Any) -> Any:
@@ -156,6 +156,7 @@ def find(algorithm: Algorithm, state: Any = None) -> Route | str:
     declared = getattr(module, "ROUTE", None)
     if not isinstance(declared, Route):
         return UNDECLARED if declared is None else f"ROUTE = {declared!r} is not a route, such as routes.local"
+
     arguments = arguments_of(algorithm)
     for name, parameter in list(inspect.signature(declared.flow).parameters.items())[1:]:
         if parameter.default is parameter.empty and name not in arguments:
@@ -187,8 +188,7 @@ def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
     state = stored.of_variant(moment.state)
     step = Step(moment.num_steps, keys, state, moment.data, moment.params, info.updates, info.shift, move_of(info))
     with jax.numpy_dtype_promotion("standard"):
-        flow: Flow = call_with(declared.flow, arguments, step)
-    return flow
+        return call_with(declared.flow, arguments, step)
 
 
 def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> tuple[Array, list[Array]]:
@@ -196,8 +196,8 @@ def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> 
     bounds = jnp.zeros(())
     new_accounts: list[Any] = []
     with jax.numpy_dtype_promotion("standard"):
-        for change, old in zip(flow.accounts, accounts, strict=True):
-            bounds += change.read(old)
+        for change, balance in zip(flow.accounts, accounts, strict=True):
+            bounds += change.read(balance)
             is_changed = (change.kept != 1) | (change.added != 0)
-            new_accounts.append(change.kept * old + change.added + jnp.where(is_changed, rounding, 0))
+            new_accounts.append(change.kept * balance + change.added + jnp.where(is_changed, rounding, 0))
     return bounds, new_accounts
