@@ -27,9 +27,9 @@ def kinds(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
     parameter = inspect.signature(function).parameters.get(name)
     if parameter is None:
         return ()
-    alone = types.SimpleNamespace(__annotations__={name: parameter.annotation})
+    holder = types.SimpleNamespace(__annotations__={name: parameter.annotation})
     try:
-        kind = typing.get_type_hints(alone, getattr(inspect.unwrap(function), "__globals__", {}))[name]
+        kind = typing.get_type_hints(holder, getattr(inspect.unwrap(function), "__globals__", {}))[name]
     except Exception:  # an annotation may be any text, or have names that exist only for type checkers
         kind = Any
     if kind not in (Any, parameter.empty):
@@ -46,26 +46,32 @@ def read(text: str, kind: Any, separators: str = ",:") -> Any:
     origin = typing.get_origin(kind)
     parts = typing.get_args(kind)
     if origin in (types.UnionType, typing.Union):
-        for each in sorted(parts, key=lambda each: (each is str, each is bool)):  # any text is a str, and 1 is a number
+        # try str and bool last: any text is a str, and 1 is a number rather than true
+        for part in sorted(parts, key=lambda part: (part is str, part is bool)):
             with contextlib.suppress(ValueError):
-                return read(text, each, separators)
+                return read(text, part, separators)
     elif origin in LISTS and parts and separators:
         inner = text[1:-1] if text[:1] + text[-1:] in ("()", "[]") else text
         if not inner:
             return ()
         # names of methods may have a comma and a blank in them, as in "swarm, ring"
         pieces = re.split(f"{separators[0]}(?! )" if parts[0] is str else separators[0], inner.rstrip(","))
-        parts = parts[:1] * len(pieces) if ... in parts or origin is not tuple else parts
-        values = [read(piece, each, separators[1:]) for piece, each in zip(pieces, parts, strict=True)]
+        if ... in parts or origin is not tuple:
+            parts = parts[:1] * len(pieces)
+        values = [read(piece, part, separators[1:]) for piece, part in zip(pieces, parts, strict=True)]
         return values if origin is list else tuple(values)
-    elif origin is typing.Literal and (known := {str(each): each for each in parts}).keys() >= {text}:
-        return known[text]
+    elif origin is typing.Literal:
+        choices = {str(choice): choice for choice in parts}
+        if text in choices:
+            return choices[text]
     elif kind is type(None) and text.lower() == "none":
         return None
     elif kind is bool and text.lower() in FLAGS:
         return FLAGS[text.lower()]
-    elif kind in (int, float) and not math.isnan(number := _number(text)) and (kind is float or number.is_integer()):
-        return int(text) if kind is int and text.isdigit() else kind(number)
+    elif kind in (int, float):
+        number = _number(text)
+        if not math.isnan(number) and (kind is float or number.is_integer()):
+            return int(text) if kind is int and text.isdigit() else kind(number)
     elif kind is str and text:
         return text.strip("'\"")
     raise ValueError(text)
@@ -73,8 +79,8 @@ def read(text: str, kind: Any, separators: str = ",:") -> Any:
 
 def _number(text: str) -> float:
     """Return a number, or a quotient such as 1/64; NaN if it divides by 0."""
-    above, slash, below = text.partition("/")
-    return float(above) / (float(below) or math.nan) if slash else float(text)
+    numerator, slash, denominator = text.partition("/")
+    return float(numerator) / (float(denominator) or math.nan) if slash else float(text)
 
 
 def in_words(kind: Any, separators: str = ",:") -> str:
@@ -82,7 +88,7 @@ def in_words(kind: Any, separators: str = ",:") -> str:
     origin = typing.get_origin(kind)
     parts = typing.get_args(kind)
     if origin is tuple:
-        each = (in_words(part, separators[1:]) for part in parts if part is not ...)
+        descriptions = (in_words(part, separators[1:]) for part in parts if part is not ...)
         number = "one or more values" if ... in parts else f"{len(parts)} values"
-        return f"{number} separated by '{separators[0]}' ({'; '.join(dict.fromkeys(each))})"
+        return f"{number} separated by '{separators[0]}' ({'; '.join(dict.fromkeys(descriptions))})"
     return " or ".join(in_words(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))

@@ -53,7 +53,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from elastic_jax._io import files, numerals, text_blocks, texts
+from elastic_jax._io import files, numerals, text_blocks, texts, units
 
 SEPARATORS = (",", ";", "\t")
 SMALLEST, LARGEST = (float(limit) for limit in (np.finfo(np.float32).tiny, np.finfo(np.float32).max))
@@ -107,8 +107,8 @@ class Column(NamedTuple):
     def error(self, path: object, line: int, name: str, cell: str) -> ValueError:
         """Return the error for a wrong cell under the heading `name`."""
         valid = f"{'a number' if self.kind is np.float64 else 'an integer'} in [{self.low:.10g}, {self.high:.10g}]"
-        shown = f"{name} = {files.brief(cell)}" if self.names else files.brief(cell)
-        return ValueError(f"{path}, line {line}: {shown}; it must be {self.valid or valid}")
+        culprit = f"{name} = {files.brief(cell)}" if self.names else files.brief(cell)
+        return ValueError(f"{path}, line {line}: {culprit}; it must be {self.valid or valid}")
 
 
 def workers(num_workers: int | None, names: tuple[str, ...] = ("worker", "rank")) -> Column:
@@ -133,76 +133,88 @@ class Table:
         self._texts = text_blocks.Blocks(self.path)
         self.head = next(iter(self._texts), "").split("\n")
         self.separator = max(";\t, ", key=self._num_numbers)  # the first wins a tie, as in 0,5;1,5
-        self.top, self.repeated = 0, ""  # the number of the line above the data, and that line if it has only names
+        self.top = 0  # number of the line above the data
+        self.repeated = ""  # that line, if it has only names
         self.headings: list[str] = []
         self.words: dict[str, int] = {}
 
     def locate(self, *columns: Column) -> tuple[int, str] | None:
         """Return the number of the line with the headings of these columns, and its separator; None without one."""
-        found: tuple[int, str] | None = None
+        header: tuple[int, str] | None = None
         hint = re.compile("|".join((*columns[0].names, columns[0].aliases)))
         for number, line in enumerate(self.head, 1):
-            if found and self._num_numbers(found[1], [line]) >= min(2, len(columns)):
+            if header and self._num_numbers(header[1], [line]) >= min(2, len(columns)):
                 break  # until the data begin, what was found may be a title with the same words
             for separator in (*SEPARATORS, " ") if hint.search(line.casefold()) else ():
                 cells = [cell.strip(' "#').casefold() for cell in line.split(separator)]
-                is_remark = found and line.startswith("#") and not self.head[found[0] - 1].startswith("#")
+                is_remark = header and line.startswith("#") and not self.head[header[0] - 1].startswith("#")
                 if all(column.among(cells) for column in columns) and not is_remark:
-                    found = found if found and line == self.head[found[0] - 1] else (number, separator)
+                    if not header or line != self.head[header[0] - 1]:  # of repeated headings, the first count
+                        header = number, separator
                     break
-        return found
+        return header
 
     def find(self, *columns: Column, warn: bool = True) -> list[Column]:
         """Return the columns with their places and units, without optional ones that are missing."""
         needed = [column for column in columns if not column.is_optional]
-        partly = (self.locate(column) for column in needed)
-        self.top, self.separator = self.locate(*needed) or next(filter(None, partly), (1, self.separator))
+        partial_matches = (self.locate(column) for column in needed)
+        self.top, self.separator = self.locate(*needed) or next(filter(None, partial_matches), (1, self.separator))
         self.repeated = self.head[self.top - 1]
         self.headings = [name.casefold() for name in self.cells(self.repeated.lstrip("# "))]
-        found = []
-        here = f"{self.path}, line {self.top}"
+
+        located = []
+        location = f"{self.path}, line {self.top}"
         for column in columns:
             names = column.among(self.headings)
             first = column.names[0]
             if not names and column.is_optional:
                 continue
             if not names:
-                shown = files.brief(self.headings)
-                expected = tuple(one.names[0] for one in needed)
-                raise ValueError(f"{here}: {first!r} is missing in the headings {shown}; they must have {expected}")
-            name = names[0]
-            doubt = f"{here}: each of {files.brief(names)} could be the column {first!r}"
-            if self.headings.count(name) > 1:
-                raise ValueError(f"{here}: the heading {name!r} appears twice; it must appear once")
-            if len(names) > 1 and name not in column.names:
-                raise ValueError(f"{doubt}; rename the one to read to {' or '.join(map(repr, column.names))}")
-            if len(names) > 1 and warn:
-                warnings.warn(f"{doubt}; {name!r} is read. Rename those that are not meant", UserWarning, stacklevel=3)
-            if column.units and re.fullmatch(f"({column.aliases})s?", name):
-                ends = ", ".join(f"_{unit}" for unit in column.units)
+                listed = files.brief(self.headings)
+                expected = tuple(required.names[0] for required in needed)
                 raise ValueError(
-                    f"{here}: {name!r} does not name its unit; the heading must be {first!r}, or end in {ends}"
+                    f"{location}: {first!r} is missing in the headings {listed}; they must have {expected}"
                 )
+
+            name = names[0]
+            ambiguity = f"{location}: each of {files.brief(names)} could be the column {first!r}"
+            if self.headings.count(name) > 1:
+                raise ValueError(f"{location}: the heading {name!r} appears twice; it must appear once")
+            if len(names) > 1 and name not in column.names:
+                raise ValueError(f"{ambiguity}; rename the one to read to {' or '.join(map(repr, column.names))}")
+            if len(names) > 1 and warn:
+                warnings.warn(
+                    f"{ambiguity}; {name!r} is read. Rename those that are not meant", UserWarning, stacklevel=3
+                )
+            if column.units and re.fullmatch(f"({column.aliases})s?", name):
+                suffixes = ", ".join(f"_{unit}" for unit in column.units)
+                raise ValueError(
+                    f"{location}: {name!r} does not name its unit; the heading must be {first!r}, or end in {suffixes}"
+                )
+
             unit = max((unit for unit in column.units if name.rstrip(")]").endswith(unit)), key=len, default="")
-            found.append(column._replace(places=[self.headings.index(name)], factor=column.units.get(unit, 1.0)))
-        return found
+            located.append(column._replace(places=[self.headings.index(name)], factor=column.units.get(unit, 1.0)))
+        return located
 
     def read(self, columns: Sequence[Column]) -> list[np.ndarray]:
         """Return a vector for each column, with the cells of one line after the other."""
-        buffers, block = [bytearray() for _ in columns], []  # unlike arrays, these grow without being copied
+        buffers = [bytearray() for _ in columns]  # unlike arrays, these grow without being copied
+        block = []
         for block in self.blocks(columns):
             for buffer, values in zip(buffers, block, strict=True):
                 buffer += values.tobytes()
         return [np.frombuffer(buffer, values.dtype) for buffer, values in zip(buffers, block, strict=True)]
 
     def blocks(self, columns: Sequence[Column]) -> Iterator[list[np.ndarray]]:
-        """Yield the same for some lines at a time."""
-        signs = numerals.Signs(self.path, self.separator, [one.is_count or one.kind != np.float64 for one in columns])
+        """Yield the vectors of `read` for one block of lines at a time."""
+        signs = numerals.Signs(
+            self.path, self.separator, [column.is_count or column.kind != np.float64 for column in columns]
+        )
         for numbers, lines in self.lines():
-            values = self._plain(numbers, lines, columns, signs) or self._converted(numbers, lines, columns, signs)
+            values = self._plain(numbers, lines, columns, signs) or self._parse_cells(numbers, lines, columns, signs)
             yield [
-                (own * one.factor).astype(int if one.kind is str else one.kind, copy=False)
-                for own, one in zip(values, columns, strict=True)
+                (vector * column.factor).astype(int if column.kind is str else column.kind, copy=False)
+                for vector, column in zip(values, columns, strict=True)
             ]
         signs.warn()
 
@@ -214,23 +226,26 @@ class Table:
         for text in self._texts:
             lines = text.split("\n")[:-1]
             start = max(end, self.top + 1)
-            end = end + len(lines)
+            end += len(lines)
             numbers: Sequence[int] = range(start, end)
             lines = lines[len(lines) - len(numbers) :]
+
             quotes = set(map(str.count, lines, itertools.repeat('"'))) if '"' in text else ()
             if unclosed or any(count % 2 for count in quotes):
-                numbers, lines = self._joined(numbers, lines, unclosed)
-            others = set(re.findall(f"\n([{_EMPTY}]*+(?:#.*)?)(?=\n)", f"\n{text}"))
-            skipped = {self.repeated, *itertools.filterfalse(self._is_data, others)}
+                numbers, lines = self._join_quoted_lines(numbers, lines, unclosed)
+
+            blank_or_comments = set(re.findall(f"\n([{_EMPTY}]*+(?:#.*)?)(?=\n)", f"\n{text}"))
+            skipped = {self.repeated, *itertools.filterfalse(self._is_data, blank_or_comments)}
             if not skipped.isdisjoint(lines):
-                kept = [line not in skipped for line in lines]
-                numbers = list(itertools.compress(numbers, kept))
-                lines = list(itertools.compress(lines, kept))
+                is_kept = [line not in skipped for line in lines]
+                numbers = list(itertools.compress(numbers, is_kept))
+                lines = list(itertools.compress(lines, is_kept))
             if lines:
                 is_empty = False
                 yield numbers, lines
             if unclosed and end - min(unclosed) > MOST_LINES_OF_A_CELL:
                 break
+
         if unclosed:
             raise ValueError(f"{self.path}, line {min(unclosed)}: a quotation mark is not closed")
         if is_empty:
@@ -252,9 +267,9 @@ class Table:
         if '"' not in line:
             cells = re.findall("[^ \t]+", line) if self.separator == " " else line.split(self.separator)
             return [cell.strip() for cell in cells]
-        return [cell.strip() for cell in self._records([line])[0]]
+        return [cell.strip() for cell in self._split_quoted([line])[0]]
 
-    def _records(self, lines: list[str]) -> list[list[str]]:
+    def _split_quoted(self, lines: list[str]) -> list[list[str]]:
         try:
             return list(csv.reader(lines, delimiter=self.separator, skipinitialspace=True))
         except csv.Error as error:
@@ -274,7 +289,7 @@ class Table:
         first, _, rest = line.strip().partition(self.separator)
         return bool(_ERROR.fullmatch(first.strip(' "')) and (rest.strip(_EMPTY) or len(self.headings) <= 1))
 
-    def _joined(
+    def _join_quoted_lines(
         self, numbers: Sequence[int], lines: list[str], unclosed: dict[int, str]
     ) -> tuple[list[int], list[str]]:
         """Join the lines over which a quoted cell extends; `unclosed` keeps a beginning for the next block."""
@@ -284,70 +299,79 @@ class Table:
                 break
             first, begin = unclosed.popitem() if unclosed else (number, "")
             whole = f"{begin} {line}" if begin else line
-            is_open = whole.count('"') % 2 and self._is_data(whole) and len(self._records([whole, ""])) == 1
+            is_open = whole.count('"') % 2 and self._is_data(whole) and len(self._split_quoted([whole, ""])) == 1
             (unclosed if is_open else joined)[first] = whole
         return list(joined), list(joined.values())
 
-    def _converted(
+    def _parse_cells(
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray]:
         """Return the numbers of each column. This defines what is read, and gives all errors of cells."""
         rows = [self.cells(line) for line in lines]
         width = len(self.headings)
-        least = 1 + max(max(column.places) for column in columns if column.is_wrong(np.float64(column.word(""))))
+        min_cells = 1 + max(max(column.places) for column in columns if column.is_wrong(np.float64(column.word(""))))
         for number, row in zip(numbers, rows, strict=True):
-            if len(row) < least or any(row[width:]):
-                room = f"where the first line has {width}" if "?" in self.headings else f"under {width} headings"
-                raise ValueError(
-                    f"{self.path}, line {number}: {len(row)} cell{'s' * (len(row) > 1)} {room}"
-                    + "; numbers with a comma must be separated by semicolons, or quoted" * (len(row) > width)
-                )
+            if len(row) < min_cells or any(row[width:]):
+                detail = f"where the first line has {width}" if "?" in self.headings else f"under {width} headings"
+                if len(row) > width:
+                    detail += "; numbers with a comma must be separated by semicolons, or quoted"
+                raise ValueError(f"{self.path}, line {number}: {units.as_count(len(row), 'cell')} {detail}")
             row += [""] * (width - len(row))
-        cells = [[row[place] for row in rows for place in column.places] for column in columns]
-        signs.read([[] if one.kind is str else own for own, one in zip(cells, columns, strict=True)], numbers)
+
+        cells = [[row[position] for row in rows for position in column.places] for column in columns]
+        signs.read(
+            [[] if column.kind is str else column_cells for column_cells, column in zip(cells, columns, strict=True)],
+            numbers,
+        )
+
         values = []
-        wrong = []
-        for own, column in zip(cells, columns, strict=True):
+        errors = []
+        for column_cells, column in zip(cells, columns, strict=True):
             if column.kind is str:
-                known = {cell: self.words.setdefault(cell, len(self.words)) for cell in dict.fromkeys(own) if cell}
-                values.append(np.array([known.get(cell, math.nan) for cell in own], np.float64))
+                word_ids = {
+                    cell: self.words.setdefault(cell, len(self.words)) for cell in dict.fromkeys(column_cells) if cell
+                }
+                values.append(np.array([word_ids.get(cell, math.nan) for cell in column_cells], np.float64))
             else:
-                values.append(signs.numbers(own, column.word))
+                values.append(signs.numbers(column_cells, column.word))
             for index in np.flatnonzero(column.is_wrong(values[-1]))[:1]:
                 line = numbers[index // len(column.places)]
-                place = column.places[index % len(column.places)]
-                wrong.append((line, column.error(self.path, line, self.headings[place], own[index])))
-        if wrong:
-            raise min(wrong, key=lambda each: each[0])[1]
+                position = column.places[index % len(column.places)]
+                errors.append((line, column.error(self.path, line, self.headings[position], column_cells[index])))
+        if errors:
+            raise min(errors, key=lambda pair: pair[0])[1]
         return values
 
     def _plain(
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray] | None:
-        """Return the same ten times as fast if the lines are regular and right; otherwise None."""
+        """Parse regular, valid lines with NumPy, ten times as fast as `_parse_cells`; return None for other lines."""
         text = "\n".join(lines)
-        read = {place for column in columns for place in column.places}
+        read = {index for column in columns for index in column.places}
         if ' "' in text or any(column.kind is str for column in columns):
             return None
+
         has_commas = self.separator != "," and "," in text and "." not in text
-        pointed = text.replace(",", ".").split("\n") if has_commas else lines
-        kinds = [(str(place), "f8" if place in read else "U1") for place in range(len(self.headings))]
+        with_points = text.replace(",", ".").split("\n") if has_commas else lines
+        dtype = [(str(index), "f8" if index in read else "U1") for index in range(len(self.headings))]
         separator = self.separator
-        last = len(kinds) - 1
-        load = partial(np.loadtxt, dtype=kinds, comments=None, delimiter=separator.strip(" ") or None, quotechar='"')
+        last = len(dtype) - 1
+        load = partial(np.loadtxt, dtype=dtype, comments=None, delimiter=separator.strip(" ") or None, quotechar='"')
+
         with contextlib.suppress(ValueError):
             try:
-                table: Any = load(pointed, ndmin=1)
+                table: Any = load(with_points, ndmin=1)
             except ValueError:  # the lines may have different lengths
-                stripped = (line.rstrip(separator) for line in pointed)
+                stripped = (line.rstrip(separator) for line in with_points)
                 table = load((line + separator * (last - line.count(separator)) for line in stripped), ndmin=1)
-            values = [np.stack([table[str(place)] for place in column.places], axis=1) for column in columns]
+            values = [np.stack([table[str(index)] for index in column.places], axis=1) for column in columns]
             if len(table) == len(lines) and not any(
-                np.any(column.is_wrong(own) | np.isinf(own)) for own, column in zip(values, columns, strict=True)
+                np.any(column.is_wrong(matrix) | np.isinf(matrix))
+                for matrix, column in zip(values, columns, strict=True)
             ):
                 rows = numerals.telling(values)
-                self._converted([numbers[row] for row in rows], [lines[row] for row in rows], columns, signs)
-                return None if signs.thousands else [own.ravel() for own in values]
+                self._parse_cells([numbers[row] for row in rows], [lines[row] for row in rows], columns, signs)
+                return None if signs.thousands else [matrix.ravel() for matrix in values]
         return None
 
 
@@ -358,35 +382,50 @@ def by_step(table: Table, column: Column) -> np.ndarray:
     """Return the cells of the workers, [T, n]; the table need not have headings."""
     rows = _below_headings(table, column)
     names = table.headings
-    here = f"{table.path}, line {max(1, table.top)}"
-    has_values = [any(_is_value(row[place], column) for row in rows if row[place:]) for place in range(len(names))]
-    filled = [place for place, name in enumerate(names) if has_values[place] or name == "?"] or [0]
-    counters = [place for place in filled if STEP.fullmatch(names[place]) or (place == filled[0] and not names[place])]
-    places = [place for place in filled if place not in counters and not _NO_WORKER.fullmatch(names[place] or "?")]
-    own = [names[place] for place in places]
-    if not own or own.count("worker") + own.count("rank") == 1 or 1 < len(set(own)) < len(own):
-        raise ValueError(f"{here}: the headings are {files.brief(names)}; each worker must have one column of its own")
-    numbered = [(re.sub(r"\d+", "", name), int(k[0]), at) for at, name in enumerate(names) if (k := _ID.findall(name))]
-    numbered = sorted(each for each in numbered if not _NO_WORKER.fullmatch(names[each[2]]))
-    leading = ["".join(row[places[0] :][:1]) for row in rows]
-    low = int(len(numbered) >= len(own) and all(each[1] for each in numbered))  # w0, w1 among others, or only w1, w2
-    if len(numbered) > 1 and [each[:2] for each in numbered] == [
-        (numbered[0][0], low + k) for k in range(len(numbered))
-    ]:
-        places = [place for *_, place in numbered]
-    elif len(rows) > 2 and len(places) > 1 and not counters and _counts(leading):
+    location = f"{table.path}, line {max(1, table.top)}"
+    has_values = [any(_is_value(row[index], column) for row in rows if row[index:]) for index in range(len(names))]
+    filled = [index for index, name in enumerate(names) if has_values[index] or name == "?"] or [0]
+    counters = [index for index in filled if STEP.fullmatch(names[index]) or (index == filled[0] and not names[index])]
+    places = [index for index in filled if index not in counters and not _NO_WORKER.fullmatch(names[index] or "?")]
+    worker_names = [names[index] for index in places]
+    if (
+        not worker_names
+        or worker_names.count("worker") + worker_names.count("rank") == 1
+        or 1 < len(set(worker_names)) < len(worker_names)
+    ):
+        raise ValueError(
+            f"{location}: the headings are {files.brief(names)}; each worker must have one column of its own"
+        )
+
+    # (text, number, index) of each heading such as w3
+    numbered = []
+    for index, name in enumerate(names):
+        match = _ID.match(name)
+        if match and not _NO_WORKER.fullmatch(name):
+            numbered.append((re.sub(r"\d+", "", name), int(match[1]), index))
+    numbered.sort()
+    # workers count from 0; from 1 only if there are no other columns
+    low = int(len(numbered) >= len(worker_names) and all(number for _, number, _ in numbered))
+    are_consecutive = all(heading[:2] == (numbered[0][0], number) for number, heading in enumerate(numbered, low))
+    first_column = ["".join(row[places[0] :][:1]) for row in rows]
+    if len(numbered) > 1 and are_consecutive:
+        places = [index for *_, index in numbered]
+    elif len(rows) > 2 and len(places) > 1 and not counters and _counts(first_column):
         if len(rows) - 1 <= column.high:
             raise ValueError(
-                f"{here}: the first column counts the lines, so it could be the step or a worker; head it with "
+                f"{location}: the first column counts the lines, so it could be the step or a worker; head it with "
                 "'step', or head the columns with w0, w1, ..."
             )
         counters.append(places.pop(0))
-    steps = [Column(("step",), np.int32, 0, 2**31 - 1, places=[place]) for place in counters]
-    values, *counted = table.read([column._replace(places=places), *steps])
-    if counted and all(np.any(np.diff(each) != 1) for each in counted):
-        row = 1 + np.argmax(np.diff(counted[-1]) != 1)
+
+    steps = [Column(("step",), np.int32, 0, 2**31 - 1, places=[index]) for index in counters]
+    values, *step_numbers = table.read([column._replace(places=places), *steps])
+    if step_numbers and all(np.any(np.diff(counter) != 1) for counter in step_numbers):
+        row = 1 + np.argmax(np.diff(step_numbers[-1]) != 1)
         raise table.error(
-            row, f"step {counted[-1][row]} follows {counted[-1][row - 1]}; each step must have one line, in their order"
+            row,
+            f"step {step_numbers[-1][row]} follows {step_numbers[-1][row - 1]}; "
+            "each step must have one line, in their order",
         )
     return values.reshape(-1, len(places))
 
@@ -394,20 +433,24 @@ def by_step(table: Table, column: Column) -> np.ndarray:
 def _below_headings(table: Table, column: Column) -> list[list[str]]:
     """Set the headings of a table, "?" if it has none, and return its first lines of data."""
     numbers, rows = zip(*itertools.islice(table.rows(), min(1000, 5 + len(table.head))), strict=True)
-    widths = [max((place + 1 for place, cell in enumerate(row) if cell), default=0) for row in rows]
+    widths = [max((index + 1 for index, cell in enumerate(row) if cell), default=0) for row in rows]
     margin = min(next(itertools.compress(itertools.count(), row), 0) for row in rows)  # columns that are empty
     names = table.cells("".join(table.head[numbers[0] - 2 : numbers[0] - 1]).lstrip("# "))  # as numpy.savetxt writes
-    names = names if names and STEP.fullmatch(names[0].casefold()) and len(names) == widths[0] else []
+    if not (names and STEP.fullmatch(names[0].casefold()) and len(names) == widths[0]):
+        names = []
+
     for first, (row, width, below) in enumerate(zip(rows, widths, [*rows[1:], []], strict=True)):
-        cells, is_open = row[margin:width] or [""], len(names) < width  # open: no line above can be the headings
-        is_numbered = is_open and below[margin:] and row != below and len(cells) > 1 and _counts(cells)
-        is_label = is_open and not _is_value(cells[0], column) and below
+        cells = row[margin:width] or [""]
+        needs_headings = len(names) < width  # no line above is wide enough to be the headings
+        is_numbered = needs_headings and below[margin:] and row != below and len(cells) > 1 and _counts(cells)
+        is_label = needs_headings and not _is_value(cells[0], column) and below
         is_title = below and (width != widths[first + 1] or not any(_is_value(cell, column) for cell in below))
-        if not (
+        is_above_data = (
             not any(_is_value(cell, column) for cell in cells)
             or (is_label and (is_title or _NO_WORKER.fullmatch(cells[0].casefold())))
             or (is_numbered and (int(cells[-1]) > column.high or not numerals.is_number(below[margin])))
-        ):
+        )
+        if not is_above_data:
             if is_numbered and int(cells[0]) + 2 < len(cells):  # fewer are likely values
                 raise ValueError(
                     f"{table.path}, line {numbers[first]}: {files.brief(cells)} could be headings, as pandas writes "
@@ -424,13 +467,13 @@ def _below_headings(table: Table, column: Column) -> list[list[str]]:
 
 def _is_value(cell: str, column: Column) -> bool:
     """Return whether a cell is data and not a name, though perhaps wrong."""
-    is_lacking = _ERROR.fullmatch(cell) or cell.casefold() in ("nan", "na", "n/a", "null", "none", "inf")
-    return bool(is_lacking) or numerals.is_number(cell) or not math.isnan(column.word(cell))
+    is_missing = _ERROR.fullmatch(cell) or cell.casefold() in ("nan", "na", "n/a", "null", "none", "inf")
+    return bool(is_missing) or numerals.is_number(cell) or not math.isnan(column.word(cell))
 
 
 def _counts(cells: list[str]) -> bool:
     """Return whether cells are 0, 1, 2, ... or 1, 2, 3, ..."""
-    return any(cells == [str(low + place) for place in range(len(cells))] for low in (0, 1))
+    return any(cells == [str(low + index) for index in range(len(cells))] for low in (0, 1))
 
 
 # Functions that earlier releases offered.
@@ -446,8 +489,11 @@ def read_lines(
 ) -> list[tuple[int, tuple[str, ...]]]:
     """Return (line number, cells in these columns, and in `optional` if it exists), with decimal points."""
     table = Table(path, f"the columns {columns}")
-    found = table.find(*(Column((name,), is_optional=name == optional) for name in (*columns, optional) if name))
-    cells = ((line, [(row + [""] * len(table.headings))[one.places[0]] for one in found]) for line, row in table.rows())
+    located = table.find(*(Column((name,), is_optional=name == optional) for name in (*columns, optional) if name))
+    cells = (
+        (line, [(row + [""] * len(table.headings))[column.places[0]] for column in located])
+        for line, row in table.rows()
+    )
     return [(line, tuple(re.sub(r"^([+-]?\d*),(?=\d)", r"\1.", cell) for cell in row)) for line, row in cells]
 
 
@@ -458,9 +504,9 @@ def as_worker(path: object, number: int, cell: str, num_workers: int | None) -> 
 
 def as_seconds(path: object, number: int, cell: str, *, low: float = 0.0, above: float | None = None) -> float:
     """Return a finite number >= `low`, and > `above`, that float32 can represent."""
-    return _as(
-        Column(("seconds",), low=low if above is None else max(low, math.nextafter(above, LARGEST))), path, number, cell
-    )
+    if above is not None:
+        low = max(low, math.nextafter(above, LARGEST))
+    return _as(Column(("seconds",), low=low), path, number, cell)
 
 
 def as_step(path: object, number: int, cell: str, last: int) -> int:
@@ -469,6 +515,7 @@ def as_step(path: object, number: int, cell: str, last: int) -> int:
 
 
 def _as(column: Column, path: object, line: int, cell: str) -> float:
-    if column.is_wrong(np.float64(value := texts.number(cell))):
+    value = texts.number(cell)
+    if column.is_wrong(np.float64(value)):
         raise column.error(path, line, column.names[0], cell)
     return value

@@ -58,13 +58,16 @@ def check_local(name: str, path: str | os.PathLike[str]) -> None:
     """
     text = os.fspath(path)
     parts = Path(path).parts
-    found = _ADDRESS.match(text)
+    match = _ADDRESS.match(text)
     for number, part in enumerate(parts):
-        if not found and (found := _SCHEME.fullmatch(part)) and number and os.path.isdir(Path(*parts[: number + 1])):
-            found = None
-    if found:
+        if match:
+            break
+        match = _SCHEME.fullmatch(part)
+        if match and number and os.path.isdir(Path(*parts[: number + 1])):
+            match = None
+    if match:
         local = f"; the local one of this name is {os.path.abspath(text)}" if os.path.exists(text) else ""
-        remedy = _REMEDIES.get(found[1].lower(), _MOUNT)
+        remedy = _REMEDIES.get(match[1].lower(), _MOUNT)
         raise ValueError(f"{name} = {text!r} is an address, but it must be a local path: {remedy}{local}")
 
 
@@ -85,12 +88,13 @@ def is_visible(path: Path, *, wait: bool = False) -> bool:
     Its parents are listed first, which makes an NFS client forget its earlier look-ups. Pass `wait` if another process
     is known to have created the path; it is then looked up again for `SHARING_SECONDS`.
     """
-    deadline = time.monotonic() + wait * SHARING_SECONDS
+    deadline = time.monotonic() + (SHARING_SECONDS if wait else 0)
     while True:
         for parent in reversed(Path(os.path.realpath(path)).parents):
             with suppress(OSError), os.scandir(parent) as entries:
                 next(entries, None)
-        if (exists := path.exists()) or time.monotonic() >= deadline:
+        exists = path.exists()
+        if exists or time.monotonic() >= deadline:
             return exists
         time.sleep(0.1)
 
@@ -148,12 +152,12 @@ def kind(content: bytes) -> str | None:
     return next((what for beginning, what in _KNOWN.items() if content.startswith(beginning)), None)
 
 
-def is_wide(begin: bytes) -> bool:
+def is_wide(head: bytes) -> bool:
     """Return whether text without a byte-order mark is UTF-16: many bytes are zero, or it is not valid UTF-8 text."""
-    if 4 * begin.count(0) >= max(1, len(begin)) or 0 not in begin:
-        return 0 in begin
+    if 4 * head.count(0) >= max(1, len(head)) or 0 not in head:
+        return 0 in head
     try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(begin)
+        text = codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
         return True
     return _CONTROLS.search(text) is not None
@@ -161,5 +165,5 @@ def is_wide(begin: bytes) -> bool:
 
 def brief(cell: object) -> str:
     """Return `cell` shortened for an error."""
-    shown = ascii(cell) if isinstance(cell, str) and not cell.isprintable() else repr(cell)
-    return shown if len(shown) <= _LONGEST else f"{shown[:_LONGEST]}..."
+    text = ascii(cell) if isinstance(cell, str) and not cell.isprintable() else repr(cell)
+    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}..."

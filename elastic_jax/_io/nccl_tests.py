@@ -86,8 +86,8 @@ class _Table:
     def is_all_reduce(self) -> bool:
         if self.program is not None:
             return "all_reduce" in self.program
-        least = 0.999 if (self.num_listed() or 2) == 2 else 4 / 3 - _SLACK  # a reduce-scatter has (n - 1)/n
-        return self.is_reduction and self.ratio()[1] >= least
+        min_ratio = 0.999 if (self.num_listed() or 2) == 2 else 4 / 3 - _SLACK  # a reduce-scatter has (n - 1)/n
+        return self.is_reduction and self.ratio()[1] >= min_ratio
 
 
 def is_output(text: str) -> bool:
@@ -114,6 +114,7 @@ def read(path: Path, text: str, num_workers: int | None) -> Timings:
             f"{path} was measured with 1 rank, which sends nothing; it must have several. For several machines, build "
             "nccl-tests with MPI=1"
         )
+
     by_ranks: dict[int, list[_Table]] = {}
     for table in tables:
         if table.num_listed() != 1 and table.is_all_reduce():
@@ -126,9 +127,10 @@ def read(path: Path, text: str, num_workers: int | None) -> Timings:
             f"{path} has runs with {' and '.join(map(str, sorted(by_ranks)))} ranks; keep one of them, or plan for one "
             "of these numbers of workers"
         )
+
     num_ranks = num_workers if num_workers in by_ranks else next(iter(by_ranks))
     chosen = by_ranks[num_ranks]
-    num_bytes, seconds = np.array([(row.num_bytes, row.time * each.unit) for each in chosen for row in each.rows]).T
+    num_bytes, seconds = np.array([(row.num_bytes, row.time * table.unit) for table in chosen for row in table.rows]).T
     return Timings(num_bytes, seconds, num_ranks, len(set(chosen[0].ranks.values()) - {None}) or None)
 
 
@@ -144,6 +146,7 @@ def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
                 stacklevel=2,
             )
         return listed
+
     numbers = np.arange(2, _MOST_RANKS + 1)
     distances = np.maximum(np.maximum(low - (2 - 2 / numbers), 2 - 2 / numbers - high), 0.0)
     fitting = numbers[distances == distances.min()].tolist()
@@ -153,15 +156,16 @@ def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
 
 def _tables(path: Path, text: str) -> Iterator[_Table]:
     table = _Table()
-    begun = None
-    for number, whole in enumerate(text.replace("\t", " ").splitlines(), start=1):
-        line = _LOG.sub("", whole) if "NCCL " in whole else whole
+    partial_row = None
+    for number, raw_line in enumerate(text.replace("\t", " ").splitlines(), start=1):
+        line = _LOG.sub("", raw_line) if "NCCL " in raw_line else raw_line
         program = _PROGRAM.search(line)
         rank = _RANK.search(line)
         headings = _HEADINGS.search(line)
         if table.rows and (program or rank or headings):
             yield table
             table = _Table()
+
         if program:
             table.program = program[1]
         elif rank:
@@ -176,26 +180,33 @@ def _tables(path: Path, text: str) -> Iterator[_Table]:
             table.unit = _SECONDS[units[1]]
         elif table.headings and (row := _ROW.search(line)):
             cells = row[0].split()
-            begun = None
+            partial_row = None
             if len(cells) > table.headings.index("busbw"):
                 _add(path, number, table, cells)
             else:  # the log has interrupted the line, or the run has ended here
-                begun = cells[: table.headings.index("time")]
-        elif begun and (rest := _REST_OF_ROW.search(line)):
-            _add(path, number, table, [*begun, *[""] * (table.headings.index("time") - len(begun)), *rest[0].split()])
-            begun = None
+                partial_row = cells[: table.headings.index("time")]
+        elif partial_row and (rest := _REST_OF_ROW.search(line)):
+            _add(
+                path,
+                number,
+                table,
+                [*partial_row, *[""] * (table.headings.index("time") - len(partial_row)), *rest[0].split()],
+            )
+            partial_row = None
     yield table
 
 
 def _add(path: Path, number: int, table: _Table, cells: list[str]) -> None:
     """Add a line to its table, unless nothing was sent or timed."""
-    named = dict(reversed(list(zip(table.headings, cells, strict=False))))  # the first of equal headings counts
-    operation = named.get("redop", named.get("op", "none"))
-    table.is_reduction &= operation != "none" and named.get("root", "") in ("-1", "")
-    if float(cells[0]) == 0 or named["time"] == "N/A":
+    by_heading = dict(reversed(list(zip(table.headings, cells, strict=False))))  # the first of equal headings counts
+    operation = by_heading.get("redop", by_heading.get("op", "none"))
+    table.is_reduction &= operation != "none" and by_heading.get("root", "") in ("-1", "")
+    if float(cells[0]) == 0 or by_heading["time"] == "N/A":
         return
     for column in ("time", "busbw"):
-        value = texts.number(named[column])
+        value = texts.number(by_heading[column])
         if not (math.isfinite(value) and (value > 0 or (column == "busbw" and value == 0))):
-            raise ValueError(f"{path}, line {number}: {column} = {files.brief(named[column])}; it must be a number > 0")
-    table.rows.append(_Row(float(cells[0]), float(named["time"]), named["busbw"]))
+            raise ValueError(
+                f"{path}, line {number}: {column} = {files.brief(by_heading[column])}; it must be a number > 0"
+            )
+    table.rows.append(_Row(float(cells[0]), float(by_heading["time"]), by_heading["busbw"]))

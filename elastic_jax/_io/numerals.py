@@ -32,9 +32,9 @@ def telling(columns: Sequence[np.ndarray]) -> list[int]:
     for values in columns:
         is_whole = values == np.round(values)
         width = values.shape[1]
-        chosen = [np.flatnonzero(each)[:30] for each in (is_whole, ~is_whole)]
+        samples = [np.flatnonzero(mask)[:30] for mask in (is_whole, ~is_whole)]
         extremes = [np.where(values >= 1, values, np.inf).argmin(), values.argmin(), (values * is_whole).argmax()]
-        rows.update((np.concatenate([*chosen, extremes]) // width).tolist())
+        rows.update((np.concatenate([*samples, extremes]) // width).tolist())
     return sorted(rows)
 
 
@@ -48,24 +48,34 @@ class Signs:
         self._usual = "," if separator == ";" else "."
         self.thousands: set[str] = set()
         self._decimal: dict[str, tuple[int, str]] = {}  # {sign: a cell that shows it to be the decimal sign}
-        self._either: dict[tuple[int, str], tuple[float, int, str]] = {}  # {(column, sign): the smallest like 1,250}
+        # {(column, sign): the smallest cell like 1,250}
+        self._ambiguous: dict[tuple[int, str], tuple[float, int, str]] = {}
         self._whole: dict[int, tuple[float, int, str]] = {}  # {column: the largest cell without a sign}
         self._as_decimal: set[str] = set()  # signs of such cells that were converted
 
     def read(self, columns: Sequence[list[str]], lines: Sequence[int]) -> None:
         """Take note of the cells of each column in these lines; raise a `ValueError` if they leave two readings."""
         for column, cells in enumerate(columns):
-            at = np.repeat(lines, len(cells) // len(lines)).tolist()
-            for cell, line in reversed(dict(zip(cells[::-1], at[::-1], strict=True)).items()):
-                self._note(column, cell, line)
-        for (column, sign), (small, line, cell) in self._either.items():
-            is_other_used = _OTHER[sign] in (*self._decimal, *(used for at, used in self._either if at != column))
+            cell_lines = np.repeat(lines, len(cells) // len(lines)).tolist()
+            for cell, line in reversed(dict(zip(cells[::-1], cell_lines[::-1], strict=True)).items()):
+                self._observe(column, cell, line)
+
+        # In a column of counts, other cells may show that a sign separates thousands.
+        for (column, sign), (small, line, cell) in self._ambiguous.items():
+            is_other_used = _OTHER[sign] in (
+                *self._decimal,
+                *(used for index, used in self._ambiguous if index != column),
+            )
             is_far = self._whole.get(column, (0,))[0] > _FAR * small
             if self._are_counts[column] and sign not in self._decimal and (is_other_used or is_far):
                 self.thousands.add(sign)
                 self._decimal.setdefault(_OTHER[sign], (line, cell))
-        undecided = {key: each for key, each in self._either.items() if key[1] not in self.thousands - self._as_decimal}
-        used = {sign: each[1:] for (_, sign), each in undecided.items()} | self._decimal
+
+        # All remaining signs are decimal signs, and must agree.
+        undecided = {
+            key: example for key, example in self._ambiguous.items() if key[1] not in self.thousands - self._as_decimal
+        }
+        used = {sign: example[1:] for (_, sign), example in undecided.items()} | self._decimal
         if len(used) > 1:
             line, cell = used["."]
             other_line, other = used[","]
@@ -73,48 +83,63 @@ class Signs:
                 f"{self._path}, line {line}: {cell!r} has a point and {other!r} in line {other_line} a comma; all "
                 "numbers must have the same decimal sign, and should not have separators of thousands"
             )
+
+        # Without other evidence, a cell like 1,250 next to a whole number is ambiguous.
         for (column, sign), (small, line, cell) in undecided.items():
             large, other_line, other = self._whole.get(column, (-1, 0, ""))
-            least = -1 if self._are_counts[column] else _FAR * small if sign == self._usual else 0
-            if sign not in self._decimal and large > least:
-                raise ValueError(f"{self._doubt(line, cell)}, since {other!r} in line {other_line} is whole; {_REMEDY}")
+            threshold = _FAR * small if sign == self._usual else 0
+            if self._are_counts[column]:
+                threshold = -1
+            if sign not in self._decimal and large > threshold:
+                raise ValueError(
+                    f"{self._readings(line, cell)}, since {other!r} in line {other_line} is whole; {_REMEDY}"
+                )
         self._as_decimal.update(sign for _, sign in undecided)
 
     def numbers(self, cells: list[str], word: Callable[[str], float]) -> np.ndarray:
         """Return cells that were read as float64; `word` converts those that are not numbers."""
-        known = {}
+        by_cell = {}
         for cell in set(cells):
             number = math.nan if self.thousands else texts.number(cell.replace(",", "."))
             if math.isnan(number):
-                sign = grouped[1] if (grouped := _GROUPED.fullmatch(cell)) else ""
-                sign = "" if sign in _OTHER.keys() - self.thousands else sign
+                grouped = _GROUPED.fullmatch(cell)
+                sign = grouped[1] if grouped else ""
+                if sign in _OTHER and sign not in self.thousands:
+                    sign = ""
                 number = texts.number(cell.replace(sign, "").replace(",", "."))
-            known[cell] = number if math.isfinite(number) else word(cell)
-        return np.array([known[cell] for cell in cells], np.float64)
+            by_cell[cell] = number if math.isfinite(number) else word(cell)
+        return np.array([by_cell[cell] for cell in cells], np.float64)
 
     def warn(self) -> None:
         """Warn if a sign that is unusual with this separator could separate thousands in all cells that have it."""
         sign = _OTHER[self._usual]
-        small, line, cell = min((each for key, each in self._either.items() if key[1] == sign), default=(100, 0, ""))
+        small, line, cell = min(
+            (example for key, example in self._ambiguous.items() if key[1] == sign), default=(100, 0, "")
+        )
         if small < 100 and sign not in (*self._decimal, *self.thousands):  # few columns are all above 100,000
-            warnings.warn(f"{self._doubt(line, cell)}, and is read as the first; if it is not, {_REMEDY}", stacklevel=4)
+            warnings.warn(
+                f"{self._readings(line, cell)}, and is read as the first; if it is not, {_REMEDY}", stacklevel=4
+            )
 
-    def _note(self, column: int, cell: str, line: int) -> None:
+    def _observe(self, column: int, cell: str, line: int) -> None:
         if cell.isdecimal():
             if float(cell) > self._whole.get(column, (-1,))[0]:
                 self._whole[column] = float(cell), line, cell
         elif grouped := _GROUPED.fullmatch(cell):
             sign, more, decimal = grouped.groups()
             if sign in _OTHER and not (more or decimal):
-                if (small := abs(float(cell.replace(",", ".")))) < self._either.get((column, sign), (1000,))[0]:
-                    self._either[column, sign] = small, line, cell
+                small = abs(float(cell.replace(",", ".")))
+                if small < self._ambiguous.get((column, sign), (1000,))[0]:
+                    self._ambiguous[column, sign] = small, line, cell
             elif decimal := _OTHER.get(sign, decimal):
                 self.thousands.update({sign} & _OTHER.keys())
                 self._decimal.setdefault(decimal, (line, cell))
-        elif (sign := "," if "," in cell else ".") not in self._decimal and sign in cell and is_number(cell):
-            self._decimal[sign] = line, cell
+        else:
+            sign = "," if "," in cell else "."
+            if sign not in self._decimal and sign in cell and is_number(cell):
+                self._decimal[sign] = line, cell
 
-    def _doubt(self, line: int, cell: str) -> str:
+    def _readings(self, line: int, cell: str) -> str:
         small = float(cell.replace(",", "."))
         return f"{self._path}, line {line}: {cell!r} could be {small:g} or {1000 * small:.0f}"
 

@@ -96,9 +96,9 @@ def piped(path: Path, most_bytes: int = -1) -> bytes | None:
 def opened(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
     """Yield a stream of the decompressed bytes of a file, or of the `content` that `piped` has returned."""
     with path.open("rb") if content is None else io.BytesIO(content) as file:
-        begin = file.read(10)
+        head = file.read(10)
         file.seek(0)
-        unpack = next((opener for mark, opener in _OPENERS.items() if begin.startswith(mark)), None)
+        unpack = next((opener for mark, opener in _OPENERS.items() if head.startswith(mark)), None)
         try:
             with (unpack or contextlib.nullcontext)(file) as stream:
                 yield stream
@@ -116,10 +116,10 @@ def decoded(found: bytes) -> str:
     return decoding(found)[0]
 
 
-def encoding_of(begin: bytes) -> str | None:
+def encoding_of(head: bytes) -> str | None:
     """Return the encoding that the first 100 bytes of a text show; None if it is UTF-8 or Windows-1252, unmarked."""
-    wide = "utf-16-le" if begin[1::2].count(0) >= begin[::2].count(0) else "utf-16-be"
-    return next((MARKS[mark] for mark in MARKS if begin.startswith(mark)), wide if files.is_wide(begin) else None)
+    wide = "utf-16-le" if head[1::2].count(0) >= head[::2].count(0) else "utf-16-be"
+    return next((MARKS[mark] for mark in MARKS if head.startswith(mark)), wide if files.is_wide(head) else None)
 
 
 def decoding(content: bytes) -> tuple[str, str, str | None]:
@@ -150,7 +150,7 @@ def number(text: str) -> float:
 
 def visible(text: object) -> str:
     """Return `text` for a terminal: control characters are escaped, so they cannot move the cursor or set a colour."""
-    return _UNUSUAL.sub(lambda found: found[0] if found[0].isprintable() else ascii(found[0])[1:-1], str(text))
+    return _UNUSUAL.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], str(text))
 
 
 def for_spreadsheet(text: str) -> str:

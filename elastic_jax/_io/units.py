@@ -38,14 +38,14 @@ _COUNTS = {
 
 def bandwidth(name: str, value: Any) -> Any:
     """Return bits per second, of a text such as '10Gbit', '10Gbps' or '1.5GB/s'."""
-    kind = "bits per second, or have a unit that tells bits from bytes, as in 10Gbit, 10Gbps or 1.25GB/s"
-    return _read(name, value, lambda unit: _bits(_PER_SECOND.sub("", unit)), kind)
+    expected = "bits per second, or have a unit that tells bits from bytes, as in 10Gbit, 10Gbps or 1.25GB/s"
+    return _read(name, value, lambda unit: _bits(_PER_SECOND.sub("", unit)), expected)
 
 
 def seconds(name: str, value: Any) -> Any:
     """Return seconds, of a text such as '5us', '250ms' or '2min'."""
-    kind = "seconds, or have one of the units ns, us, ms, s, min and h, as in 250ms"
-    return _read(name, value, lambda unit: _SECONDS.get(unit.casefold()), kind)
+    expected = "seconds, or have one of the units ns, us, ms, s, min and h, as in 250ms"
+    return _read(name, value, lambda unit: _SECONDS.get(unit.casefold()), expected)
 
 
 def share(name: str, value: Any) -> Any:
@@ -55,20 +55,20 @@ def share(name: str, value: Any) -> Any:
 
 def count(name: str, value: Any) -> Any:
     """Return an integer, of a text such as '7e9', '7B' or '124M'."""
-    kind = "a whole number, as in 124000000, 1.24e8, 124M or 7B"
-    return _read(name, value, lambda unit: _COUNTS.get(unit.casefold()), kind, is_whole=True)
+    expected = "a whole number, as in 124000000, 1.24e8, 124M or 7B"
+    return _read(name, value, lambda unit: _COUNTS.get(unit.casefold()), expected, is_whole=True)
 
 
 def num_bytes(name: str, value: Any) -> Any:
     """Return a whole number of bytes, of a text such as '4MB', which is 4·10⁶, or '4MiB', which is 4·2²⁰."""
-    kind = "a whole number of bytes, or have a unit that tells bits from bytes, as in 4MB or 4MiB"
-    return _read(name, value, lambda unit: (bits := _bits(unit)) and bits / 8, kind, is_whole=True)
+    expected = "a whole number of bytes, or have a unit that tells bits from bytes, as in 4MB or 4MiB"
+    return _read(name, value, lambda unit: (bits := _bits(unit)) and bits / 8, expected, is_whole=True)
 
 
 def has_unit(value: Any) -> bool:
     """Return whether `value` is a text in which something follows a number."""
-    found = _QUANTITY.fullmatch(value) if isinstance(value, str) else None
-    return bool(found and found[2])
+    match = _QUANTITY.fullmatch(value) if isinstance(value, str) else None
+    return bool(match and match[2])
 
 
 def quoted(call: str) -> str:
@@ -78,28 +78,28 @@ def quoted(call: str) -> str:
 
 def _bits(unit: str) -> Decimal | None:
     """Return the bits in a unit of size; None if it is unknown, or if its case may be careless, as in 'gb'."""
-    found = _SIZE.fullmatch(unit)
-    if found is None or (found["of"] in "bB" and found["prefix"] in ("m", "g", "t")):
+    match = _SIZE.fullmatch(unit)
+    if match is None or (match["of"] in "bB" and match["prefix"] in ("m", "g", "t")):
         return None
-    power = " kmgt".index(found["prefix"].lower() or " ")
-    is_bytes = found["of"] == "B" or found["of"].lower().startswith("byte")
-    return Decimal((1024 if found["binary"] else 1000) ** power * (8 if is_bytes else 1))
+    power = " kmgt".index(match["prefix"].lower() or " ")
+    is_bytes = match["of"] == "B" or match["of"].lower().startswith("byte")
+    return Decimal((1024 if match["binary"] else 1000) ** power * (8 if is_bytes else 1))
 
 
 def _read(
-    name: str, value: Any, factor_of: Callable[[str], Decimal | str | None], kind: str, *, is_whole: bool = False
+    name: str, value: Any, factor_of: Callable[[str], Decimal | str | None], expected: str, *, is_whole: bool = False
 ) -> Any:
     """Return the number in a text times the factor of its unit, without the rounding errors of a product of floats."""
     if not isinstance(value, str):
         return value
-    found = _QUANTITY.fullmatch(value)
-    factor = None if found is None else factor_of(found[2]) if found[2] else "1"
+    match = _QUANTITY.fullmatch(value)
+    factor = factor_of(match[2]) if match and match[2] else "1"
     may_be_thousands = is_whole and re.fullmatch(r"\d{1,3}\.000", value.strip())
-    if found is not None and factor is not None and not may_be_thousands:
-        number = Decimal(found[1].replace(",", "")) * Decimal(factor)
+    if match and factor is not None and not may_be_thousands:
+        number = Decimal(match[1].replace(",", "")) * Decimal(factor)
         if math.isfinite(number) and (not is_whole or number == int(number)):
             return int(number) if is_whole else float(number)
-    raise ValueError(f"{name} = {files.brief(value)} cannot be read; it must be {kind}")
+    raise ValueError(f"{name} = {files.brief(value)} cannot be read; it must be {expected}")
 
 
 def as_bandwidth(bits_per_second: float) -> str:
@@ -117,9 +117,14 @@ def as_seconds(number: float) -> str:
     return _scaled(number, [(1e-6, "us"), (1e-3, "ms"), (1.0, "s")]) if number else "0 s"
 
 
+def as_count(number: int, noun: str) -> str:
+    """Return a text such as '1 worker' or '8 workers'."""
+    return f"{number} {noun}{'s' if number > 1 else ''}"
+
+
 def _scaled(number: float, scales: Sequence[tuple[float, str]]) -> str:
     number = float(f"{number:.3g}")
-    scale, unit = max((each for each in scales if each[0] <= number), default=scales[0])
+    scale, unit = max((pair for pair in scales if pair[0] <= number), default=scales[0])
     return f"{number / scale:g} {unit}"
 
 
@@ -127,6 +132,8 @@ def rounded(number: float, error: float = 0.0, *, most: int = 4) -> str:
     """Return a number up to the first digit of its standard `error`, and with at most `most` significant digits."""
     if number == 0 or not math.isfinite(number):
         return f"{number:g}"
-    known = 1 + math.floor(math.log10(abs(number))) - math.floor(math.log10(error)) if 0 < error < math.inf else most
-    shown = float(f"{number:.{min(max(known, 1), most)}g}")
-    return f"{shown:,.0f}" if 1e4 <= abs(shown) < 1e12 else f"{shown:g}"
+    num_digits = (
+        1 + math.floor(math.log10(abs(number))) - math.floor(math.log10(error)) if 0 < error < math.inf else most
+    )
+    value = float(f"{number:.{min(max(num_digits, 1), most)}g}")
+    return f"{value:,.0f}" if 1e4 <= abs(value) < 1e12 else f"{value:g}"

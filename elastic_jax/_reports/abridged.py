@@ -14,9 +14,9 @@ class _Abridged(str):
 
 def text(whole: str, short: str) -> str:
     """Return `whole`, which remembers its short form."""
-    made = _Abridged(whole)
-    made.short = short
-    return made
+    abridged = _Abridged(whole)
+    abridged.short = short
+    return abridged
 
 
 def short(whole: str) -> str:

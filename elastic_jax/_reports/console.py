@@ -38,14 +38,19 @@ class Console(rich.console.Console):
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Return a string as literal text; rich calls this for each one that it measures or shows."""
-        shown = super().render_str(texts.visible(text), **{**options, "markup": False, "emoji": False})
-        shown.overflow = shown.overflow or "fold"
-        return shown
+        rendered = super().render_str(texts.visible(text), **{**options, "markup": False, "emoji": False})
+        rendered.overflow = rendered.overflow or "fold"
+        return rendered
 
 
 def page() -> Console:
     """Return the console for tables: as wide as the terminal; in a file or a log, wide enough for their rows."""
     return Console(width=None if Console().is_terminal else PAGE)
+
+
+def print_line(text: rich.console.RenderableType) -> None:
+    """Print without wrapping, so that paths and commands can be copied."""
+    page().print(text, soft_wrap=True)
 
 
 def report(text: str) -> None:
@@ -162,21 +167,21 @@ def interrupts() -> Iterator[Interrupts]:
     if threading.current_thread() is not threading.main_thread():
         yield _of_main_thread[-1]
         return
-    noted = Interrupts()
-    old: dict[signal.Signals, Any] = {}
+    request = Interrupts()
+    old_handlers: dict[signal.Signals, Any] = {}
 
-    def note(number: int, frame: FrameType | None) -> None:
+    def record_signal(number: int, frame: FrameType | None) -> None:
         del frame
-        noted.name = signal.Signals(number).name
-        for number_of_signal, handler in old.items():
-            signal.signal(number_of_signal, handler)
+        request.name = signal.Signals(number).name
+        for signum, handler in old_handlers.items():
+            signal.signal(signum, handler)
 
-    for number_of_signal in (signal.SIGINT, signal.SIGTERM):
-        old[number_of_signal] = signal.signal(number_of_signal, note)
-    _of_main_thread.append(noted)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        old_handlers[signum] = signal.signal(signum, record_signal)
+    _of_main_thread.append(request)
     try:
-        yield noted
+        yield request
     finally:
         _of_main_thread.pop()
-        for number_of_signal, handler in old.items():
-            signal.signal(number_of_signal, handler)
+        for signum, handler in old_handlers.items():
+            signal.signal(signum, handler)

@@ -14,10 +14,10 @@ from typing import Any
 @functools.cache
 def of(owner: type) -> dict[str, str]:
     """Return the docstrings of the fields of a dataclass and of its bases, which Python keeps only in the source."""
-    found = {}
-    for each in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):
-        source: Any = ast.parse(textwrap.dedent(inspect.getsource(each))).body[0]
-        for line, after in itertools.pairwise(source.body):
-            if isinstance(line, ast.AnnAssign) and isinstance(after, ast.Expr):
-                found[ast.unparse(line.target)] = " ".join(ast.literal_eval(after.value).split())
-    return found
+    docs = {}
+    for cls in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):
+        source: Any = ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0]
+        for statement, following in itertools.pairwise(source.body):
+            if isinstance(statement, ast.AnnAssign) and isinstance(following, ast.Expr):
+                docs[ast.unparse(statement.target)] = " ".join(ast.literal_eval(following.value).split())
+    return docs

@@ -20,7 +20,7 @@ _NOT_UNICODE = re.compile(r"cm[a-z]+10|Last ?Resort|STIX(NonUni|Size)|.*Emoji", 
 
 def fit(figure: Figure) -> None:
     """Give each text the fonts that it needs; a character that no font has is shown by its number, with a warning."""
-    lacking: dict[str, None] = {}
+    missing: dict[str, None] = {}
     for text in figure.findobj(Text):
         content = text.get_text()
         families = list(text.get_fontfamily())
@@ -31,15 +31,15 @@ def fit(figure: Figure) -> None:
         for letter in dict.fromkeys(content):
             if letter.isascii() or any(ord(letter) in _characters(family) for family in families):
                 continue
-            if (other := _family_with(letter)) is not None:
-                families.append(other)
+            if (fallback := _family_with(letter)) is not None:
+                families.append(fallback)
             else:
-                lacking[letter] = None
+                missing[letter] = None
                 text.set_text(text.get_text().replace(letter, f"[U+{ord(letter):04X}]"))
         text.set_fontfamily(families)
-    if lacking:
+    if missing:
         warnings.warn(
-            f"no installed font has the characters {''.join(lacking)}, so the figure shows their numbers; install one, "
+            f"no installed font has the characters {''.join(missing)}, so the figure shows their numbers; install one, "
             "such as Noto Sans CJK, and delete fontlist-*.json in Matplotlib's cache folder",
             UserWarning,
             stacklevel=3,

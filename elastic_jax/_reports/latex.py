@@ -71,7 +71,9 @@ def escaped(text: str) -> str:
             code += f"{script}{{{escaped(unicodedata.normalize('NFKC', ''.join(run)))}}}"
             continue
         for letter in map(_letter, run):
-            code += "{}" + letter if code and _LIGATURE.match(code[-1] + letter, 1) else letter
+            if code and _LIGATURE.match(code[-1] + letter, 1):
+                code += "{}"
+            code += letter
     # the \\ or the rule before a cell would take these for its argument
     return re.sub(r"^[\[*]", r"{\g<0>}", code)
 
@@ -104,5 +106,5 @@ def _letter(letter: str) -> str:
     if base.isascii() and base.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
         return f"\\{_ACCENTS[accents[0]]}{{{base}}}"
     return "".join(
-        _KNOWN.get(each, f"\\unicodeletter{{{ord(each):04X}}}{{{each.encode().hex().upper()}}}") for each in letter
+        _KNOWN.get(char, f"\\unicodeletter{{{ord(char):04X}}}{{{char.encode().hex().upper()}}}") for char in letter
     )
