@@ -162,8 +162,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     if "--version" in argv[:1]:  # before parsing, which requires a command
         print(f"elastic-jax {elastic_jax.__version__}")
         sys.exit(0)
-    if (shown := tuple(map(texts.visible, argv))) != tuple(argv):
-        _parse(shown)  # the parser's errors would repeat control characters as they are
+
+    escaped = tuple(map(texts.visible, argv))
+    if escaped != tuple(argv):
+        _parse(escaped)  # the parser's errors would repeat control characters as they are
     command = _parse(argv).command
     from elastic_jax._core import compilation_cache  # imported late, so that --help stays fast
 
@@ -181,6 +183,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
+
         with command.joined() if isinstance(command, Distributed) else nullcontext(True) as writes:
             with command.switched() if isinstance(command, Engine) else nullcontext():
                 result, status = command.execute()
@@ -238,16 +241,16 @@ _NOT_PATHS = ("label", "columns", "metric", "reach", "coordinator")
 def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
     """Raise a `ValueError` if a flag has an address instead of a path, before the command creates anything."""
     words = [word.partition("=")[2] if word.startswith("--") else word for word in argv]
-    typed = {Path(word): word for word in words}  # a Path has lost the second slash of gs://
+    as_typed = {Path(word): word for word in words}  # a Path has lost the second slash of gs://
     for field in fields(command):
-        given = getattr(command, field.name)
+        values = getattr(command, field.name)
         flag = f"--{field.name.replace('_', '-')}"
         name = flag if any(word.partition("=")[0] == flag for word in argv) else field.name
-        for value in given if isinstance(given, tuple) else (given,):
+        for value in values if isinstance(values, tuple) else (values,):
             if is_dataclass(value):
                 _refuse_addresses(value, argv)
             elif isinstance(value, Path):
-                files.check_local(name, typed.get(value, value))
+                files.check_local(name, as_typed.get(value, value))
             elif isinstance(command, Reproduce) and field.name == "name":  # it may be the address of a paper
                 continue
             elif isinstance(value, str) and field.name not in _NOT_PATHS:
@@ -266,14 +269,16 @@ def _refuse_large(command: Any) -> None:
     from elastic_jax._core import limits
 
     is_plan = isinstance(command, Plan)
-    longest = limits.MOST_PLANNED_STEPS if is_plan else limits.LARGEST
-    workers = limits.MOST_PLANNED_WORKERS if is_plan else limits.MOST_IN_STEP
-    most = {"--num-workers": workers, "period": longest, "global_period": longest}
-    given = [f"--num-workers={getattr(command, 'num_workers', '')}", *getattr(command, "set", ())]
-    given += [f"period={each}" for each in command.period.split(",")] if isinstance(command, Plan) else []
-    for name, _, text in (each.partition("=") for each in given):
-        if name in most and re.fullmatch(r"[0-9]{1,100}", text) and int(text) > most[name]:
-            raise ValueError(f"{name} = {text} is out of range; it must be an integer in [1, {most[name]}]")
+    max_period = limits.MOST_PLANNED_STEPS if is_plan else limits.LARGEST
+    max_workers = limits.MOST_PLANNED_WORKERS if is_plan else limits.MOST_IN_STEP
+    maxima = {"--num-workers": max_workers, "period": max_period, "global_period": max_period}
+    assignments = [f"--num-workers={getattr(command, 'num_workers', '')}", *getattr(command, "set", ())]
+    if is_plan:
+        assignments += [f"period={period}" for period in command.period.split(",")]
+    for assignment in assignments:
+        name, _, text = assignment.partition("=")
+        if name in maxima and re.fullmatch(r"[0-9]{1,100}", text) and int(text) > maxima[name]:
+            raise ValueError(f"{name} = {text} is out of range; it must be an integer in [1, {maxima[name]}]")
 
 
 def _check_writable(flag: str, file: Path) -> None:
@@ -295,11 +300,11 @@ def _write(file: Path, text: str) -> None:
 _format_other = warnings.formatwarning
 
 
-def _format_warning(message: Warning | str, category: type[Warning], *place: Any, **line: Any) -> str:
+def _format_warning(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> str:
     """Return a warning for users without the line of code that gave it; others keep it."""
     if category is UserWarning:
         return f"warning: {texts.visible(message)}\n"
-    return texts.visible(_format_other(message, category, *place, **line))
+    return texts.visible(_format_other(message, category, *args, **kwargs))
 
 
 def _print_error(text: str) -> None:
@@ -308,12 +313,13 @@ def _print_error(text: str) -> None:
 
 def _in_users_build(error: Exception) -> str | None:
     """Return an error of a user's own `build` or `load` with the user's lines that led to it; None for any other."""
-    others = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(others)]
+    libraries = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(libraries)]
     if os.environ.get("ELASTIC_JAX_TRACEBACK") or not {"build", "load"} & {frame.name for frame in frames}:
         return None
     lines = dict.fromkeys(f"{Path(frame.filename).name}, line {frame.lineno}: {frame.line}" for frame in frames)
-    return f"{_user_message(error) or f'{type(error).__name__}: {error}'} ({'; '.join(lines)})"
+    message = _user_message(error) or f"{type(error).__name__}: {error}"
+    return f"{message} ({'; '.join(lines)})"
 
 
 def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
@@ -325,8 +331,8 @@ def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
     if isinstance(error, MemoryError) or re.match(r"RESOURCE_EXHAUSTED|INTERNAL.*Out of memory", str(error)):  # XLA's
         return _out_of_memory(error, argv)
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    if any(Path(place.filename).is_relative_to(PACKAGES / name) for name in NAMES):
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    if any(Path(frame.filename).is_relative_to(PACKAGES / name) for name in NAMES):
         return str(error)
     return None
 
@@ -338,10 +344,15 @@ def _out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
     flag = ""
     large = []
     for word in argv:
-        flag = word if word.startswith("--") else flag
+        if word.startswith("--"):
+            flag = word
         if re.search(r"(?<![\w.])\d{4}", word):
             large.append(word if word == flag else f"{flag} {word}")
     memory = limits.of_host() if isinstance(error, MemoryError) else limits.of_device()
-    cause = f" for {', '.join(large)}" * bool(large)
-    reason = str(error).partition("\n")[0].rstrip(".")
-    return f"not enough memory{cause}{f': {reason}' * bool(reason)}; the limit is {memory}"
+
+    message = "not enough memory"
+    if large:
+        message += f" for {', '.join(large)}"
+    if reason := str(error).partition("\n")[0].rstrip("."):
+        message += f": {reason}"
+    return f"{message}; the limit is {memory}"

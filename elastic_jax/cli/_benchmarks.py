@@ -17,7 +17,7 @@ from rich.table import Table
 from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._reports import provenance
-from elastic_jax._reports.console import Console, page
+from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
 from elastic_jax.cli.flags import check_layout
@@ -42,13 +42,18 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     rounds = arguments.positive_integer("--rounds", flags.rounds)
     if flags.cliffs is not None and (flags.peers or flags.first_result):
         raise ValueError(f"--cliffs is given with {'--peers' if flags.peers else '--first-result'}; give one of them")
-    alone = _peers if flags.peers else _first_result if flags.first_result else None
-    measure = alone or (_steps if flags.cliffs is None else _cliff_ratios)
-    console = page()
+
+    if flags.peers:
+        measure = _peers
+    elif flags.first_result:
+        measure = _first_result
+    else:
+        measure = _steps if flags.cliffs is None else _cliff_ratios
     failures = list[Failure]()
-    record, is_missed = measure(flags, rounds, console, failures)
+    record, is_missed = measure(flags, rounds, failures)
+
     for failure in failures:
-        console.print(f"not measured: {failure.case}: {failure.error}", style="red")
+        page().print(f"not measured: {failure.case}: {failure.error}", style="red")
     record |= {
         "failures": [asdict(failure) for failure in failures],
         "machine": provenance.machine(),
@@ -58,59 +63,67 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     return record, int(is_missed or bool(failures))
 
 
-def _steps(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time the steps of variants, relaxations and single mechanisms, and the cliffs."""
     for name in flags.algorithms:
         algorithms.variant(name)
     for n in flags.num_workers:
         arguments.positive_integer("--num-workers", n)
-    chosen = [name for name in workloads.WORKLOADS if not flags.workloads or name.startswith(flags.workloads)]
-    if not chosen:
+    workload_names = [name for name in workloads.WORKLOADS if not flags.workloads or name.startswith(flags.workloads)]
+    if not workload_names:
         arguments.one_of("--workloads", flags.workloads[0], workloads.WORKLOADS)
     per_worker = arguments.positive_integer("--devices-per-worker", flags.devices_per_worker)
     counts = _device_counts(flags)
     for count in counts:
         check_layout(f"--num-devices = {count}", count, per_worker, None)
+
     cases = [
         (algorithm, workload, n, count)
-        for workload in chosen
+        for workload in workload_names
         for algorithm in flags.algorithms
         for n in flags.num_workers
         for count in counts
         if n % (count // per_worker) == 0
     ]
-    labels = [(label, count) for label in relaxed.CASES for count in counts] if flags.relaxed else []
-    others = "" if flags.markdown is None else "".join(read_parts(flags.markdown).values())
-    flat_rates = list[rates.Rate]()
+    relaxations = [(label, count) for label in relaxed.CASES for count in counts] if flags.relaxed else []
+    other_sections = "" if flags.markdown is None else "".join(read_parts(flags.markdown).values())
+    mechanism_rates = list[rates.Rate]()
     rows = list[grid.Row]()
 
-    def keep(kind: list[Any], measured: Sequence[Any]) -> None:
-        kind.extend(measured)
+    def write_markdown() -> None:
         if flags.markdown is not None:  # write after each measurement, in case the compiler aborts the process
-            flags.markdown.write_text(_markdown(rows, flat_rates) + others, encoding="utf-8")
+            flags.markdown.write_text(_markdown(rows, mechanism_rates) + other_sections, encoding="utf-8")
 
-    def row(measure: Callable[..., grid.Row], *case: Any) -> None:
+    def measure_row(measure: Callable[..., grid.Row], *case: Any) -> None:
         attempt = partial(measure, *case, num_rounds=rounds, devices_per_worker=per_worker)
-        keep(rows, [attempt() if grid.is_disturbed(first := attempt(), rows) else first])
+        row = attempt()
+        if grid.is_disturbed(row, rows):
+            row = attempt()
+        rows.append(row)
+        write_markdown()
 
     def measure_rates() -> None:
-        keep(flat_rates, rates.all_rates(rounds))
+        mechanism_rates.extend(rates.all_rates(rounds))
+        write_markdown()
 
-    _measure_each("mechanisms", [()] if flags.rates else [], measure_rates, console, failures)
-    _measure_each("timing", cases, partial(row, grid.measure), console, failures)
-    _measure_each("relaxations", labels, partial(row, relaxed.measure), console, failures)
+    _measure_each("mechanisms", [()] if flags.rates else [], measure_rates, failures)
+    _measure_each("timing", cases, partial(measure_row, grid.measure), failures)
+    _measure_each("relaxations", relaxations, partial(measure_row, relaxed.measure), failures)
+
     missed = [row.limit is not None and row.ratio > row.limit for row in rows]
     title = "one step of all workers, compared with the best hand-written loop"
-    console.print(_table(title, GRID_COLUMNS, [_grid_cells(row, rows) for row in rows], missed), *_footnotes(rows))
-    if flat_rates:
-        missed += (missed_rates := [not rate.is_met for rate in flat_rates])
-        console.print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, flat_rates), missed_rates))
-    record = {"rows": [asdict(row) for row in rows], "rates": [asdict(rate) for rate in flat_rates]}
-    cliffs, is_missed = _cliff_ratios(flags, rounds, console, failures) if flags.rates else ({"cliffs": []}, False)
+    page().print(_table(title, GRID_COLUMNS, [_grid_cells(row, rows) for row in rows], missed), *_footnotes(rows))
+    if mechanism_rates:
+        missed_rates = [not rate.is_met for rate in mechanism_rates]
+        missed += missed_rates
+        page().print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, mechanism_rates), missed_rates))
+
+    record = {"rows": [asdict(row) for row in rows], "rates": [asdict(rate) for rate in mechanism_rates]}
+    cliffs, is_missed = _cliff_ratios(flags, rounds, failures) if flags.rates else ({"cliffs": []}, False)
     return record | cliffs, any(missed) or is_missed
 
 
-def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _cliff_ratios(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Measure what people run against jobs that need as much."""
     cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or ())}
     rows = list[_cliffs.Row]()
@@ -118,11 +131,11 @@ def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Fa
     def measure(name: str) -> None:
         rows.append(_cliffs.measure(cases[name], rounds))
 
-    _measure_each("cliffs", [(name,) for name in cases], measure, console, failures)
+    _measure_each("cliffs", [(name,) for name in cases], measure, failures)
     cells = [_cliff_cells(row) for row in rows]
     missed = [not row.is_met for row in rows]
     if rows:
-        console.print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
+        page().print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
         command = shlex.join(["elastic-jax", "bench", "--cliffs", *(flags.cliffs or ())])
         about = (
             f"Made by `{command} --markdown FILE`: both sides are measured in turn; medians of {rounds}, "
@@ -132,31 +145,33 @@ def _cliff_ratios(flags: Bench, rounds: int, console: Console, failures: list[Fa
     return {"cliffs": [row._asdict() for row in rows]}, any(missed)
 
 
-def _peers(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time the same work in other libraries; each side is a program in its own environment."""
     rows = list[peers.Row]()
-    for comparison in track(peers.COMPARISONS, "timing", console=console):
+    for comparison in track(peers.COMPARISONS, "timing", console=page()):
         try:
             rows.append(peers.compare(comparison, FOLDER, num_rounds=rounds))
         except RuntimeError as error:
             failures.append(Failure(f"{comparison.work}, compared with {comparison.peer.name}", str(error)))
     cells = [_peer_cells(row) for row in rows]
-    console.print(_table("rounds or steps of the same work", COLUMNS, cells))
-    about = "each side is a program in its own environment, and they compute in turn; medians."
-    _write_section(flags, "peers", f"Made by `make bench-peers`: {about}", markdown_table(COLUMNS, cells))
+    page().print(_table("rounds or steps of the same work", COLUMNS, cells))
+    about = (
+        "Made by `make bench-peers`: each side is a program in its own environment, and they compute in turn; medians."
+    )
+    _write_section(flags, "peers", about, markdown_table(COLUMNS, cells))
     return {"peers": [row._asdict() for row in rows]}, False
 
 
-def _first_result(flags: Bench, rounds: int, console: Console, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _first_result(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time whole commands, to see how long users wait for a first result."""
     waits = list[_first_results.Wait]()
     try:
-        waits = _first_results.measure(rounds, track=partial(track, description="waiting", console=console))
+        waits = _first_results.measure(rounds, track=partial(track, description="waiting", console=page()))
     except RuntimeError as error:
         failures.append(Failure("first result", str(error)))
     cells = [(wait.what, f"{wait.seconds:.1f}", f"{wait.ratio:.1f}") for wait in waits]
     if waits:
-        console.print(_table("from the start of a command to its end", _WAIT_COLUMNS, cells))
+        page().print(_table("from the start of a command to its end", _WAIT_COLUMNS, cells))
         about = "Made by `elastic-jax bench --first-result --markdown FILE`: whole commands, from start to end"
         _write_section(flags, "first result", f"{about}; medians of {rounds}.", markdown_table(_WAIT_COLUMNS, cells))
     return {"first_result": [wait._asdict() for wait in waits]}, False
@@ -184,11 +199,10 @@ def _measure_each(
     description: str,
     cases: Sequence[tuple[Any, ...]],
     measure: Callable[..., None],
-    console: Console,
     failures: list[Failure],
 ) -> None:
     """Measure each case; failed cases, and those left after an interruption, are added to `failures`."""
-    for number, case in enumerate(track(cases, description, console=console)):
+    for number, case in enumerate(track(cases, description, console=page())):
         if failures and failures[-1].error == INTERRUPTED:
             break
         what = ", ".join(map(str, case)) or description
@@ -207,14 +221,22 @@ def _footnotes(rows: Sequence[grid.Row]) -> list[str]:
 
 
 def _grid_cells(row: grid.Row, rows: Sequence[grid.Row]) -> tuple[str, ...]:
-    name = row.algorithm.replace(", memory)", ", error feedback)")  # programs know the case by its name in JSON
-    limit = "" if row.limit is None else f"{row.limit:.3g}"
-    ideal = f"{row.ideal_ms:.3g}" + "†" * grid.is_disturbed(row, rows)
-    times = f"{row.step_ms:.3g}", ideal, f"{row.ratio:.2f}", limit, f"{row.compile_s:.1f}"
-    sizes = row.num_workers, row.num_devices, row.state_bytes, row.formula_bytes
-    num_workers, num_devices, state_bytes, formula_bytes = map(str, sizes)
-    num_devices += f", {row.devices_per_worker} a worker" * (row.devices_per_worker > 1)
-    return name, row.problem, num_workers, num_devices, *times, state_bytes, formula_bytes
+    """Return the cells under `GRID_COLUMNS`."""
+    per_worker = f", {row.devices_per_worker} a worker" if row.devices_per_worker > 1 else ""
+    footnote = "†" if grid.is_disturbed(row, rows) else ""
+    return (
+        row.algorithm.replace(", memory)", ", error feedback)"),  # programs know the case by its name in JSON
+        row.problem,
+        str(row.num_workers),
+        f"{row.num_devices}{per_worker}",
+        f"{row.step_ms:.3g}",
+        f"{row.ideal_ms:.3g}{footnote}",
+        f"{row.ratio:.2f}",
+        "" if row.limit is None else f"{row.limit:.3g}",
+        f"{row.compile_s:.1f}",
+        str(row.state_bytes),
+        str(row.formula_bytes),
+    )
 
 
 def _rate_cells(rate: rates.Rate) -> tuple[str, ...]:
@@ -222,7 +244,7 @@ def _rate_cells(rate: rates.Rate) -> tuple[str, ...]:
 
 
 def _cliff_cells(row: _cliffs.Row) -> tuple[str, ...]:
-    value, baseline = (f"{float(f'{each:.3g}'):,g}" for each in (row.value, row.baseline))  # without an exponent
+    value, baseline = (f"{float(f'{number:.3g}'):,g}" for number in (row.value, row.baseline))  # without an exponent
     measured = f"{value} / {baseline} {row.unit}"
     return row.name, row.against, measured, f"{row.ratio:.2f}", f"{row.limit:g}", "yes" if row.is_met else "NO"
 
@@ -232,9 +254,7 @@ def _peer_cells(row: peers.Row) -> tuple[str, ...]:
     return row.work, row.peer, f"{row.ours_ms:.3g}", f"{row.theirs_ms:.3g}", f"{ratio:,g}"
 
 
-def _table(
-    title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], is_missed: Sequence[bool] | None = None
-) -> Table:
+def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], is_missed: Sequence[bool] = ()) -> Table:
     """Return a table for the terminal, with missed limits in red."""
     table = Table(*columns, title=title)
     for number, cells in enumerate(rows):

@@ -21,50 +21,57 @@ def tighten(words: Sequence[str], *, folder: Path, seed: int, algorithm: str | N
     """Print the ratios of the settings with all `words` in their name; return {"instances": [...]} and the status."""
     console = page()
     with settings.only(algorithm):
-        found, left_out = _find(words, console, folder=folder, seed=seed, algorithm=algorithm)
-    found.sort(key=lambda each: (each.instance.setting, each.instance.kind))
-    if found:
-        console.print(_table(found))
-        for line in (*_notes(found), f"Instances are in {folder}"):
+        results, left_out = _find(words, console, folder=folder, seed=seed, algorithm=algorithm)
+    results.sort(key=lambda result: (result.instance.setting, result.instance.kind))
+    if results:
+        console.print(_table(results))
+        for line in (*_notes(results), f"Instances are in {folder}"):
             console.print(line)
     for what, reason in left_out.items():
         console.print(f"Left out: {what}: {reason}.")
-    return {"instances": list(map(_row, found))}, int(any(each.verdict == "exceeded" for each in found))
+    return {"instances": list(map(_row, results))}, int(any(result.verdict == "exceeded" for result in results))
 
 
-def _row(found: Judged) -> dict[str, Any]:
-    fields = found.instance._asdict() | found._asdict()
+def _row(result: Judged) -> dict[str, Any]:
+    fields = result.instance._asdict() | result._asdict()
     del fields["instance"], fields["variables"]
-    return fields | {"is_exact": found.is_exact, "is_tight": found.verdict == "attained"}
+    return fields | {"is_exact": result.is_exact, "is_tight": result.verdict == "attained"}
 
 
-def _table(found: Sequence[Judged]) -> Table:
-
-    headings = "setting", "instance", "ratio to the bound", "where", "verdict", "covers", "tree distance"
-    table = Table(*headings, title="How near the bounds can be approached")
-    for each in found:
-        instance = each.instance
-        largest = each.instance.largest_tree_distance
+def _table(results: Sequence[Judged]) -> Table:
+    table = Table(
+        "setting",
+        "instance",
+        "ratio to the bound",
+        "where",
+        "verdict",
+        "covers",
+        "tree distance",
+        title="How near the bounds can be approached",
+    )
+    for result in results:
+        instance = result.instance
+        largest = instance.largest_tree_distance
         table.add_row(
             instance.setting,
             instance.kind,
-            f"{instance.ratio:.4g}" + ", exact" * each.is_exact,
+            f"{instance.ratio:.4g}" + (", exact" if result.is_exact else ""),
             f"t = {instance.step}, i = {instance.worker}",
-            Text(each.verdict, style="bold red" * (each.verdict == "exceeded")),
-            "T = {num_steps}, n = {num_workers}, d = {dimensions[0]}, {schedules}".format(**each.covers),
+            Text(result.verdict, style="bold red" if result.verdict == "exceeded" else ""),
+            "T = {num_steps}, n = {num_workers}, d = {dimensions[0]}, {schedules}".format(**result.covers),
             "" if largest is None else f"{largest}, mean {instance.mean_tree_distance:.3g}",
         )
     return table
 
 
-def _notes(found: Sequence[Judged]) -> Iterator[str]:
+def _notes(results: Sequence[Judged]) -> Iterator[str]:
     """Say what keeps a row from a stronger verdict."""
-    for each in found:
-        what = f"{each.instance.setting}, {each.instance.kind}"
-        if each.reason:
-            yield f"{what} is {each.verdict}: {each.reason}."
-        elif each.verdict == "not refuted" and each.instance.ratio >= TIGHT and each.not_exact:
-            yield f"{what} reaches the bound, but an upper limit is missing: {'; '.join(each.not_exact)}."
+    for result in results:
+        what = f"{result.instance.setting}, {result.instance.kind}"
+        if result.reason:
+            yield f"{what} is {result.verdict}: {result.reason}."
+        elif result.verdict == "not refuted" and result.instance.ratio >= TIGHT and result.not_exact:
+            yield f"{what} reaches the bound, but an upper limit is missing: {'; '.join(result.not_exact)}."
     yield "Gradients have norms of at most M = 1; noise has σ = 1 and L = 1."
 
 
@@ -87,14 +94,14 @@ def _find(
         asked = " ".join(words)
         hint = _statements.file_for(asked) or "; try shared_memory_sgd"
         raise ValueError(f"settings = {asked!r} matches no setting{hint}")
+
     tightest = []
     left_out = {}
     with counting_jobs(console, len(wanted)) as begin:
         for kind, setting in wanted:
             begin(f"{setting}, {kind}")
-            known = stored.get((kind, setting))
-            if known is not None:
-                tightest.append(verdicts.judged(known))
+            if (kind, setting) in stored:
+                tightest.append(verdicts.judged(stored[kind, setting]))
             elif isinstance(best := search.best(kind, setting, seed=seed), str):
                 left_out[f"{setting}, {kind}"] = best
             else:

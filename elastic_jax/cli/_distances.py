@@ -51,7 +51,7 @@ def check_has_constant(algorithm: base.Algorithm) -> None:
 
 
 def bounds(
-    sweep: run.Sweep, metric: str, algorithms: Sequence[base.Algorithm], params: base.Params, known: base.Constants
+    sweep: run.Sweep, metric: str, algorithms: Sequence[base.Algorithm], params: base.Params, constants: base.Constants
 ) -> dict[str, np.ndarray]:
     """Return {key of `BOUNDS`: float[points]}, the mean over seeds; NaN where there is none."""
     from proofs_check.live.variant import declared_distance  # slow to import
@@ -59,8 +59,12 @@ def bounds(
     columns = {"bound": sweep.last(f"{metric}_bound").mean(axis=1)}
     if metric == "consistency_constant":
         points = zip(algorithms, np.sqrt(sweep.last("largest_grad_sq")).mean(axis=1), strict=True)
-        declared = np.array([declared_distance(algorithm, params, grad, known) for algorithm, grad in points], float)
-        columns["declared_bound"] = declared / [base.hyper_parameters(each)["step_size"] for each in algorithms]
+        declared = np.array(
+            [declared_distance(algorithm, params, grad, constants) for algorithm, grad in points], float
+        )
+        columns["declared_bound"] = declared / [
+            base.hyper_parameters(algorithm)["step_size"] for algorithm in algorithms
+        ]
     return {name: np.where(np.isfinite(column), column, np.nan) for name, column in columns.items()}
 
 
@@ -68,23 +72,27 @@ def draw(sweep: run.Sweep, metric: str, bounds: Mapping[str, np.ndarray]) -> Fig
     """Draw the metric and its bounds over the first swept argument, in one colour for each value of the others."""
     from elastic_jax import figures  # Matplotlib is slow to import
 
-    across, *others = sweep.points[0]
-    texts = [sweep.texts(place) for place in range(len(sweep.points))]
-    positions = np.array([figures.plain_text(point[across]) for point in texts])
+    x_name, *others = sweep.points[0]
+    texts = [sweep.texts(index) for index in range(len(sweep.points))]
+    positions = np.array([figures.plain_text(point[x_name]) for point in texts])
     lines = np.array([figures.plain_text(" ".join(f"{name}={point[name]}" for name in others)) for point in texts])
     band = bands.of_mean(np.nan_to_num(sweep.last(metric).T, posinf=np.nan))
+
     figure, (axis,) = figures.flat_panels(1, height=2.8)
     for line, color in zip(dict.fromkeys(lines), itertools.cycle(figures.COLORS)):
-        is_on = lines == line
-        errors = np.nan_to_num(band.high - band.middle)[is_on]
-        axis.errorbar(positions[is_on], band.middle[is_on], errors, fmt="o-", color=color, label=line or "measured")
+        is_on_line = lines == line
+        errors = np.nan_to_num(band.high - band.middle)[is_on_line]
+        axis.errorbar(
+            positions[is_on_line], band.middle[is_on_line], errors, fmt="o-", color=color, label=line or "measured"
+        )
         for name, values in bounds.items():
             label, style = BOUNDS[name]
             if not np.isnan(values).all():
-                axis.plot(positions[is_on], values[is_on], f".{style}", color=color, label=label)
+                axis.plot(positions[is_on_line], values[is_on_line], f".{style}", color=color, label=label)
+
     # a logarithmic axis cannot show a distance that is 0 but for rounding
     is_log = np.fmin.reduce(band.middle) > 1e-3 * np.fmax.reduce(band.middle)
-    axis.set(xlabel=figures.plain_text(across), ylabel=LABELS[metric], yscale="log" if is_log else "linear")
+    axis.set(xlabel=figures.plain_text(x_name), ylabel=LABELS[metric], yscale="log" if is_log else "linear")
     axis.set_title("How far are the views from x?")
     figures.legend(figure, [axis], columns=3)
     return figure

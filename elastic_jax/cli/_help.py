@@ -53,41 +53,46 @@ GROUPS = {
         "font",
         "json",
     ),
-    "devices and clusters": (*(each.name for each in fields(Distributed)), "dry_run", "accelerator"),
+    "devices and clusters": (*(field.name for field in fields(Distributed)), "dry_run", "accelerator"),
 }
 """The flags that come after the usual ones."""
 
 
 def of_command(name: str, command: type) -> str:
     """Return the help of a command, which is a dataclass of its flags."""
-    kinds = get_type_hints(command, include_extras=True)
+    hints = get_type_hints(command, include_extras=True)
     docs = field_docs.of(command)
-    entries = {each.name: _entry(each, kinds[each.name], docs.get(each.name, "")) for each in fields(command)}
-    usual = sorted(
-        (flag for flag in entries if flag not in sum(GROUPS.values(), ())), key=lambda f: entries[f][2] == "-"
-    )
+    entries = {field.name: _entry(field, hints[field.name], docs.get(field.name, "")) for field in fields(command)}
+    grouped = sum(GROUPS.values(), ())
+    usual = [flag for flag in entries if flag not in grouped]
+    usual.sort(key=lambda flag: entries[flag].startswith("  -"))  # positional arguments first
+
     parts = [f"usage: elastic-jax {name} ...", *map(_wrapped, inspect.cleandoc(command.__doc__ or "").split("\n\n"))]
     for title, flags in {"usual arguments": usual, **GROUPS}.items():
-        if own := [entries[flag] for flag in flags if flag in entries]:
-            parts.append("\n".join([f"{title}:", *own]))
+        if group_entries := [entries[flag] for flag in flags if flag in entries]:
+            parts.append("\n".join([f"{title}:", *group_entries]))
     return "\n\n".join(parts)
 
 
 def _entry(field: Field[Any], kind: Any, text: str) -> str:
     notes = getattr(kind, "__metadata__", ())
-    given = {key: value for note in notes for key in ("metavar", "help") if (value := getattr(note, key, None))}
-    kind = kind.__origin__ if notes else kind
-    first = next((each for each in get_args(kind) if not isinstance(each, str)), kind)
-    value = "|".join(get_args(first)) if get_origin(first) is Literal else first.__name__.upper()
-    flag = f"--{field.name.replace('_', '-')}"
-    more = " ..." * (get_origin(kind) is tuple)
-    head = flag if kind is bool else f"{flag} {given.get('metavar', value + more)}"
-    if kind is bool and field.default:
-        head = f"--no-{flag[2:]}"
+    overrides = {key: metavar for note in notes for key in ("metavar", "help") if (metavar := getattr(note, key, None))}
+    if notes:
+        kind = kind.__origin__
+
+    value_type = next((argument for argument in get_args(kind) if not isinstance(argument, str)), kind)
+    metavar = "|".join(get_args(value_type)) if get_origin(value_type) is Literal else value_type.__name__.upper()
+    name = field.name.replace("_", "-")
+    ellipsis = " ..." if get_origin(kind) is tuple else ""
     if tyro.conf.Positional in notes:
-        head = given.get("metavar", field.name.upper() + more)
+        head = overrides.get("metavar", field.name.upper() + ellipsis)
+    elif kind is bool:
+        head = f"--no-{name}" if field.default else f"--{name}"
+    else:
+        head = f"--{name} {overrides.get('metavar', metavar + ellipsis)}"
+
     default = " ".join(map(str, field.default)) if isinstance(field.default, tuple) else field.default
-    text = given.get("help", text)
+    text = overrides.get("help", text)
     if default is MISSING:
         text += " (required)"
     elif kind is not bool and default not in (None, ""):

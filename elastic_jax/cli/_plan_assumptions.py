@@ -45,8 +45,11 @@ def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumptio
     """Yield all that was assumed."""
     yield from _of_link(flags, inputs)
     if flags.step_times is None:
-        text = "all gradients take equally long, without stragglers; --step-times reads measured times"
-        yield Assumption("step_time_spread", 0.0, text)
+        yield Assumption(
+            "step_time_spread",
+            0.0,
+            "all gradients take equally long, without stragglers; --step-times reads measured times",
+        )
     if inputs.bits_per_number == 32:
         yield Assumption("bits_per_number", 32, "32 bits per number; --bits-per-number 16 sends half precision")
     if inputs.params is None:
@@ -54,11 +57,15 @@ def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumptio
     if not (inputs.periods or inputs.runs or flags.curves or "period" in inputs.bound):
         for row in methods.rows:
             if takes_period(row.algorithm):
-                text = f"period {row.period} for {row.algorithm}, its default; --period gives others"
-                yield Assumption("period", row.period, text)
+                yield Assumption(
+                    "period", row.period, f"period {row.period} for {row.algorithm}, its default; --period gives others"
+                )
     if methods.to_loss is None and inputs.num_steps is None:
-        text = f"{planning.STEPS_OF_WORK:,} gradients of each worker; --num-steps gives the length of your training"
-        yield Assumption("num_steps", planning.STEPS_OF_WORK, text)
+        yield Assumption(
+            "num_steps",
+            planning.STEPS_OF_WORK,
+            f"{planning.STEPS_OF_WORK:,} gradients of each worker; --num-steps gives the length of your training",
+        )
     for remark, names, text in _remarks(methods):
         if _OF_ONE_VECTOR not in remark:
             yield Assumption("remark", names, text)
@@ -71,8 +78,8 @@ def _remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
         for remark in row.remarks:
             remarks.setdefault(remark, []).append(name)
     for remark, names in remarks.items():
-        whose = "each method" if len(names) == len(methods.names) > 1 else "; ".join(names)
-        yield remark, names, f"{whose}: {remark}"
+        subject = "each method" if len(names) == len(methods.names) > 1 else "; ".join(names)
+        yield remark, names, f"{subject}: {remark}"
 
 
 def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
@@ -81,53 +88,65 @@ def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
     if not any(math.isfinite(level.bandwidth) for level in _levels(link)):
         yield Assumption("bandwidth", None, "unlimited bandwidth; --bandwidth or --calibrate gives that of your link")
     if _has_latency_of_tcp(flags, inputs):
-        text = (
+        yield Assumption(
+            "latency",
+            links.EFFECTIVE_LATENCY,
             f"a latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop, fitted to PyTorch over TCP on four "
-            f"machines; {_how_to_give_latency(flags)}"
+            f"machines; {_how_to_give_latency(flags)}",
         )
-        yield Assumption("latency", links.EFFECTIVE_LATENCY, text)
     elif flags.latency is None and not (fit and fit.is_latency_fitted) and not link.latency:
         yield Assumption("latency", 0.0, f"no latency; {_how_to_give_latency(flags)}")
     for nominal, reached in _throughputs(link):
         lost = f"{1 - reached / nominal:.0%}" if reached < nominal else "none"
-        text = (
+        yield Assumption(
+            "lost_throughput",
+            1 - reached / nominal,
             f"{lost} of the throughput of {units.as_bandwidth(nominal)} is lost, as fitted to PyTorch over TCP; "
-            "--calibrate measures it"
+            "--calibrate measures it",
         )
-        yield Assumption("lost_throughput", 1 - reached / nominal, text)
+
     if link.takes_time:
         if _is_ring_assumed(flags, link):
-            hops = f", of {2 * (inputs.num_workers - 1)} hops among all workers" * (link.inner is None)
-            text = f"an all-reduce is a ring{hops}; --link \"link(..., all_reduce='tree')\" gives another"
-            yield Assumption("all_reduce", "ring", text)
+            hops = f", of {2 * (inputs.num_workers - 1)} hops among all workers" if link.inner is None else ""
+            yield Assumption(
+                "all_reduce",
+                "ring",
+                f"an all-reduce is a ring{hops}; --link \"link(..., all_reduce='tree')\" gives another",
+            )
         if fit is not None and fit.num_workers != inputs.num_workers:
-            text = f"the link of the {fit.num_workers} measured workers is also that of {inputs.num_workers}"
-            yield Assumption("measured_workers", fit.num_workers, text)
-        text = "compression takes no time, no other job shares the link, and nothing is sent during a backward pass"
-        yield Assumption("other_seconds", 0.0, text)
+            yield Assumption(
+                "measured_workers",
+                fit.num_workers,
+                f"the link of the {fit.num_workers} measured workers is also that of {inputs.num_workers}",
+            )
+        yield Assumption(
+            "other_seconds",
+            0.0,
+            "compression takes no time, no other job shares the link, and nothing is sent during a backward pass",
+        )
 
 
 def _levels(link: Link) -> list[Link]:
     """Return the links between and inside groups, as they were made."""
-    given = call_of(link)
-    return [*_levels(given["outer"]), *_levels(given["inner"])] if "outer" in given else [link]
+    arguments = call_of(link)
+    return [*_levels(arguments["outer"]), *_levels(arguments["inner"])] if "outer" in arguments else [link]
 
 
 def _over_tcp(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
     """Return the levels that `links.over_tcp` has made, with its arguments."""
-    made = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
-    return [(level, call[1]) for level, call in made if call and call[0] == "links.over_tcp"]
+    calls = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
+    return [(level, call[1]) for level, call in calls if call and call[0] == "links.over_tcp"]
 
 
 def _throughputs(link: Link) -> list[tuple[float, float]]:
     """Return the nominal bandwidth of each level over TCP, and the one that is assumed to be reached."""
-    return [(given["bandwidth"], level.bandwidth) for level, given in _over_tcp(link)]
+    return [(arguments["bandwidth"], level.bandwidth) for level, arguments in _over_tcp(link)]
 
 
 def _has_latency_of_tcp(flags: Plan, inputs: Inputs) -> bool:
     if inputs.calibration is not None:
         return flags.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
-    return any(given["latency"] is None for _, given in _over_tcp(inputs.link))
+    return any(arguments["latency"] is None for _, arguments in _over_tcp(inputs.link))
 
 
 def _how_to_give_latency(flags: Plan) -> str:
@@ -162,13 +181,16 @@ def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
         yield "--buffer-bytes has no effect on a link with unlimited bandwidth; give --bandwidth, too"
     if inputs.compute_share is not None and not has_period:
         yield f"--compute-share has no effect, since {none_of} takes a period"
-    if missing := ",".join(str(each) for each in inputs.periods if all(row.period != each for row in methods.rows)):
+
+    planned_periods = {row.period for row in methods.rows}
+    if missing := ",".join(str(period) for period in inputs.periods if period not in planned_periods):
         reason = "no run has such a period; train one that does" if has_period else f"{none_of} takes a period"
         yield f"--period {missing} has no effect, since {reason}"
     elif inputs.periods and not inputs.runs:
         for row in methods.rows:
             if takes_period(row.algorithm) and row.period not in inputs.periods:
                 yield f"--period has no effect on {row.algorithm}, which does not have a curve with such a period"
+
     names = [text.partition("=")[0].replace("-", "_") for text in flags.set]
     for name in dict.fromkeys(names):
         if name not in inputs.bound:
@@ -183,8 +205,9 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     n = inputs.num_workers
     if not link.takes_time and flags.link is None and flags.latency is None:
         yield "without --bandwidth, --link or --calibrate, messages take no time, whatever a method sends"
-    named = list(zip(methods.names, methods.rows, strict=True))
-    name, row = max(named, key=lambda each: each[1].latency_share)
+
+    named_rows = list(zip(methods.names, methods.rows, strict=True))
+    name, row = max(named_rows, key=lambda pair: pair[1].latency_share)
     if row.latency_share >= DECIDING:
         cost = f"{row.latency_share:.0%} of the time of {name}"
         is_measured = fit is not None and fit.num_workers == n  # then any algorithm gives the measured times
@@ -200,13 +223,15 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
                 f"the assumed ring decides the result: the latency of its {2 * (n - 1)} hops is {cost}, and a tree "
                 f"has only {2 * math.ceil(math.log2(n))}"
             )
-    name, row = max(named, key=lambda each: each[1].bandwidth_share)
+
+    name, row = max(named_rows, key=lambda pair: pair[1].bandwidth_share)
     for nominal, reached in _throughputs(link):
         if (share := row.bandwidth_share * (1 - reached / nominal)) >= DECIDING:
             yield (
                 f"the assumed loss of throughput decides the result: it is {share:.0%} of the time of {name}, and "
                 "was fitted to links of 50 Mbit/s and more"
             )
+
     if fit is not None and fit.num_hosts == 1 and n > fit.num_workers:
         yield (
             f"{flags.calibrate} was measured inside one machine with {fit.num_workers} ranks; if the {n} workers are "
@@ -215,9 +240,9 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
 
 
 def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
-    """Yield values far from those of real clusters; not those whose unit is written, and so is what was meant."""
-    source = "--link" if flags.link is not None else f"{flags.calibrate}" if flags.calibrate is not None else None
-    nominal = {reached: given for given, reached in _throughputs(inputs.link)}
+    """Yield warnings about values far from those of real clusters, except for values typed with a unit."""
+    source = "--link" if flags.link is not None else flags.calibrate
+    nominal = {reached: bandwidth for bandwidth, reached in _throughputs(inputs.link)}
     for level in _levels(inputs.link):
         rate = nominal.get(level.bandwidth, level.bandwidth)
         if math.isfinite(rate) and not _is_within(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
@@ -234,11 +259,13 @@ def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
             )
     if inputs.link.inner is not None and inputs.link.inner.bandwidth < inputs.link.bandwidth < math.inf:
         yield "--link is slower inside a group than between groups; the order is groups(inner, outer, group_size)"
+
     size = num_parameters(inputs)
     seconds = float(inputs.clock.means(inputs.num_workers).mean())
-    if not _is_within(
-        seconds, (PLAUSIBLE_STEPS[0], PLAUSIBLE_STEPS[1] / (10 if size < 1e9 else 1)), flags.step_seconds
-    ):
+    shortest, longest = PLAUSIBLE_STEPS
+    if size < 1e9:
+        longest /= 10
+    if not _is_within(seconds, (shortest, longest), flags.step_seconds):
         remedy = "check the unit in its heading" if flags.step_times else "a bare number is seconds, so write the unit"
         yield (
             f"{flags.step_times or '--step-seconds'} gives {units.as_seconds(seconds)} for a gradient of {size:,} "

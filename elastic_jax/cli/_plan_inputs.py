@@ -62,19 +62,23 @@ def read(flags: Plan) -> Inputs:
     variants = list(dict.fromkeys(name.strip() for name in flags.algorithm.split(",") if name.strip()))
     _check_together(flags, variants)
     _count("--num-workers", flags.num_workers, high=planning.MOST_WORKERS)
+
     runs = _runs(flags)
     clock = _clock(flags)
-    of_runs = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
-    num_workers = next((n for n in (flags.num_workers, clock.num_workers, *of_runs) if n is not None), None)
+    run_workers = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
+    num_workers = next((n for n in (flags.num_workers, clock.num_workers, *run_workers) if n is not None), None)
     link, calibration = _link(flags, num_workers)
-    if num_workers is None and calibration is None:
-        raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
+    if num_workers is None:
+        if calibration is None:
+            raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
+        num_workers = calibration.num_workers
+
     buffer_bytes = arguments.integer(
         "--buffer-bytes", units.num_bytes("--buffer-bytes", flags.buffer_bytes), low=0, high=math.inf
     )
     share = units.share("--compute-share", flags.compute_share)
     return Inputs(
-        num_workers=calibration.num_workers if num_workers is None and calibration else num_workers or 0,
+        num_workers=num_workers,
         num_parameters=_count("--num-parameters", flags.num_parameters, high=planning.MOST_PARAMETERS),
         params=None if flags.model is None else planning.shapes_of(flags.model),
         clock=clock,
@@ -100,8 +104,8 @@ def _check_together(flags: Plan, variants: list[str]) -> None:
         raise ValueError("give the methods to compare: either --algorithm, --curves or --runs")
     for pair in EXCLUSIVE:
         if all(getattr(flags, name) not in (None, ()) for name in pair):
-            one, other = (f"--{name.replace('_', '-')}" for name in pair)
-            raise ValueError(f"{one} and {other} are both given; give one of them")
+            first, second = (f"--{name.replace('_', '-')}" for name in pair)
+            raise ValueError(f"{first} and {second} are both given; give one of them")
 
 
 def _runs(flags: Plan) -> dict[str, StoredRun]:
@@ -121,7 +125,8 @@ def _clock(flags: Plan) -> Clock:
 
 def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
     latency = units.seconds("--latency", flags.latency)
-    latency = None if latency is None else arguments.real("--latency", latency, low=0.0, high=_FARTHEST)
+    if latency is not None:
+        latency = arguments.real("--latency", latency, low=0.0, high=_FARTHEST)
     if flags.calibrate is not None:
         calibration = links.calibrate(flags.calibrate, num_workers=num_workers, latency=latency)
         return calibration.link, calibration
@@ -130,15 +135,18 @@ def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration
         return links.over_tcp(bandwidth, latency), None
     if flags.link is None:
         return links.link(latency or 0.0), None
-    given = by_name.assignments([f"link={flags.link}"], flag="--link")["link"]
-    return arguments.instance("--link", given, Link, "e.g. 'link(5us, 10Gbit)'"), None
+    link = by_name.assignments([f"link={flags.link}"], flag="--link")["link"]
+    return arguments.instance("--link", link, Link, "e.g. 'link(5us, 10Gbit)'"), None
 
 
 def _bound(flags: Plan) -> dict[str, Any]:
     """Return the arguments of --set, without those that other flags decide."""
-    decided = {*NOT_SET, *["period"] * bool(flags.curves or (flags.period and not flags.runs))}
-    given = [by_name.assignments([text], flag="--set") for text in flags.set]  # a plan lists its own warnings
-    return {name: value for each in given for name, value in each.items() if name not in decided}
+    bound: dict[str, Any] = {}
+    for text in flags.set:  # one at a time, since a plan has its own warning about repeated names
+        bound |= by_name.assignments([text], flag="--set")
+    if flags.curves or (flags.period and not flags.runs):
+        bound.pop("period", None)
+    return {name: value for name, value in bound.items() if name not in NOT_SET}
 
 
 def _count(flag: str, value: int | str | None, *, high: int) -> int | None:

@@ -38,10 +38,12 @@ def predict(flags: Plan, inputs: Inputs) -> Methods:
         return _of_runs(flags, inputs)
     periods = dict.fromkeys(inputs.variants, inputs.periods) if flags.curves is None else _of_curves(flags, inputs)
     _check_arguments(inputs, list(periods))
-    with_period = {name: own for name, own in periods.items() if takes_period(name)}
+    with_period = {name: values for name, values in periods.items() if takes_period(name)}
     rows = planning.plan(list(periods), periods=with_period, has_shares=True, **inputs.settings())
-    curves = None if flags.curves is None else planning.curves_from_csv(flags.curves, rows)
-    to_loss = None if curves is None else planning.to_loss(rows, curves, flags.loss)
+
+    to_loss = None
+    if flags.curves is not None:
+        to_loss = planning.to_loss(rows, planning.curves_from_csv(flags.curves, rows), flags.loss)
     share = inputs.compute_share
     smallest = {name: planning.period_for(share, name, **_settings_of(name, inputs)) for name in with_period if share}
     return Methods(rows, names_of(rows), to_loss, [smallest.get(row.algorithm) for row in rows])
@@ -61,7 +63,7 @@ def _of_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
     """Return {variant: periods}. One without a curve for --period is left out; if it is named, it has its default."""
     assert flags.curves is not None
     periods = planning.periods_of_curves(flags.curves, inputs.variants, inputs.periods)
-    return {name: own for name, own in periods.items() if own or inputs.variants or not takes_period(name)}
+    return {name: values for name, values in periods.items() if values or inputs.variants or not takes_period(name)}
 
 
 def _of_runs(flags: Plan, inputs: Inputs) -> Methods:

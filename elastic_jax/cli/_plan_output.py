@@ -14,7 +14,6 @@ from elastic_jax._io import units
 from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.cli._plan_methods import Methods
 from elastic_jax.links import Link
-from elastic_jax.planning import SmallestPeriod
 
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
@@ -25,11 +24,11 @@ _MOST_LISTED = 16
 
 def what_was_read(flags: Plan, inputs: Inputs) -> Iterator[str]:
     """Yield lines on the workers, the model and the link, in which a wrong unit shows."""
-    means = inputs.clock.means(inputs.num_workers) if flags.step_times is not None else inputs.clock.means(1)
-    workers = f"{inputs.num_workers} worker{'s' * (inputs.num_workers != 1)}"
+    workers = units.as_count(inputs.num_workers, "worker")
     if flags.step_times is None:
-        yield f"{workers}, step time {units.as_seconds(means[0])}"
+        yield f"{workers}, step time {units.as_seconds(inputs.clock.means(1)[0])}"
     else:
+        means = inputs.clock.means(inputs.num_workers)
         scale, unit = (1e3, "ms") if means.max() < 10 else (1.0, "s")
         if len(means) <= _MOST_LISTED:
             times = ", ".join(f"{scale * mean:.4g}" for mean in means)
@@ -48,10 +47,10 @@ def num_parameters(inputs: Inputs) -> int:
 
 def _described(link: Link) -> str:
     rate = units.as_bandwidth(link.bandwidth) if math.isfinite(link.bandwidth) else "unlimited bandwidth"
-    own = f"{rate}, {units.as_seconds(link.latency)} a hop"
-    return (
-        own if link.inner is None else f"{own} between groups of {link.group_size}, and inside {_described(link.inner)}"
-    )
+    text = f"{rate}, {units.as_seconds(link.latency)} a hop"
+    if link.inner is not None:
+        text += f" between groups of {link.group_size}, and inside {_described(link.inner)}"
+    return text
 
 
 def _fit(calibration: links.Calibration) -> str:
@@ -72,27 +71,31 @@ def _fit(calibration: links.Calibration) -> str:
 def table(methods: Methods, inputs: Inputs) -> Table:
     """Return the table of predictions, with only the digits that the simulation has determined."""
     has_rounds = any(row.seconds_per_round != row.seconds_per_step for row in methods.rows)
-    has_runs = bool(inputs.runs)
     share = inputs.compute_share
-    caption = "sent: by each worker in a step, on average"
-    made = Table(*["run"] * has_runs, "method", "period", "seconds per step", caption=caption)
-    headings = ["for a gradient of each worker"] * has_rounds + ["computing", "lost to stragglers", "Mbit sent"]
-    for heading in headings if share is None else [*headings, f"period for {100 * share:g}% computing"]:
-        made.add_column(heading, justify="right")
+    labels = ["run", "method"] if inputs.runs else ["method"]
+    output = Table(*labels, "period", "seconds per step", caption="sent: by each worker in a step, on average")
+    headings = ["for a gradient of each worker"] if has_rounds else []
+    headings += ["computing", "lost to stragglers", "Mbit sent"]
+    if share is not None:
+        headings.append(f"period for {100 * share:g}% computing")
+    for heading in headings:
+        output.add_column(heading, justify="right")
+
     for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True):
-        error = row.standard_error / row.seconds_per_step
-        made.add_row(
-            *[name] * has_runs,
-            row.algorithm,
-            str(row.period),
-            units.rounded(row.seconds_per_step, row.standard_error),
-            *[units.rounded(row.seconds_per_round, error * row.seconds_per_round)] * has_rounds,
-            _percent(row.compute_share, error * row.compute_share),
-            _percent(row.straggler_share, error * (1 - row.straggler_share)),
+        relative_error = row.standard_error / row.seconds_per_step
+        cells = [name] if inputs.runs else []
+        cells += [row.algorithm, str(row.period), units.rounded(row.seconds_per_step, row.standard_error)]
+        if has_rounds:
+            cells.append(units.rounded(row.seconds_per_round, relative_error * row.seconds_per_round))
+        cells += [
+            _percent(row.compute_share, relative_error * row.compute_share),
+            _percent(row.straggler_share, relative_error * (1 - row.straggler_share)),
             units.rounded(row.bits_per_step / 1e6),
-            *["–" if smallest is None else str(smallest.period or "none")] * (share is not None),
-        )
-    return made
+        ]
+        if share is not None:
+            cells.append("–" if smallest is None else str(smallest.period or "none"))
+        output.add_row(*cells)
+    return output
 
 
 def _percent(share: float, error: float) -> str:
@@ -114,11 +117,13 @@ def record(methods: Methods, inputs: Inputs) -> dict[str, Any]:
     rows = []
     periods: dict[str, int | None] = {}
     for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True):
-        found = smallest or SmallestPeriod(None, None)
-        fields = {field: value for field, value in row._asdict().items() if field != "shares"}
-        rows.append({"name": name, **fields, "smallest_period": found.period, "why_no_period": found.reason})
+        period, reason = smallest or (None, None)
+        fields = row._asdict()
+        del fields["shares"]
+        rows.append({"name": name, **fields, "smallest_period": period, "why_no_period": reason})
         if smallest is not None:
-            periods.setdefault(row.algorithm, smallest.period)
+            periods.setdefault(row.algorithm, period)
+
     link = inputs.link
     fit = inputs.calibration
     return {
@@ -126,7 +131,8 @@ def record(methods: Methods, inputs: Inputs) -> dict[str, Any]:
         "num_parameters": num_parameters(inputs),
         "rows": rows,
         "to_loss": [
-            {"name": name, **each._asdict()} for name, each in zip(methods.names, methods.to_loss or (), strict=False)
+            {"name": name, **estimate._asdict()}
+            for name, estimate in zip(methods.names, methods.to_loss or (), strict=False)
         ],
         "smallest_periods": periods,
         "link": {"latency": link.latency, "bandwidth": link.bandwidth if math.isfinite(link.bandwidth) else None},

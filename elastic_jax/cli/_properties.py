@@ -38,7 +38,7 @@ def properties(name: str) -> Properties:
     is_timed = bool(arguments & CLOCK)
     has_graph = bool(arguments & GRAPH)
     needs = {"server": collective == "server" or (is_timed and not has_graph), "graph": has_graph, "clock": is_timed}
-    copes = {difficulty: bool(arguments & those) for difficulty, those in COPES_WITH.items()}
+    copes = {difficulty: bool(arguments & remedies) for difficulty, remedies in COPES_WITH.items()}
     copes["stragglers"] |= collective == "none"  # no worker ever waits
     copes["different data"] = hasattr(module, "EXACT")
     return Properties(*([label for label, holds in labels.items() if holds] for labels in (needs, copes)))

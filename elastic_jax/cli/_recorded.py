@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from elastic_jax._io import texts
+from elastic_jax._io import texts, units
 from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
 from proofs_check import page as pages, recorded, report
@@ -23,29 +23,32 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
     started_at = time.perf_counter()
     run = recorded.load(flags.what)
     name = texts.visible(Path(flags.what).name)
-    own, others = _statements.split(flags.statement)
-    if others or any(each.instances for each in own):
+    sources, registered_ids = _statements.split(flags.statement)
+    if registered_ids or any(source.instances for source in sources):
         raise ValueError(f"--statement {' '.join(flags.statement)} has to be files with left(run) and right(run)")
-    if own:  # its sides can read any array
+    if sources:  # its sides can read any array
         run = run._replace(ignored=())
+
     steps = recorded.Steps(run)
     measured = recorded.measure(steps)
     noise = recorded.measure_noise(steps)
     bounds = recorded.bounds(steps, noise)
     outcomes = recorded.outcomes(steps, setting=name)
-    outcomes += [own_statement.outcome(each.statement, steps, noise, setting=name) for each in own]
+    outcomes += [own_statement.outcome(source.statement, steps, noise, setting=name) for source in sources]
     seconds = time.perf_counter() - started_at
+
     checks = [check for outcome in outcomes for check in outcome.checks]
     console = page()
     warnings = shown.warnings(steps, checks)
     console.print(report.table(checks, is_recorded=True))
-    covered = shown.coverage(steps, checks, checks[len(checks) - len(own) :])
+    covered = shown.coverage(steps, checks, checks[len(checks) - len(sources) :])
     constants = [*shown.lines(run, measured), *shown.noise_lines(noise, bounds)]
     for line in [*covered, *constants, *shown.warning_lines(warnings)]:
         console.print(line)
     if flags.html is not None:
         lead = shown.lead(run, measured, name, noise, bounds, warnings, covered)
-        pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(own))
+        pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(sources))
+
     verdict = _verdict(name, checks, len(warnings))
     console.print(verdict, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
@@ -60,12 +63,12 @@ def _verdict(name: str, checks: Sequence[record.Check], num_warnings: int) -> st
         for verdict in ("violated", "undecided", "holds")
     )
     num_judged = len({*violated, *undecided, *holding})
-    of_all = f"of {num_judged} statement{'s' * (num_judged > 1)} that it can test"
-    end = f"; see the {'warning' if num_warnings == 1 else 'warnings'} above." if num_warnings else "."
+    out_of_total = f"of {units.as_count(num_judged, 'statement')} that it can test"
+    end = {0: ".", 1: "; see the warning above."}.get(num_warnings, "; see the warnings above.")
     if violated:
-        return f"Failed: {name} violates {len(violated)} {of_all}: {', '.join(violated)}{end}"
+        return f"Failed: {name} violates {len(violated)} {out_of_total}: {', '.join(violated)}{end}"
     if undecided:
-        return f"Undecided: {name} violates none {of_all}, but cannot decide {', '.join(undecided)}{end}"
+        return f"Undecided: {name} violates none {out_of_total}, but cannot decide {', '.join(undecided)}{end}"
     if not holding:
         return f"Undecided: {name} cannot test any statement{end}"
-    return f"Passed: {name} obeys {num_judged} {of_all}{end}"
+    return f"Passed: {name} obeys {num_judged} {out_of_total}{end}"

@@ -58,7 +58,23 @@ if TYPE_CHECKING:
     from elastic_jax.cli.train import Train
 
 
-_FEDERATED = "elastic_jax.presets._federated"
+def train(flags: Train) -> tuple[dict[str, Any], int]:
+    """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
+    prepared = prepare(flags)
+    start, proofs = _attach_proofs(flags, prepared)
+    if flags.dry_run:
+        return dry_run.report(start, name=Path(flags.algorithm).name, accelerator=flags.accelerator)
+    result, remarks = _run_training(start, prepared)
+    record = _report_result(flags, prepared, result, remarks)
+
+    status = 0
+    if proofs is not None:
+        record["proofs"], status = proofs.tell(result)
+        record["bounds"] = proofs.bounds
+    return record, status
+
+
+# Stage 1: prepare the problem, the algorithm, the initial parameters and the metrics.
 
 
 class Prepared(NamedTuple):
@@ -70,13 +86,12 @@ class Prepared(NamedTuple):
     """[...], the initial parameters."""
     run_dir: Path
     start: partial[run.Result]
+    """`run.run` with all its arguments."""
 
 
 def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None = None) -> Prepared:
     """Check the flags and build what they name; a sweep passes its problem, and the folder in which it has tuned."""
-    build = algorithms.variant(flags.algorithm).build
-    bound = by_name.assignments(flags.set, flag="--set", of=[build])
-    bound, times = times_of(flags, build, bound)
+    bound, times = parse_arguments(flags)
     num_workers = arguments.positive_integer("--num-workers", flags.num_workers)
     num_steps = arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
     mesh = flags.mesh(num_workers)
@@ -85,19 +100,23 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         with counting_seconds("preparing the problem"):
             problem = problem_of(flags, num_workers, mesh, [flags.algorithm])
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
-    bound |= sizes_as_weights(flags, problem, run_dir, *[tuned_in / "0"] if tuned_in else [])
+
+    tuning_runs = [tuned_in / "0"] if tuned_in else []
+    bound |= sizes_as_weights(flags, problem, run_dir, *tuning_runs)
     fixed = {"num_workers": num_workers} | ({} if flags.step_size is None else {"step_size": flags.step_size})
     build = partial(build_variant, flags.algorithm, fixed, problem.oracle)
     algorithm = build(**bound)
     every = arguments.positive_integer("--measure-every", flags.measure_every)
     if not flags.dry_run:
         _launch.check_state(algorithm, problem.init, mesh)
+
     params, key = begin(flags, problem)
     if not flags.dry_run and any(isinstance(value, by_name.OfUpdates) for value in bound.values()):
         algorithm = with_num_updates(build, params, problem, num_steps)(**bound)
-    rarely = _intervals.choose_for_objective(flags, algorithm, params, problem, run_dir)
-    measured = measures(problem, every, times, rarely) | further_measures(flags.measure, problem, every)
-    measured |= distance_between(algorithm, params, every)
+
+    objective_every = _intervals.choose_for_objective(flags, algorithm, params, problem, run_dir)
+    run_metrics = measures(problem, every, times, objective_every) | further_measures(flags.measure, problem, every)
+    run_metrics |= distance_between(algorithm, params, every)
     start = partial(
         run.run,
         algorithm,
@@ -107,7 +126,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         key=key,
         seeds=None if flags.num_seeds == 1 else arguments.positive_integer("--num-seeds", flags.num_seeds),
         seed_strategy=flags.seed_strategy,
-        metrics=without_newer_metrics(measured, run_dir),
+        metrics=without_newer_metrics(run_metrics, run_dir),
         mesh=mesh,
         run_dir=run_dir,
         checkpoint_every=flags.checkpoint_every,
@@ -117,37 +136,172 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     return Prepared(problem, algorithm, params, run_dir, start)
 
 
-def build_variant(variant: str, fixed: Mapping[str, Any], oracle: Any, /, **given: Any) -> Algorithm:
-    """Call the `build` of a variant with arguments from flags; `num_updates` is as good as infinite."""
-    return by_name.call(partial(algorithms.variant(variant).build, oracle), given, what=variant, **fixed)
+def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Parse `--set`, `--clock` and `--link`.
+
+    A variant gets the clock and the link if its steps depend on them. Otherwise they only affect the simulated seconds.
+
+    Returns:
+        The arguments of the variant's `build`, and those of `metrics.total_seconds`.
+
+    Raises:
+        ValueError: the clock or the link is given twice.
+    """
+    build = algorithms.variant(flags.algorithm).build
+    bound = by_name.assignments(flags.set, flag="--set", of=[build])
+    times = {}
+    for name, text in (("clock", flags.clock), ("link", flags.link)):
+        if text is None:
+            continue
+        if name in bound:
+            raise ValueError(f"--{name} and --set {name}=... are both given; give one of them")
+        value = by_name.assignments([f"{name}={text}"], flag=f"--{name}")[name]
+        if name == "clock" and isinstance(value, str):
+            if not os.path.isfile(files.expanded(value)):  # unlike Path.is_file, it takes any name
+                raise ValueError(f"--clock {text!r} is neither a file nor a clock, such as 'exponential(0.1)'")
+            value = clocks.from_csv(value, num_workers=flags.num_workers)
+        if name in inspect.signature(build).parameters:
+            bound[name] = value
+        else:
+            times[name] = value
+    return bound, times
 
 
-def with_num_updates(build: Build, params: Params, problem: Problem, num_steps: int) -> Build:
-    """Return a `build` that gives `num_updates` its value in each argument."""
-    known: dict[str, int] = {}  # a sweep builds again while it is traced, when nothing can be counted
+def problem_of(
+    flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = (), *, is_tuning: bool = False
+) -> Problem:
+    """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`.
 
-    def fit(name: str, given: Mapping[str, Any]) -> Any:
-        others = {other: given[other] for other in sorted(given) if other != name}
-        if (key := repr((name, others))) not in known:
-            counted = "optimizer" if name == "step_size" else name
-            known[key] = run.num_updates(
-                partial(build, **others), params, problem.data, num_steps=num_steps, name=counted
-            )
-        accumulated = 1 if name == "step_size" else opt_states.num_accumulated(given[name].at(), params)
-        return given[name].at(max(1, known[key] // accumulated))
+    Unequal shards are stored without padding if the problem and the `variants` that read it are the library's.
+    If it `is_tuning`, its test examples are a validation split.
+    """
+    module = problems.problem(flags.problem)
+    parameters = inspect.signature(module.build).parameters
+    takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+    fixed: dict[str, Any] = {"num_workers": num_workers}
+    if mesh is not None and "mesh" in parameters:
+        fixed["mesh"] = mesh
 
-    return lambda **given: build(
-        **given | {name: fit(name, given) for name in given if isinstance(given[name], by_name.OfUpdates)}
+    custom_load, load_keywords = _loader_of(module, is_needed=flags.data is not None)
+    bound = by_name.assignments(
+        flags.problem_set, flag="--problem-set", of=[module.build, module.load] if load_keywords else [module.build]
     )
+    load_arguments = {name: bound.pop(name) for name in load_keywords if name in bound}
+    if flags.target is not None and (custom_load or flags.data is None):
+        raise ValueError(f"--target {flags.target!r} does not apply: the problem does not read a table from --data")
+    if flags.data is not None or load_arguments:
+        if "dataset" not in parameters and not takes_kwargs:
+            hint = "" if flags.problem in problems.names() else "; its `build` would need an argument `dataset`"
+            raise ValueError(
+                f"--data {flags.data!r} does not apply: the problem {flags.problem!r} takes no data set{hint}"
+            )
+        from elastic_jax import data  # slow to import, and not all problems need it
+
+        if custom_load and flags.regression:
+            raise ValueError(f"--regression does not apply: the data of the problem {flags.problem!r} have no labels")
+        load: Callable[..., Any] = custom_load or partial(
+            data.load, regression=flags.regression or None, target=flags.target
+        )
+        fixed["dataset"] = load(flags.data, flags.root, **load_arguments)
+        if is_tuning:
+            fixed["dataset"] = data.for_validation(fixed["dataset"])
+        if not custom_load and fixed["dataset"].workers is not None and (takes_kwargs or "split" in parameters):
+            bound.setdefault("split", "by_worker")
+
+    if flags.problem in problems.names():
+        are_ours = {descriptions.is_ours(algorithms.variant(name).build) for name in variants}
+        with packing.requested(are_ours == {True}):
+            return by_name.call(module.build, bound, what=flags.problem, **fixed)
+    if takes_kwargs:
+        fixed |= {name: bound.pop(name) for name in list(bound) if name not in parameters}
+    return _users_problem(flags.problem, module, bound, fixed)
+
+
+def _loader_of(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
+    """Return a problem's own `load(name, root, ...)` for --data, and its keyword-only arguments.
+
+    In a user's file, a `load` may be anything else, such as NumPy's. If it is the user's and data are needed, a warning
+    says that it is not used.
+    """
+    load = getattr(module, "load", None)
+    if not callable(load) or load is getattr(sys.modules.get("elastic_jax.data"), "load", None):
+        return None, []
+    try:
+        parameters = list(inspect.signature(load).parameters.values())
+    except ValueError:  # written in C
+        parameters = []
+
+    keywords = [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind is parameter.KEYWORD_ONLY and parameter.name != "root"
+    ]
+    has_root = len(parameters) > 1 and parameters[1].name == "root"
+    if has_root and parameters[1].kind is parameters[1].KEYWORD_ONLY:
+        return lambda name, root, **more: load(name, root=root, **more), keywords
+    is_users = getattr(load, "__name__", "") != "load" or not registry.is_installed(inspect.getmodule(load))
+    is_wrapper = is_users and parameters and parameters[0].kind is parameters[0].VAR_POSITIONAL
+    if is_wrapper or has_root:
+        return load, keywords
+    if is_users and is_needed:
+        warnings.warn(
+            f"`load` of {module.__name__} is not used for --data, since its arguments are not (name, root)",
+            UserWarning,
+            stacklevel=1,
+        )
+    return None, []
+
+
+def _users_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:
+    """Call the `build` of a user's problem and check the result, which remembers the call for the run folder."""
+    parameters = inspect.signature(module.build).parameters
+    if "oracle" in list(parameters)[:1]:
+        raise ValueError(f"--problem {what} is a variant, since its `build` takes an oracle; give it to --algorithm")
+    named = {
+        name: parameter
+        for name, parameter in parameters.items()
+        if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    }
+    values = {name: parameter.default for name, parameter in named.items()} | {**fixed, **bound}
+    for name, value in values.items():
+        if value is inspect.Parameter.empty and name == "mesh":
+            fixed = {**fixed, "mesh": None}
+        elif value is inspect.Parameter.empty and "num_workers" in parameters:
+            flag = "--data" if name == "dataset" else f"--problem-set {name}=..."
+            raise ValueError(f"`build` of {what} does not have a default for {name!r}; give {flag}")
+
+    problem = by_name.call(module.build, bound, what=what, **fixed)
+    arguments.instance(f"the result of `build` of {what}", problem, Problem, "e.g. that of `supervised.build`")
+    if problem.num_workers != fixed["num_workers"]:
+        raise ValueError(
+            f"`build` of {what} makes a problem for {problem.num_workers} workers, but --num-workers = "
+            f"{fixed['num_workers']}; it must pass on its argument `num_workers`"
+        )
+
+    oracle = problem.oracle if isinstance(problem.oracle, partial) else partial(problem.oracle)
+    recorded = {name: value for name, value in values.items() if name not in ("dataset", "mesh")}
+    name = f"{module.__name__}.build"
+    return problem._replace(oracle=descriptions.remember(oracle, name, recorded | {"oracle": problem.oracle}))
+
+
+def name_of(flags: Train | Sweep) -> str:
+    """Return ALGORITHM-PROBLEM-DATA-SEED, the default name of a run folder."""
+    data = [Path(flags.data).name] if flags.data else []
+    modules = [Path(name).name.removesuffix(".py") for name in (flags.algorithm, flags.problem)]
+    return "-".join([*modules, *data, str(flags.seed)])
+
+
+_FEDERATED = "elastic_jax.presets._federated"
 
 
 def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> dict[str, Any]:
     """Return `worker_weights` for a federated preset on unequal shards, unless a flag or a stored run has others."""
-    given = [assignments.split(text)[0] for text in (*flags.set, *getattr(flags, "over", ()))]
+    assigned_names = [assignments.split(text)[0] for text in (*flags.set, *getattr(flags, "over", ()))]
     is_federated = getattr(algorithms.variant(flags.algorithm).build, "__module__", "") == _FEDERATED
     sizes = np.asarray(getattr(problem.data, "sizes", ())).tolist() if is_federated else []
-    if "worker_weights" in given or len(set(sizes)) < 2:
+    if "worker_weights" in assigned_names or len(set(sizes)) < 2:
         return {}
+
     for folder in folders:
         stored = run_folder.read_config(folder / run_folder.CONFIG)
         if stored is not None and len(set(stored["run"].get("arguments", {}).get("worker_weights", ()))) == 1:
@@ -164,6 +318,11 @@ def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> 
     return {"worker_weights": sizes}
 
 
+def build_variant(variant: str, fixed: Mapping[str, Any], oracle: Any, /, **bound: Any) -> Algorithm:
+    """Call the `build` of a variant with arguments from flags; `num_updates` is as good as infinite."""
+    return by_name.call(partial(algorithms.variant(variant).build, oracle), bound, what=variant, **fixed)
+
+
 def begin(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
     """Return the initial parameters [...] and the key of the run; a dry run allocates none."""
     seed = arguments.integer("--seed", flags.seed, low=-(2**63), high=2**63 - 1)
@@ -178,116 +337,29 @@ def _split(key: Array) -> tuple[Array, ...]:
     return tuple(jax.random.split(key))
 
 
-def train(flags: Train) -> tuple[dict[str, Any], int]:
-    """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
-    problem, algorithm, params, run_dir, start = prepare(flags)
-    if flags.details and not flags.prove:
-        warnings.warn("--details has no effect without --prove", stacklevel=1)
-    shown = flags.measure_every, run_dir, flags.measure, flags.details
-    proofs = Proofs(algorithm, params, problem, *shown) if flags.prove else None
-    # parameters that were created on the mesh are large, and nothing else refers to them
-    train_now: Callable[[], run.Result] = partial(start, donate_params=hasattr(problem.init, "mesh"))
-    if proofs is not None:
-        train_now = partial(proofs.watched, partial(start, metrics={**start.keywords["metrics"], **proofs.metrics}))
-    if flags.dry_run:
-        return dry_run.report(train_now, name=Path(flags.algorithm).name, accelerator=flags.accelerator)
-    mesh = start.keywords["mesh"]
-    # before training, since JAX falls back to the CPU if it cannot use the GPU
-    print(f"Training on {1 if mesh is None else mesh.size} x {jax.devices()[0].device_kind}", flush=True)
-    remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
-    with ThreadPoolExecutor(1) as thread:
-        if mesh is None:  # while the run compiles, which mostly takes one core
-            thread.submit(supervised.compile_evaluation, problem, params)
-        result = train_now()
-    record = _record(flags, problem, result, run_dir, remarks, mesh) | {"layout": layout_of(mesh)}
-    status = 0
-    if proofs is not None:
-        record["proofs"], status = proofs.tell(result)
-        record["bounds"] = proofs.bounds
-    return record, status
+def with_num_updates(build: Build, params: Params, problem: Problem, num_steps: int) -> Build:
+    """Return a `build` that gives `num_updates` its value in each argument."""
+    counts: dict[str, int] = {}  # a sweep builds again while it is traced, when nothing can be counted
 
+    def resolve(name: str, bound: Mapping[str, Any]) -> Any:
+        others = {other: bound[other] for other in sorted(bound) if other != name}
+        key = repr((name, others))
+        if key not in counts:
+            optimizer_name = "optimizer" if name == "step_size" else name
+            counts[key] = run.num_updates(
+                partial(build, **others), params, problem.data, num_steps=num_steps, name=optimizer_name
+            )
+        accumulated = 1 if name == "step_size" else opt_states.num_accumulated(bound[name].at(), params)
+        return bound[name].at(max(1, counts[key] // accumulated))
 
-def layout_of(mesh: Mesh | None) -> dict[str, int]:
-    """Return {num_devices, devices_per_worker, num_processes} for the record of a command."""
-    return {
-        "num_devices": 1 if mesh is None else mesh.size,
-        "devices_per_worker": layouts.devices_per_worker(mesh),
-        "num_processes": processes.num_in(mesh),
-    }
-
-
-def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) -> str:
-    """Describe who shares a worker, and what a device holds; "" if each worker is on one device."""
-    if mesh is None or (size := layouts.devices_per_worker(mesh)) == 1:
-        return ""
-    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
-    num_groups = layouts.num_groups(mesh)
-    num_own = algorithm.num_workers // num_groups
-    held, whole = map(units.as_bytes, (share([state], mesh), stacked.num_bytes(state)))
-    text = (
-        f"{mesh.size} devices in {num_groups} group{'s' * (num_groups > 1)} of {size}, with {num_own} "
-        f"worker{'s' * (num_own > 1)} in a group: a device holds {held} of the {whole} of a state"
+    return lambda **bound: build(
+        **bound | {name: resolve(name, bound) for name in bound if isinstance(bound[name], by_name.OfUpdates)}
     )
-    if share([params], mesh) == stacked.num_bytes(params):
-        needed = f"{layouts.SMALLEST_SPLIT:,} entries and an axis that {size} divides"
-        text += f"; no parameter is split, since none has {needed}"
-    return text
-
-
-def _describe_strategy(problem: base.Problem, algorithm: base.Algorithm, params: base.Params) -> str:
-    """Describe how the workers' gradients are computed; "" if the oracle has only one way."""
-    k = base.num_active(algorithm, params, problem.data)
-    views = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((k, *leaf.shape), leaf.dtype), params)
-    chosen = oracles.chosen_strategy(problem.oracle, views, problem.data)
-    if chosen is None or k == 1:
-        return ""
-    groups = f" in {chosen.num_groups} groups" if chosen.num_groups > 1 else ""
-    return f"{k} gradients a step: strategy={chosen.strategy}{groups}; --problem-set strategy=... changes it"
-
-
-def name_of(flags: Train | Sweep) -> str:
-    """Return ALGORITHM-PROBLEM-DATA-SEED, the default name of a run folder."""
-    data = [Path(flags.data).name] if flags.data else []
-    modules = [Path(name).name.removesuffix(".py") for name in (flags.algorithm, flags.problem)]
-    return "-".join([*modules, *data, str(flags.seed)])
-
-
-def times_of(
-    flags: Train | Sweep, build: Callable[..., Algorithm], bound: Mapping[str, Any]
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split `--clock` and `--link` between a variant whose steps depend on them, and the metric of simulated seconds.
-
-    Args:
-        flags: with `clock` and `link`.
-        build: of the variant.
-        bound: its other arguments.
-
-    Returns:
-        `bound` with those that `build` takes; and those that `metrics.total_seconds` takes.
-
-    Raises:
-        ValueError: one is given twice.
-    """
-    takes = inspect.signature(build).parameters
-    of_variant = dict(bound)
-    of_metric = dict[str, Any]()
-    for name, text in (("clock", flags.clock), ("link", flags.link)):
-        if text is None:
-            continue
-        if name in bound:
-            raise ValueError(f"--{name} and --set {name}=... are both given; give one of them")
-        value = by_name.assignments([f"{name}={text}"], flag=f"--{name}")[name]
-        if name == "clock" and isinstance(value, str):
-            if not os.path.isfile(files.expanded(value)):  # unlike Path.is_file, it takes any name
-                raise ValueError(f"--clock {text!r} is neither a file nor a clock, such as 'exponential(0.1)'")
-            value = clocks.from_csv(value, num_workers=flags.num_workers)
-        (of_variant if name in takes else of_metric)[name] = value
-    return of_variant, of_metric
 
 
 def measures(
-    problem: base.Problem, every: int, times: Mapping[str, Any] | None = None, rarely: int | None = None
-) -> dict[str, metrics.Metric]:
+    problem: Problem, every: int, times: Mapping[str, Any] | None = None, rarely: int | None = None
+) -> dict[str, Metric]:
     """Return the metrics of a run; the objective is measured every `rarely` steps, by default every 10 × `every`."""
     return {
         "loss": metrics.loss(every),
@@ -298,31 +370,6 @@ def measures(
         "total_seconds": metrics.total_seconds(every, **(times or {})),
         "objective": metrics.objective(problem, rarely or _rarely(every)),
     }
-
-
-def distance_between(algorithm: Algorithm, params: Params, every: int) -> dict[str, Metric]:
-    """Return a second metric of the distance, for runs whose regular measurements might all follow averagings."""
-    takes_turns = algorithm.communication.is_parallel_time or timing.own_times(algorithm) == "clock"
-    # such workers do not all average at once, and their x is a costly mean over the idle ones too
-    if every == 1 or (takes_turns and view_gaps.UNMIXED in view_gaps.with_params(algorithm, params)):
-        return {}
-    return {DISTANCE_BETWEEN: metrics.consistency_distance_sq(_coprime_interval(every))}
-
-
-def _coprime_interval(every: int) -> int:
-    """Return an interval without a common divisor with `every`, so that no period of averaging divides both."""
-    interval = round(1.618 * every)  # the golden ratio spreads even the first few measurements over a round
-    while math.gcd(interval, every) > 1:
-        interval += 1
-    return min(interval, limits.LARGEST)
-
-
-def without_newer_metrics(measured: Mapping[str, Metric], run_dir: Path, *more: str) -> dict[str, Metric]:
-    """Leave out the default metrics that a stored run was begun without, since a resumed run keeps its metrics."""
-    earlier = run_folder.read_config(run_dir / run_folder.CONFIG)
-    stored = measured if earlier is None else earlier["run"].get("metrics", {})
-    newer = {"total_gradients", DISTANCE_BETWEEN, *more}.difference(stored)
-    return {name: metric for name, metric in measured.items() if name not in newer}
 
 
 def _rarely(every: int) -> int:
@@ -345,21 +392,9 @@ OF_GRADIENTS = (
 )
 OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
 """Names for `--measure`; those of the objective need a pass over the data, and are part of every tenth measurement."""
-_OF_ONE_STEP = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
-_IN_WORDS = {
-    "loss": "loss of the batches",
-    "consistency_distance_sq": "squared distance ‖x − v‖²",
-    "consensus_distance_sq": "squared distance between views",
-    "total_gradients": "gradients computed",
-    "total_bits": "bits sent",
-    "total_seconds": "simulated seconds",
-    "grad_norm_sq": "squared gradient norm",
-}
-WITH_BANDS = ("grad_variance", "heterogeneity")
-"""Metrics whose three entries are an estimate and the ends of its band, rather than the values of workers."""
 
 
-def further_measures(names: Sequence[str], problem: base.Problem, every: int) -> dict[str, metrics.Metric]:
+def further_measures(names: Sequence[str], problem: Problem, every: int) -> dict[str, Metric]:
     """Return the metrics that `--measure` names; without batches, the critical batch size counts gradients."""
     for name in names:
         arguments.one_of("--measure", name, OF_GRADIENTS + OF_OBJECTIVE)
@@ -372,190 +407,51 @@ def further_measures(names: Sequence[str], problem: base.Problem, every: int) ->
     }
 
 
-def problem_of(
-    flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = (), *, is_tuning: bool = False
-) -> base.Problem:
-    """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`.
-
-    Unequal shards are stored without padding if the problem and the `variants` that read it are the library's.
-    If it `is_tuning`, its test examples are a validation split.
-    """
-    module = problems.problem(flags.problem)
-    takes = inspect.signature(module.build).parameters
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in takes.values())
-    fixed: dict[str, Any] = {"num_workers": num_workers}
-    if mesh is not None and "mesh" in takes:
-        fixed["mesh"] = mesh
-    own, settable = _loader_of(module, is_needed=flags.data is not None)
-    bound = by_name.assignments(
-        flags.problem_set, flag="--problem-set", of=[module.build, *([module.load] if settable else [])]
-    )
-    of_data = {name: bound.pop(name) for name in settable if name in bound}
-    if flags.target is not None and (own or flags.data is None):
-        raise ValueError(f"--target {flags.target!r} does not apply: the problem does not read a table from --data")
-    if flags.data is not None or of_data:
-        if "dataset" not in takes and not takes_any:
-            hint = "; its `build` would need an argument `dataset`" * (flags.problem not in problems.names())
-            raise ValueError(
-                f"--data {flags.data!r} does not apply: the problem {flags.problem!r} takes no data set{hint}"
-            )
-        from elastic_jax import data  # slow to import, and not all problems need it
-
-        if own and flags.regression:
-            raise ValueError(f"--regression does not apply: the data of the problem {flags.problem!r} have no labels")
-        load: Callable[..., Any] = own or partial(data.load, regression=flags.regression or None, target=flags.target)
-        fixed["dataset"] = load(flags.data, flags.root, **of_data)
-        if is_tuning:
-            fixed["dataset"] = data.for_validation(fixed["dataset"])
-        if not own and fixed["dataset"].workers is not None and (takes_any or "split" in takes):
-            bound.setdefault("split", "by_worker")
-    if flags.problem in problems.names():
-        with packing.requested({descriptions.is_ours(algorithms.variant(name).build) for name in variants} == {True}):
-            return by_name.call(module.build, bound, what=flags.problem, **fixed)
-    if takes_any:
-        fixed |= {name: bound.pop(name) for name in list(bound) if name not in takes}
-    return _users_problem(flags.problem, module, bound, fixed)
+def distance_between(algorithm: Algorithm, params: Params, every: int) -> dict[str, Metric]:
+    """Return a second metric of the distance, for runs whose regular measurements might all follow averagings."""
+    takes_turns = algorithm.communication.is_parallel_time or timing.own_times(algorithm) == "clock"
+    # such workers do not all average at once, and their x is a costly mean over the idle ones too
+    if every == 1 or (takes_turns and view_gaps.UNMIXED in view_gaps.with_params(algorithm, params)):
+        return {}
+    return {DISTANCE_BETWEEN: metrics.consistency_distance_sq(_coprime_interval(every))}
 
 
-def _loader_of(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
-    """Return a problem's own `load(name, root, ...)` for --data, and its keyword-only arguments.
-
-    In a user's file, a `load` may be anything else, such as NumPy's. If it is the user's and data are needed, a warning
-    says that it is not used.
-    """
-    load = getattr(module, "load", None)
-    if not callable(load) or load is getattr(sys.modules.get("elastic_jax.data"), "load", None):
-        return None, []
-    try:
-        takes = list(inspect.signature(load).parameters.values())
-    except ValueError:  # written in C
-        takes = []
-    settable = [each.name for each in takes if each.kind is each.KEYWORD_ONLY and each.name != "root"]
-    if takes[1:] and takes[1].name == "root" and takes[1].kind is takes[1].KEYWORD_ONLY:
-        return lambda name, root, **more: load(name, root=root, **more), settable
-    is_users = getattr(load, "__name__", "") != "load" or not registry.is_installed(inspect.getmodule(load))
-    is_wrapper = is_users and takes and takes[0].kind is takes[0].VAR_POSITIONAL
-    if is_wrapper or (takes[1:] and takes[1].name == "root"):
-        return load, settable
-    if is_users and is_needed:
-        warnings.warn(
-            f"`load` of {module.__name__} is not used for --data, since its arguments are not (name, root)",
-            UserWarning,
-            stacklevel=1,
-        )
-    return None, []
+def _coprime_interval(every: int) -> int:
+    """Return an interval without a common divisor with `every`, so that no period of averaging divides both."""
+    interval = round(1.618 * every)  # the golden ratio spreads even the first few measurements over a round
+    while math.gcd(interval, every) > 1:
+        interval += 1
+    return min(interval, limits.LARGEST)
 
 
-def _users_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:
-    """Call the `build` of a user's problem and check the result, which remembers the call for the run folder."""
-    takes = inspect.signature(module.build).parameters
-    if "oracle" in list(takes)[:1]:
-        raise ValueError(f"--problem {what} is a variant, since its `build` takes an oracle; give it to --algorithm")
-    named = {name: each for name, each in takes.items() if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)}
-    given = {name: each.default for name, each in named.items()} | {**fixed, **bound}
-    for name, value in given.items():
-        if value is inspect.Parameter.empty and name == "mesh":
-            fixed = {**fixed, "mesh": None}
-        elif value is inspect.Parameter.empty and "num_workers" in takes:
-            flag = "--data" if name == "dataset" else f"--problem-set {name}=..."
-            raise ValueError(f"`build` of {what} does not have a default for {name!r}; give {flag}")
-    problem = by_name.call(module.build, bound, what=what, **fixed)
-    arguments.instance(f"the result of `build` of {what}", problem, Problem, "e.g. that of `supervised.build`")
-    if problem.num_workers != fixed["num_workers"]:
-        raise ValueError(
-            f"`build` of {what} makes a problem for {problem.num_workers} workers, but --num-workers = "
-            f"{fixed['num_workers']}; it must pass on its argument `num_workers`"
-        )
-    oracle = problem.oracle if isinstance(problem.oracle, partial) else partial(problem.oracle)
-    recorded = {name: value for name, value in given.items() if name not in ("dataset", "mesh")}
-    name = f"{module.__name__}.build"
-    return problem._replace(oracle=descriptions.remember(oracle, name, recorded | {"oracle": problem.oracle}))
+def without_newer_metrics(run_metrics: Mapping[str, Metric], run_dir: Path, *more: str) -> dict[str, Metric]:
+    """Leave out the default metrics that a stored run was begun without, since a resumed run keeps its metrics."""
+    config = run_folder.read_config(run_dir / run_folder.CONFIG)
+    stored = run_metrics if config is None else config["run"].get("metrics", {})
+    newer = {"total_gradients", DISTANCE_BETWEEN, *more}.difference(stored)
+    return {name: metric for name, metric in run_metrics.items() if name not in newer}
 
 
-def evaluate(problem: Problem, result: run.Result, run_dir: Path | None) -> dict[str, np.ndarray]:
-    """Return the trained model's values on held-out examples, {name: [S]}, and store them in `run_dir`."""
-    params = [rows := result.model_params]
-    if result.seed_strategy is not None:
-        params = [jax.tree.map(itemgetter(seed), rows) for seed in range(len(jax.tree.leaves(rows)[0]))]
-    with counting_seconds("evaluating the result"):
-        scores = [problem.evaluate(seed_params) for seed_params in params]
-    values = {name: np.asarray([score[name] for score in scores]) for name in scores[0]}
-    if run_dir is not None:
-        add_final(run_dir, values)
-    return values
-
-
-def describe_seeds(flags: Train | Sweep, num_seeds: int) -> str:
-    """Return the caption of a table with intervals."""
-    return f"{num_seeds} seeds share {shared_by_seeds({'own_starts': flags.own_starts})}" if num_seeds > 1 else ""
-
-
-def _record(
-    flags: Train, problem: base.Problem, result: run.Result, run_dir: Path, remarks: Sequence[str], mesh: Mesh | None
-) -> dict[str, Any]:
-    """Print the last values; return the machine-readable result."""
-    final = {name: plain(values) for name, values in _last_values(flags, result).items()}
-    scores = evaluate(problem, result, run_dir if processes.writes(mesh) else None)
-    console = Console(soft_wrap=True)
-    num_seeds = flags.num_seeds
-    if flags.data is not None and not scores:
-        console.print(f"{flags.data} has no held-out examples to evaluate the result on")
-    final |= {name: plain(values) for name, values in scores.items()}
-    heading = f"mean over {num_seeds} seeds [95 % interval]" if num_seeds > 1 else "value"
-    table = Table("after the last step", heading, caption=describe_seeds(flags, num_seeds))
-    table.add_row("steps", str(result.num_steps))
-    for name, value in final.items():
-        band = bands.of_metric(name, np.atleast_1d(np.asarray(value, float)))
-        if name in WITH_BANDS and num_seeds == 1:
-            band = bands.Band(*result.history[name][1][-1])
-        is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock
-        is_exact = name not in WITH_BANDS and np.ptp(np.asarray(value, float)) == 0
-        label = _IN_WORDS.get(name, name.replace("_", " ")) + " in that step" * (name in _OF_ONE_STEP)
-        if not is_missing:
-            table.add_row(label, f"{band.middle:.6g}" if is_exact else bands.as_text(band))
-        elif name in (*flags.measure, *scores, "objective"):
-            remarks = [*remarks, f"{name} has no finite value in this run"]
-    console.print(table)
-    for remark in filter(None, remarks):
-        console.print(remark, highlight=False)
-    device = f"{1 if mesh is None else mesh.size} x {jax.local_devices()[0].device_kind}"
-    console.print(
-        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation on {device}; the "
-        f"results are in {run_dir}"
-    )
-    with counting_seconds("collecting measurements"):
-        measured = {
-            name: {"steps": plain(steps), "values": plain(values)}
-            for name, (steps, values) in result.history.items()
-            if name not in OF_PROOFS
-        }
-    return {
-        "config": flags.config() | {"num_steps": flags.num_steps},
-        "metrics": measured,
-        "final": {"num_steps": result.num_steps, **final},
-        "run_dir": str(run_dir),
-    }
-
-
-def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
-    """Return the last value of each metric, averaged over workers: [] or [S]."""
-    axis = 0 if flags.num_seeds == 1 else 1
-    last = {
-        name: np.take(values, -1, axis=axis) for name, (_, values) in result.history.items() if name not in OF_PROOFS
-    }
-    last.pop(DISTANCE_BETWEEN, None)  # in the last step it repeats the distance
-    last |= result.final
-    last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
-    return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}
-
-
-# `elastic-jax train --prove`: checks at every step; violations are reported at once, and all verdicts at the end.
+# Stage 2: attach the checks of `--prove`. Violations are reported at once, and all verdicts at the end.
 
 FILE = "proofs.json"
 """File in the run folder that has the verdicts."""
 RATE_TERMS = "rate_terms"
 OF_PROOFS = (PROOFS, RATE_TERMS)
 """Metrics of `--prove`, which are not shown with the others."""
+
+
+def _attach_proofs(flags: Train, prepared: Prepared) -> tuple[Callable[[], run.Result], Proofs | None]:
+    """Return the call that trains, and the checks that watch it; None without `--prove`."""
+    problem, algorithm, params, run_dir, start = prepared
+    if not flags.prove:
+        if flags.details:
+            warnings.warn("--details has no effect without --prove", stacklevel=1)
+        # parameters that were created on the mesh are large, and nothing else refers to them
+        return partial(start, donate_params=hasattr(problem.init, "mesh")), None
+    proofs = Proofs(algorithm, params, problem, flags.measure_every, run_dir, flags.measure, flags.details)
+    start = partial(start, metrics=start.keywords["metrics"] | proofs.metrics)
+    return partial(proofs.watched, start), proofs
 
 
 class Proofs:
@@ -593,7 +489,7 @@ class Proofs:
         """Train, and report violations on stderr as they occur; if the run diverges, print the table first."""
         stderr = Console(stderr=True, soft_wrap=True, highlight=False)
         try:
-            return train(watch=self._live.Watch(self._checks, lambda text: stderr.print(text)))
+            return train(watch=self._live.Watch(self._checks, stderr.print))
         except run.Diverged as diverged:
             self.tell(diverged.result)
             raise
@@ -611,3 +507,157 @@ class Proofs:
         print(f"\n{summary}")
         summary.save(self._run_dir)
         return self._live.as_json(verdicts), self._live.exit_status(verdicts)
+
+
+# Stage 3: train.
+
+
+def _run_training(start: Callable[[], run.Result], prepared: Prepared) -> tuple[run.Result, list[str]]:
+    """Call `start`; return the result, and remarks on how the work was spread over the devices."""
+    problem, algorithm, params, *_ = prepared
+    mesh = prepared.start.keywords["mesh"]
+    # before training, since JAX falls back to the CPU if it cannot use the GPU
+    print(f"Training on {1 if mesh is None else mesh.size} x {jax.devices()[0].device_kind}", flush=True)
+    remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
+    with ThreadPoolExecutor(1) as thread:
+        if mesh is None:  # while the run compiles, which mostly takes one core
+            thread.submit(supervised.compile_evaluation, problem, params)
+        return start(), remarks
+
+
+def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) -> str:
+    """Describe the groups of devices, and the bytes that a device holds; "" if each worker is on one device."""
+    if mesh is None or (size := layouts.devices_per_worker(mesh)) == 1:
+        return ""
+    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
+    num_groups = layouts.num_groups(mesh)
+    workers = units.as_count(algorithm.num_workers // num_groups, "worker")
+    text = (
+        f"{mesh.size} devices in {units.as_count(num_groups, 'group')} of {size}, with {workers} in a group: a device "
+        f"holds {units.as_bytes(share([state], mesh))} of the {units.as_bytes(stacked.num_bytes(state))} of a state"
+    )
+    if share([params], mesh) == stacked.num_bytes(params):
+        needed = f"{layouts.SMALLEST_SPLIT:,} entries and an axis that {size} divides"
+        text += f"; no parameter is split, since none has {needed}"
+    return text
+
+
+def _describe_strategy(problem: Problem, algorithm: Algorithm, params: Params) -> str:
+    """Describe how the workers' gradients are computed; "" if the oracle has only one way."""
+    k = base.num_active(algorithm, params, problem.data)
+    views = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((k, *leaf.shape), leaf.dtype), params)
+    chosen = oracles.chosen_strategy(problem.oracle, views, problem.data)
+    if chosen is None or k == 1:
+        return ""
+    groups = f" in {chosen.num_groups} groups" if chosen.num_groups > 1 else ""
+    return f"{k} gradients a step: strategy={chosen.strategy}{groups}; --problem-set strategy=... changes it"
+
+
+# Stage 4: evaluate and report the result.
+
+_OF_ONE_STEP = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
+_IN_WORDS = {
+    "loss": "loss of the batches",
+    "consistency_distance_sq": "squared distance ‖x − v‖²",
+    "consensus_distance_sq": "squared distance between views",
+    "total_gradients": "gradients computed",
+    "total_bits": "bits sent",
+    "total_seconds": "simulated seconds",
+    "grad_norm_sq": "squared gradient norm",
+}
+WITH_BANDS = ("grad_variance", "heterogeneity")
+"""Metrics whose three entries are an estimate and the ends of its band, rather than the values of workers."""
+
+
+def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks: Sequence[str]) -> dict[str, Any]:
+    """Evaluate the model and print the last values; return the machine-readable result."""
+    problem, _, _, run_dir, start = prepared
+    mesh = start.keywords["mesh"]
+    last_values = _last_values(flags, result)
+    scores = evaluate(problem, result, run_dir if processes.writes(mesh) else None)
+    final = {name: plain(values) for name, values in (last_values | scores).items()}
+
+    console = Console(soft_wrap=True)
+    if flags.data is not None and not scores:
+        console.print(f"{flags.data} has no held-out examples to evaluate the result on")
+    num_seeds = flags.num_seeds
+    heading = f"mean over {num_seeds} seeds [95 % interval]" if num_seeds > 1 else "value"
+    table = Table("after the last step", heading, caption=describe_seeds(flags, num_seeds))
+    table.add_row("steps", str(result.num_steps))
+    for name, value in final.items():
+        per_seed = np.array(value, float, ndmin=1)
+        band = bands.of_metric(name, per_seed)
+        if name in WITH_BANDS and num_seeds == 1:
+            band = bands.Band(*result.history[name][1][-1])
+        is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock
+        is_exact = name not in WITH_BANDS and np.ptp(per_seed) == 0
+        label = _IN_WORDS.get(name, name.replace("_", " "))
+        if name in _OF_ONE_STEP:
+            label += " in that step"
+        if not is_missing:
+            table.add_row(label, f"{band.middle:.6g}" if is_exact else bands.as_text(band))
+        elif name in (*flags.measure, *scores, "objective"):
+            remarks = [*remarks, f"{name} has no finite value in this run"]
+    console.print(table)
+
+    for remark in filter(None, remarks):
+        console.print(remark, highlight=False)
+    device = f"{1 if mesh is None else mesh.size} x {jax.local_devices()[0].device_kind}"
+    console.print(
+        f"{result.seconds:.1f} s of training and {result.compile_seconds:.1f} s of compilation on {device}; the "
+        f"results are in {run_dir}"
+    )
+
+    with counting_seconds("collecting measurements"):
+        history = {
+            name: {"steps": plain(steps), "values": plain(values)}
+            for name, (steps, values) in result.history.items()
+            if name not in OF_PROOFS
+        }
+    return {
+        "config": flags.config() | {"num_steps": flags.num_steps},
+        "metrics": history,
+        "final": {"num_steps": result.num_steps, **final},
+        "run_dir": str(run_dir),
+        "layout": layout_of(mesh),
+    }
+
+
+def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
+    """Return the last value of each metric, averaged over workers: [] or [S]."""
+    axis = 0 if flags.num_seeds == 1 else 1
+    last = {
+        name: np.take(values, -1, axis=axis) for name, (_, values) in result.history.items() if name not in OF_PROOFS
+    }
+    last.pop(DISTANCE_BETWEEN, None)  # in the last step it repeats the distance
+    last |= result.final
+    last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
+    return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}
+
+
+def evaluate(problem: Problem, result: run.Result, run_dir: Path | None) -> dict[str, np.ndarray]:
+    """Return the trained model's values on held-out examples, {name: [S]}, and store them in `run_dir`."""
+    model_params = result.model_params
+    params = [model_params]
+    if result.seed_strategy is not None:
+        params = [jax.tree.map(itemgetter(seed), model_params) for seed in range(len(jax.tree.leaves(model_params)[0]))]
+    with counting_seconds("evaluating the result"):
+        scores = [problem.evaluate(seed_params) for seed_params in params]
+    values = {name: np.asarray([score[name] for score in scores]) for name in scores[0]}
+    if run_dir is not None:
+        add_final(run_dir, values)
+    return values
+
+
+def describe_seeds(flags: Train | Sweep, num_seeds: int) -> str:
+    """Return the caption of a table with intervals."""
+    return f"{num_seeds} seeds share {shared_by_seeds({'own_starts': flags.own_starts})}" if num_seeds > 1 else ""
+
+
+def layout_of(mesh: Mesh | None) -> dict[str, int]:
+    """Return {num_devices, devices_per_worker, num_processes} for the record of a command."""
+    return {
+        "num_devices": 1 if mesh is None else mesh.size,
+        "devices_per_worker": layouts.devices_per_worker(mesh),
+        "num_processes": processes.num_in(mesh),
+    }

@@ -29,9 +29,11 @@ def tighten(file: str, *, folder: Path, seed: int, algorithm: str | None) -> tup
             row = _search(statement, method, folder=folder, seed=seed)
             seconds = time.perf_counter() - started_at
             rows.append({"method": method.name, **row, "covers": covers(statement), "seconds": seconds})
+
     value = "f - f*" if statement.objective is None else "f"
-    headings = "method", "verdict", "‖∇f‖²", value, "steps of the cycle", "seconds"
-    table = Table(*headings, title=f"Where x_t ends: {statement.claim}")
+    table = Table(
+        "method", "verdict", "‖∇f‖²", value, "steps of the cycle", "seconds", title=f"Where x_t ends: {statement.claim}"
+    )
     for row in rows:
         numbers = ("–", "", "")
         if row["reason"] is None:

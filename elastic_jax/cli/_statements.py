@@ -40,20 +40,20 @@ def split(ids: Iterable[str]) -> tuple[list[Own], list[str]]:
     modules = [file for file in files if not file.endswith(".npz")]
     if instances and len(modules) != 1:
         raise ValueError(f"{instances[0]} is a counterexample; give it with the file of its statement, ./my_theorem.py")
-    own = loaded(modules, instances)
+    user_files = loaded(modules, instances)
     registered = [id for id in ids if id not in files]
     for id in registered:
         if hint := file_for(id):
             raise ValueError(f"id = {id!r} is unknown{hint}")
-    return own, registered
+    return user_files, registered
 
 
 def loaded(files: Sequence[str], instances: Sequence[Path] = ()) -> list[Own]:
     """Load statement files, whose names have to differ."""
-    own = [Own(statements.load(file), file, instances) for file in files]
-    if len({each.statement.name for each in own}) < len(own):
+    user_files = [Own(statements.load(file), file, instances) for file in files]
+    if len({source.statement.name for source in user_files}) < len(user_files):
         raise ValueError(f"{' '.join(files)} has two statements of the same name; give each once")
-    return own
+    return user_files
 
 
 def file_for(name: str) -> str:
@@ -61,13 +61,13 @@ def file_for(name: str) -> str:
     return f"; did you mean ./{name}.py?" if name.isidentifier() and Path(f"{name}.py").is_file() else ""
 
 
-def outcomes(own: Iterable[Own], *, is_quick: bool) -> Iterator[Outcome]:
-    """Check statements of the user's own, on their counterexamples if they have any."""
-    for each in own:
-        if each.instances:
-            yield judging.outcome(each.statement, each.instances)
+def outcomes(user_files: Iterable[Own], *, is_quick: bool) -> Iterator[Outcome]:
+    """Check the user's statements, on their counterexamples if they have any."""
+    for source in user_files:
+        if source.instances:
+            yield judging.outcome(source.statement, source.instances)
         else:
-            yield own_checks.outcome(each.statement, is_quick=is_quick)
+            yield own_checks.outcome(source.statement, is_quick=is_quick)
 
 
 def with_method(statement: Statement, algorithm: str | None) -> Statement:
@@ -82,41 +82,38 @@ def with_method(statement: Statement, algorithm: str | None) -> Statement:
     )
 
 
-def sources(own: Iterable[Own], found: Iterable[Outcome] = (), page: Path | None = None) -> dict[str, Source]:
-    """Return what a page shows of each statement, with its worst violation among the outcomes in `found`.
+def sources(user_files: Iterable[Own], results: Iterable[Outcome] = (), page: Path | None = None) -> dict[str, Source]:
+    """Return what a page shows of each statement, with its worst violation among the outcomes in `results`.
 
     A random problem that violates a statement is saved next to the `page`, in a folder PAGE_counterexamples. The
     library's objectives have their names instead.
     """
-    by_id = {outcome.id: outcome for outcome in found}
+    by_id = {outcome.id: outcome for outcome in results}
     by_name = {}
-    for each in own:
-        name = each.statement.name
-        statement = each.statement
-        case = _counterexample(each, by_id[name]) if name in by_id else None
-        if (
-            case is not None
-            and case.file is None
-            and page is not None
-            and case.instance.family.name in saved.families()
-        ):
+    for source in user_files:
+        statement = source.statement
+        name = statement.name
+        case = _counterexample(source, by_id[name]) if name in by_id else None
+        if case and page and case.file is None and case.instance.family.name in saved.families():
             folder = page.with_name(f"{page.stem}_counterexamples")
             case = case.saved_as(saved.path_of(name, case.instance.method, folder))
         section = "" if case is None else refutations.section(case)
-        by_name[name] = Source(statement.claim, statement.text, each.file, code=statement.code, counterexample=section)
+        by_name[name] = Source(
+            statement.claim, statement.text, source.file, code=statement.code, counterexample=section
+        )
     return by_name
 
 
-def _counterexample(own: Own, outcome: Outcome) -> Case | None:
+def _counterexample(source: Own, outcome: Outcome) -> Case | None:
     """Return the worst violation of a statement; None if there is none."""
     check = report.closest(outcome.checks)
     if check is None or check.verdict != "violated":
         return None
-    if own.instances:
-        file = own.instances[outcome.checks.index(check)]
-        return shown.case(own.statement, saved.load(file), check)._replace(file=file)
+    if source.instances:
+        file = source.instances[outcome.checks.index(check)]
+        return shown.case(source.statement, saved.load(file), check)._replace(file=file)
     problem = next(problem for problem in outcome.problems if problem.setting == check.setting)
-    return shown.of_problem(own.statement, problem, check)
+    return shown.of_problem(source.statement, problem, check)
 
 
 RATIO = "measured / claimed"
@@ -124,49 +121,58 @@ SIDES = "measured / claimed: the mean of left(run) over that of its bound, right
 CAPTION = f"{SIDES} vacuous: both sides are 0. planted bug: the same check has to fail if the bound is just too small."
 
 
-def show(console: Console, own: Iterable[Own], checks: Sequence[Check]) -> None:
-    """Print a table and sentences for each statement of the user's own."""
-    for each in own:
-        by_method = _by_method(each, checks)
-        console.print(_table(each, by_method))
-        for line in _notes(each, by_method):
+def show(console: Console, user_files: Iterable[Own], checks: Sequence[Check]) -> None:
+    """Print a table and sentences for each of the user's statements."""
+    for source in user_files:
+        by_method = _by_method(source, checks)
+        console.print(_table(source, by_method))
+        for line in _notes(source, by_method):
             console.print(line)
         console.print()
 
 
-def _table(own: Own, by_method: dict[str, list[Check]]) -> Table:
+def _table(source: Own, by_method: dict[str, list[Check]]) -> Table:
     """Return a table with a row for each method."""
-    headings = "method", "on the problems tried", RATIO, "largest on", "planted bug"
-    output = Table(*headings, title=own.statement.claim, caption=CAPTION, caption_justify="left")
-    for method, of_method in by_method.items():
-        closest = report.closest(of_method)
-        noticed = of_method[0].control_tripped
+    output = Table(
+        "method",
+        "on the problems tried",
+        RATIO,
+        "largest on",
+        "planted bug",
+        title=source.statement.claim,
+        caption=CAPTION,
+        caption_justify="left",
+    )
+    for method, method_checks in by_method.items():
+        closest = report.closest(method_checks)
+        noticed = method_checks[0].control_tripped
         ratio = "" if closest is None else report.ratio_text(closest)
-        place = "" if closest is None else "; ".join(filter(None, (closest.setting, closest.where)))
+        location = "" if closest is None else "; ".join(filter(None, (closest.setting, closest.where)))
         bug = {None: "not tried", True: "noticed", False: "MISSED"}[noticed]
-        style = "red" if report.is_violated(of_method) or noticed is False else ""
-        cells = (method, report.counts(of_method), ratio, place.removeprefix(f"{method} on "), bug)
-        output.add_row(*cells, style=style)
+        style = "red" if report.is_violated(method_checks) or noticed is False else ""
+        output.add_row(
+            method, report.counts(method_checks), ratio, location.removeprefix(f"{method} on "), bug, style=style
+        )
     return output
 
 
-def _by_method(own: Own, checks: Iterable[Check]) -> dict[str, list[Check]]:
+def _by_method(source: Own, checks: Iterable[Check]) -> dict[str, list[Check]]:
     """Return the records of a statement, as {method: records}; methods with a violation come first."""
     by_method: dict[str, list[Check]] = {}
     for check in checks:
-        if check.id == own.statement.name:
+        if check.id == source.statement.name:
             by_method.setdefault(check.name, []).append(check)
     return dict(sorted(by_method.items(), key=lambda pair: not report.is_violated(pair[1])))
 
 
-def _notes(own: Own, by_method: dict[str, list[Check]]) -> Iterator[str]:
+def _notes(source: Own, by_method: dict[str, list[Check]]) -> Iterator[str]:
     """Yield a sentence for each method for which a statement is violated, undecided or skipped, with the reason.
 
     The last lines say what was covered, and name the command to continue with.
     """
-    for method, of_method in by_method.items():
+    for method, method_checks in by_method.items():
         violated, undecided, skipped = (
-            [check for check in of_method if check.verdict == verdict]
+            [check for check in method_checks if check.verdict == verdict]
             for verdict in ("violated", "undecided", "skipped")
         )
         if violated:
@@ -174,15 +180,19 @@ def _notes(own: Own, by_method: dict[str, list[Check]]) -> Iterator[str]:
         elif undecided:
             yield report.doubt(report.closest(undecided) or undecided[0])
         if skipped:
-            times = "" if len(of_method) == 1 else f" in {len(skipped)} of {len(of_method)} settings"
-            yield f"{own.statement.name} is skipped for {method}{times}: {skipped[0].reason}."
-    checks = [check for of_method in by_method.values() for check in of_method]
-    if noticed := [check.resolution for check in checks if check.verdict == "holds" and check.resolution]:
-        yield f"Where it holds, a violation by {max(noticed):.1g} of the sides would have shown at the largest ratio."
+            times = "" if len(method_checks) == 1 else f" in {len(skipped)} of {len(method_checks)} settings"
+            yield f"{source.statement.name} is skipped for {method}{times}: {skipped[0].reason}."
+
+    checks = [check for method_checks in by_method.values() for check in method_checks]
+    if resolutions := [check.resolution for check in checks if check.verdict == "holds" and check.resolution]:
+        yield (
+            f"Where it holds, a violation by {max(resolutions):.1g} of the sides would have shown at the largest ratio."
+        )
     if covered := report.covered(checks):
         yield f"Tried for {covered}."
-    command = f"`elastic-jax tighten {shlex.quote(own.file)}`"
+    command = f"`elastic-jax tighten {shlex.quote(source.file)}`"
     if report.is_violated(checks):
-        yield from [f"{command} searches for the clearest counterexample, and saves it."] * (not own.instances)
+        if not source.instances:
+            yield f"{command} searches for the clearest counterexample, and saves it."
     elif any(check.verdict in ("holds", "undecided") for check in checks):
         yield f"{report.NO_PROOF} {command} searches for the worst case."

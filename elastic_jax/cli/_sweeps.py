@@ -20,9 +20,9 @@ from rich.text import Text
 
 from elastic_jax import _engine, algorithms, bands, base, dry_run, metrics, run
 from elastic_jax._core import arguments, by_name, descriptions, limits, registry
-from elastic_jax._io import assignments, texts
+from elastic_jax._io import assignments, texts, units
 from elastic_jax._reports import abridged
-from elastic_jax._reports.console import counting_seconds, page
+from elastic_jax._reports.console import counting_seconds, page, print_line
 from elastic_jax.bands import Band
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli import _distances, _intervals, _runs
@@ -77,29 +77,34 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     arguments.positive_integer("--measure-every", flags.measure_every)
     if flags.final_seeds is not None:
         arguments.positive_integer("--final-seeds", flags.final_seeds)
-    plans = [_plan(own) for own in variants.values()]
+    plans = [_plan(variant) for variant in variants.values()]
     if flags.widen and not any(can_widen(plan.over) for plan in plans):
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
+
     mesh = flags.mesh(num_workers)
     with counting_seconds("preparing the problem"):
-        build = partial(_runs.problem_of, flags, num_workers, mesh, [own.algorithm for own in variants.values()])
+        build = partial(
+            _runs.problem_of, flags, num_workers, mesh, [variant.algorithm for variant in variants.values()]
+        )
         problem = build()
-        tuning = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
+        tuning_problem = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
     _runs.further_measures(flags.measure, problem, 1)  # refuses unknown names before the tuning
+
     name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
     if is_distance or flags.metric in ACCURACIES:  # so that a sweep by the objective can have the same flags
         name += f"-{flags.metric}"
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
     if flags.dry_run:
-        work = partial(_start_all, [replace(own, run_dir=run_dir) for own in variants.values()], problem)
+        work = partial(_start_all, [replace(variant, run_dir=run_dir) for variant in variants.values()], problem)
         return dry_run.report(work, name="the sweep", accelerator=flags.accelerator)
+
     layout = {"layout": _runs.layout_of(mesh)}
     try:
         if len(variants) == 1:
-            (own,) = variants.values()
-            record = _tune(replace(own, run_dir=run_dir), plans[0], tuning)
+            (variant,) = variants.values()
+            record = _tune(replace(variant, run_dir=run_dir), plans[0], tuning_problem)
             return record | layout, int(record["best"] is None)
-        record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem, tuning)
+        record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem, tuning_problem)
         return record | layout, status
     except KeyboardInterrupt as interrupt:
         raise KeyboardInterrupt(
@@ -136,36 +141,41 @@ def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
 
 def _variants(flags: Sweep) -> dict[str, Sweep]:
     """Return {name: the flags of a sweep of this variant alone}; a variant of the user has the name of its module."""
-    names, given = zip(*(_split_label(text.strip()) for text in flags.algorithm.split(",")), strict=True)
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise ValueError(f"--algorithm {flags.algorithm!r} has {twice[0]!r} twice; label one, as in other={twice[0]}")
-    takes = {
+    names, sources = zip(*(_split_label(text.strip()) for text in flags.algorithm.split(",")), strict=True)
+    if repeated := [name for name in names if names.count(name) > 1]:
+        raise ValueError(
+            f"--algorithm {flags.algorithm!r} has {repeated[0]!r} twice; label one, as in other={repeated[0]}"
+        )
+    parameters = {
         name: inspect.signature(algorithms.variant(text).build).parameters
-        for name, text in zip(names, given, strict=True)
+        for name, text in zip(names, sources, strict=True)
     }
-    split = {flag: [_split(text, flag, names) for text in getattr(flags, flag)] for flag in ("over", "set")}
+    parsed = {flag: [_split(text, flag, names) for text in getattr(flags, flag)] for flag in ("over", "set")}
+
     variants = {}
-    for name, text in zip(names, given, strict=True):
-        own_names = {argument for each in split.values() for owner, argument, _ in each if owner == name}
-        chosen: dict[str, tuple[str, ...]] = {}
-        for flag, parts in split.items():
-            applying = [each for each in parts if each[0] == name or (not each[0] and each[1] not in own_names)]
-            for _, argument, _ in applying:
-                _check_taken(f"--{flag} {argument}", name, argument, takes)
-            chosen[flag] = tuple(assignment for _, _, assignment in applying)
-        step_size = None if "step_size" in own_names else flags.step_size
+    for name, text in zip(names, sources, strict=True):
+        # an argument with this variant's prefix overrides the same argument without a prefix
+        overridden = {argument for parts in parsed.values() for owner, argument, _ in parts if owner == name}
+        chosen: dict[str, tuple[str, ...]] = dict.fromkeys(parsed, ())
+        for flag, parts in parsed.items():
+            for owner, argument, assignment in parts:
+                if owner == name or (not owner and argument not in overridden):
+                    _check_taken(f"--{flag} {argument}", name, argument, parameters)
+                    chosen[flag] += (assignment,)
+        step_size = None if "step_size" in overridden else flags.step_size
         variants[name] = replace(flags, algorithm=text, step_size=step_size, over=chosen["over"], set=chosen["set"])
     return variants
 
 
 def _split_label(text: str) -> tuple[str, str]:
     """Split "topk=DDP" into a name and a variant; the label is optional."""
-    found = re.fullmatch(r"([\w -]+)=(.+)", text)
-    if found is None or Path(text).is_file():
+    match = re.fullmatch(r"([\w -]+)=(.+)", text)
+    if match is None or Path(text).is_file():
         return registry.short_name(text), text
-    if (label := found[1].strip()).lower() in ("", "best", "earlier"):
+    label = match[1].strip()
+    if label.lower() in ("", "best", "earlier"):
         raise ValueError(f"--algorithm {text!r} needs another label; the sweep has a folder of that name")
-    return label, found[2].strip()
+    return label, match[2].strip()
 
 
 def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
@@ -182,17 +192,19 @@ def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     )
 
 
-def _check_taken(what: str, name: str, argument: str, takes: Mapping[str, Mapping[str, inspect.Parameter]]) -> None:
+def _check_taken(
+    what: str, name: str, argument: str, signatures: Mapping[str, Mapping[str, inspect.Parameter]]
+) -> None:
     """Raise an error if a variant does not have an argument that others in the list have."""
-    having = [
-        each
-        for each, parameters in takes.items()
-        if argument in parameters or any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    accepting = [
+        variant
+        for variant, parameters in signatures.items()
+        if argument in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     ]
-    if name not in having and having and argument != "seed":
+    if name not in accepting and accepting and argument != "seed":
         raise ValueError(
-            f"{what}: {name} does not have this argument. Give it to those that do, {', '.join(having)}: "
-            f"{having[0]}.{argument}=..."
+            f"{what}: {name} does not have this argument. Give it to those that do, {', '.join(accepting)}: "
+            f"{accepting[0]}.{argument}=..."
         )
 
 
@@ -210,8 +222,7 @@ class Plan(NamedTuple):
 
 def _plan(flags: Sweep) -> Plan:
     over, num_seeds = _points(flags)
-    variant = algorithms.variant(flags.algorithm).build
-    bound, times = _runs.times_of(flags, variant, by_name.assignments(flags.set, flag="--set", of=[variant]))
+    bound, times = _runs.parse_arguments(flags)
     fixed = {"num_workers": flags.num_workers} | ({} if flags.step_size is None else {"step_size": flags.step_size})
     for name in over:
         if name in bound or name in fixed:
@@ -245,19 +256,19 @@ def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
 def _values(name: str, text: str, build: Callable[..., Algorithm]) -> list[Any] | dict[str, Any]:
     """Parse the values of one argument; values that are parts, such as 'adam(0.1)', are labelled with their text."""
     if bounds := RANGE.fullmatch(text):
-        values_in = range(int(bounds[1]), int(bounds[2]))
-        if values_in[limits.MOST_POINTS :]:
-            remedy = "; for more seeds give --num-seeds" * (name == "seed")
+        integers = range(int(bounds[1]), int(bounds[2]))
+        if integers[limits.MOST_POINTS :]:
+            remedy = "; for more seeds give --num-seeds" if name == "seed" else ""
             raise ValueError(f"--over {name}={text} is too long; it can have up to {limits.MOST_POINTS} values{remedy}")
-        return list(values_in)
+        return list(integers)
 
     def read(item: str) -> Any:
         return by_name.assignments([f"{name}={item}"], flag="--over", of=[build])[name]
 
     values = {item: read(item) for item in _split_at_commas(text)}
-    return (
-        list(values.values()) if all(isinstance(value, PLAIN) for value in values.values()) else Readable(values, read)
-    )
+    if all(isinstance(value, PLAIN) for value in values.values()):
+        return list(values.values())
+    return Readable(values, read)
 
 
 def _split_at_commas(text: str) -> Iterable[str]:
@@ -278,17 +289,19 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
     run_dir = Path(str(flags.run_dir))
     add_earlier_points(run_dir, lambda over: _points(replace(flags, over=tuple(over), num_seeds=1))[0])
     is_known = flags.metric == "objective" and problem.constants.optimum is not None
-    lowest = problem.constants.optimal_value if is_known else None
+    optimal_value = problem.constants.optimal_value if is_known else None
     if flags.metric not in _distances.LABELS:
-        return _record(flags, _start(flags, plan, problem, run_dir), run_dir, lowest)
+        return _record(flags, _start(flags, plan, problem, run_dir), run_dir, optimal_value)
     grid = labelled_values(plan.over)
     weights = _runs.sizes_as_weights(flags, problem, run_dir / "0")
-    built = [point.algorithm for point in grid_points(partial(plan.build, problem.oracle, **weights), grid)]
+    point_algorithms = [point.algorithm for point in grid_points(partial(plan.build, problem.oracle, **weights), grid)]
     if flags.metric == "consistency_constant":
-        for algorithm in built:
+        for algorithm in point_algorithms:
             _distances.check_has_constant(algorithm)
     result = _start(flags, plan, problem, run_dir)
-    bounds = _distances.bounds(result, flags.metric, built, _runs.begin(flags, problem)[0], problem.constants)
+    bounds = _distances.bounds(
+        result, flags.metric, point_algorithms, _runs.begin(flags, problem)[0], problem.constants
+    )
     return _record(flags, result, run_dir, bounds=bounds)
 
 
@@ -297,18 +310,22 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
     params, key = _runs.begin(flags, problem)
     first_run = Path(str(flags.run_dir)) / "0"
     weights = _runs.sizes_as_weights(flags, problem, first_run)
-    bare = partial(plan.build.func, *plan.build.args, problem.oracle, **weights)
-    fitted = bare if flags.dry_run else _runs.with_num_updates(bare, params, problem, flags.num_steps)
-    build = partial(fitted, **plan.build.keywords)
+    plain_build = partial(plan.build.func, *plan.build.args, problem.oracle, **weights)
+    resolving_build = (
+        plain_build if flags.dry_run else _runs.with_num_updates(plain_build, params, problem, flags.num_steps)
+    )
+    build = partial(resolving_build, **plan.build.keywords)
+
     (first,) = grid_points(build, {name: values[:1] for name, values in labelled_values(plan.over).items()})
-    rarely = _intervals.choose_for_objective(flags, first.algorithm, params, problem, first_run)
-    measured = _runs.measures(problem, flags.measure_every, plan.times, rarely)
-    measured |= _runs.distance_between(first.algorithm, params, flags.measure_every)
-    measured |= _distances.measures(flags.metric, flags.measure_every)
+    objective_every = _intervals.choose_for_objective(flags, first.algorithm, params, problem, first_run)
+    run_metrics = _runs.measures(problem, flags.measure_every, plan.times, objective_every)
+    run_metrics |= _runs.distance_between(first.algorithm, params, flags.measure_every)
+    run_metrics |= _distances.measures(flags.metric, flags.measure_every)
     if flags.metric in ACCURACIES:
-        measured[flags.metric] = metrics.test_accuracy(problem, measured["objective"].every)
+        run_metrics[flags.metric] = metrics.test_accuracy(problem, run_metrics["objective"].every)
     elif _has_accuracy(problem, params):
-        measured["test_accuracy"] = metrics.test_accuracy(problem, limits.LARGEST)
+        run_metrics["test_accuracy"] = metrics.test_accuracy(problem, limits.LARGEST)
+
     return run.sweep(
         build,
         problem.init if flags.own_starts else params,
@@ -318,14 +335,14 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
         seed_strategy=flags.seed_strategy,
-        metrics=_runs.without_newer_metrics(measured, first_run, "test_accuracy"),
+        metrics=_runs.without_newer_metrics(run_metrics, first_run, "test_accuracy"),
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
         checkpoint_every=None if run_dir is None else flags.checkpoint_every,
         config=flags.config(),
         config_defaults=flags.defaults(),
         widen=flags.metric if flags.widen and not flags.dry_run else None,
-        announce=_print_line,
+        announce=print_line,
     )
 
 
@@ -337,16 +354,20 @@ def _has_accuracy(problem: Problem, params: Params) -> bool:
 
 
 def _bands(result: run.Sweep, metric: str) -> list[Band]:
-    lost = Band(*(np.array(np.inf),) * 3)
-    return [bands.of_metric(metric, row) if np.isfinite(row).all() else lost for row in result.last(metric)]
+    diverged = Band(*(np.array(np.inf),) * 3)
+    return [bands.of_metric(metric, row) if np.isfinite(row).all() else diverged for row in result.last(metric)]
 
 
 def _record(
-    flags: Sweep, result: run.Sweep, run_dir: Path, lowest: float | None = None, bounds: Mapping[str, np.ndarray] = {}
+    flags: Sweep,
+    result: run.Sweep,
+    run_dir: Path,
+    optimal_value: float | None = None,
+    bounds: Mapping[str, np.ndarray] = {},
 ) -> dict[str, Any]:
     """Print the table, write sweep.csv and the figure; return the machine-readable result.
 
-    `lowest` is f*, and `bounds` are those of a distance at each point.
+    `optimal_value` is f*, and `bounds` are those of a distance at each point.
     """
     from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
     from elastic_jax.comparisons._runs import GAP, gaps
@@ -354,70 +375,78 @@ def _record(
     metric = flags.metric
     algorithm = registry.short_name(flags.algorithm)
     names = list(result.points[0])
-    labels = [result.texts(place) for place in range(len(result.points))]
+    labels = [result.texts(index) for index in range(len(result.points))]
     last = result.last(metric)
     values = _bands(result, metric)
     accuracies = _bands(result, "test_accuracy") if "test_accuracy" in result.final.keys() - {metric} else []
     order = np.argsort(result._costs(metric).mean(axis=1), kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 
+    # Print the table.
     num_seeds = last.shape[1]
-    num_lost = np.isinf(last).sum(axis=1)
-    shown_points = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
+    num_diverged = np.isinf(last).sum(axis=1)
+    truncation_note = [] if len(labels) <= MAX_ROWS else [f"the best {MAX_ROWS} of {len(labels)} points"]
     tuned_by = [f"tuned by {ACCURACIES[metric]}"] if metric in ACCURACIES else []
     seeds = _runs.describe_seeds(flags, num_seeds) or "one seed"
-    table = Table(*names, caption="; ".join([*shown_points, seeds, *tuned_by]))
-    short = [abridged.schedules([point[name] for point in labels]) for name in names]
-    table.add_column(f"{metric} over {result.num_steps} steps" if bounds else result._label(metric), justify="right")
-    if lowest is not None:
-        table.add_column("f − f*", justify="right")
-    for name in bounds:
-        table.add_column(_distances.BOUNDS[name][0], justify="right")
+    table = Table(*names, caption="; ".join([*truncation_note, seeds, *tuned_by]))
+    short_labels = [abridged.schedules([point[name] for point in labels]) for name in names]
+    headings = [f"{metric} over {result.num_steps} steps" if bounds else result._label(metric)]
+    if optimal_value is not None:
+        headings.append("f − f*")
+    headings += [_distances.BOUNDS[name][0] for name in bounds]
     if accuracies:
-        table.add_column("test_accuracy", justify="right")
-    allowed = [{name: plain(column[place]) for name, column in bounds.items()} for place in range(len(labels))]
-    for place in sorted(order[:MAX_ROWS]):
-        shown = [Text(texts.visible(column[place])) for column in short]
-        is_best = has_best and not bounds and place == order[0]
-        lost = "diverged" if num_lost[place] == num_seeds else f"{num_lost[place]} of {num_seeds} seeds diverged"
-        value = lost if num_lost[place] else bands.as_text(values[place])
-        gap = [] if lowest is None or num_lost[place] else [bands.of_metric(GAP, gaps(last[place], lowest))]
-        bound_cells = ["–" if bound is None else f"{bound:.3g}" for bound in allowed[place].values()]
-        accuracy = [bands.as_text(accuracies[place])] if accuracies and not num_lost[place] else []
-        style = "bold green" if is_best else None
-        table.add_row(*shown, value, *map(bands.as_text, gap), *bound_cells, *accuracy, style=style)
-    for further, band in zip(allowed, accuracies, strict=False):
-        further["test_accuracy"] = plain(band.middle)
+        headings.append("test_accuracy")
+    for heading in headings:
+        table.add_column(heading, justify="right")
+    extra_columns = [{name: plain(column[index]) for name, column in bounds.items()} for index in range(len(labels))]
+    for index in sorted(order[:MAX_ROWS]):
+        row: list[Text | str] = [Text(texts.visible(column[index])) for column in short_labels]
+        if num_diverged[index] == num_seeds:
+            row.append("diverged")
+        elif num_diverged[index]:
+            row.append(f"{num_diverged[index]} of {num_seeds} seeds diverged")
+        else:
+            row.append(bands.as_text(values[index]))
+            if optimal_value is not None:
+                row.append(bands.as_text(bands.of_metric(GAP, gaps(last[index], optimal_value))))
+        row += ["–" if bound is None else f"{bound:.3g}" for bound in extra_columns[index].values()]
+        if accuracies and not num_diverged[index]:
+            row.append(bands.as_text(accuracies[index]))
+        is_best = has_best and not bounds and index == order[0]
+        table.add_row(*row, style="bold green" if is_best else None)
     page().print(table)
     if bounds:
         page().print(_distances.CAVEAT)
+
+    # Write sweep.csv and the figure.
+    for extras, band in zip(extra_columns, accuracies, strict=False):
+        extras["test_accuracy"] = plain(band.middle)
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
-        writer.writerow([*names, metric, "low", "high", *allowed[0]])
-        cells = [map(texts.for_spreadsheet, point.values()) for point in labels]
-        writer.writerows(
-            [*point, *map(float, value), *bound.values()]
-            for point, value, bound in zip(cells, values, allowed, strict=True)
-        )
+        writer.writerow([*names, metric, "low", "high", *extra_columns[0]])
+        for point, band, extras in zip(labels, values, extra_columns, strict=True):
+            writer.writerow([*map(texts.for_spreadsheet, point.values()), *map(float, band), *extras.values()])
     with figures.paper(flags.style, font=flags.font):
         figure = (
             _distances.draw(result, metric, bounds)
             if bounds
-            else comparisons.draw_sweep(result, metric, optimal_value=lowest)
+            else comparisons.draw_sweep(result, metric, optimal_value=optimal_value)
         )
         files = figures.save_twice(figure, run_dir / "sweep")
+
     record: dict[str, Any] = {
         "config": flags.config() | {"num_steps": flags.num_steps},
         "metric": metric,
         "points": [
-            {"algorithm": algorithm, "point": point, **of_band(value), "num_seeds": num_seeds, "num_diverged": lost}
+            {"algorithm": algorithm, "point": point, **of_band(value), "num_seeds": num_seeds, "num_diverged": count}
             | bound
-            for point, value, lost, bound in zip(labels, values, num_lost.tolist(), allowed, strict=True)
+            for point, value, count, bound in zip(labels, values, num_diverged.tolist(), extra_columns, strict=True)
         ],
         "best": None,
         "run_dir": str(run_dir),
         "figures": [str(file) for file in files],
     }
+
     if has_best and bounds:  # the smallest distance is not a recommendation
         record["best"] = {**record["points"][order[0]], "edges": [], "ties": []}
     elif has_best:
@@ -425,23 +454,27 @@ def _record(
         edges = [name for name in names if name in best.edges or _is_at_edge(name, best.point, result.points)]
         ties = [labels[result.points.index(point)] for point in best.ties]
         record["best"] = {**record["points"][order[0]], "edges": edges, "ties": ties}
-        _print_line(f"best: {_as_flags(labels[order[0]])}")
+        print_line(f"best: {_as_flags(labels[order[0]])}")
         if ties:
             more = [f"{len(ties) - MAX_TIES} more"] if len(ties) > MAX_TIES else []
             why = f"{num_seeds} seeds cannot distinguish them" if num_seeds > 1 else "the values are equal"
-            _print_line(f"it is a tie with {'; '.join([*map(_as_flags, ties[:MAX_TIES]), *more])}: {why}")
+            print_line(f"it is a tie with {'; '.join([*map(_as_flags, ties[:MAX_TIES]), *more])}: {why}")
         for name in edges:
-            _print_line(f"warning: the best {name} is at the edge of what was tried; a better one may lie beyond")
+            print_line(f"warning: the best {name} is at the edge of what was tried; a better one may lie beyond")
     else:
-        _print_line("every run has diverged; try smaller steps")
-    _print_line(
+        print_line("every run has diverged; try smaller steps")
+    print_line(
         f"{len(labels)} points, {result.num_programs} compiled, {result.seconds:.1f} s; the results are in {run_dir}"
     )
     return record
 
 
 def _as_flags(point: Mapping[str, str]) -> str:
-    return " ".join(f"{name}={text}" for name, text in point.items())
+    return " ".join(_as_assignments(point))
+
+
+def _as_assignments(point: Mapping[str, str]) -> list[str]:
+    return [f"{name}={text}" for name, text in point.items()]
 
 
 def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str, Any]]) -> bool:
@@ -451,43 +484,50 @@ def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str
     return parts is not None and parts[0][tried.index(best[name])] in (min(parts[0]), max(parts[0]))
 
 
-def _print_line(text: str) -> None:
-    page().print(text, soft_wrap=True)
-
-
 # Comparing several variants.
 
 
 def _tune_and_compare(
-    flags: Sweep, variants: Mapping[str, Sweep], problem: Problem, tuning: Problem
+    flags: Sweep, variants: Mapping[str, Sweep], problem: Problem, tuning_problem: Problem
 ) -> tuple[dict[str, Any], int]:
     """Tune all variants with equal numbers of gradients, then train each at its best point with other seeds."""
     run_dir = Path(str(flags.run_dir))
     params, _ = _runs.begin(flags, problem)
     with counting_seconds("counting gradients"):  # for all variants first, so that a refused value stops none halfway
         parts = {
-            name: list(_with_equal_gradients(replace(own, run_dir=run_dir / name), problem, params))
-            for name, own in variants.items()
+            name: list(_with_equal_gradients(replace(variant, run_dir=run_dir / name), problem, params))
+            for name, variant in variants.items()
         }
+
     records = []
     tuned = []
     choose = max if flags.metric in ACCURACIES else min
     run_dir.mkdir(parents=True, exist_ok=True)
-    for name, of_variant in parts.items():
+    for name, variant_parts in parts.items():
         results = []
-        for part, num_gradients in of_variant:
-            _print_line(f"\n{name}: {part.num_steps} steps of {num_gradients} gradient{'s' * (num_gradients > 1)}")
+        for part, num_gradients in variant_parts:
+            print_line(f"\n{name}: {part.num_steps} steps of {units.as_count(num_gradients, 'gradient')}")
             plan = _plan(part)
             if plan.over:
-                records.append(_tune(part, plan, tuning))
+                records.append(_tune(part, plan, tuning_problem))
                 best = records[-1]["best"]
                 for point in filter(None, [best, *records[-1]["points"]]):
                     point["algorithm"] = name
             else:
-                _print_line("nothing to tune")
-                best = {"algorithm": name, "point": {}, "value": None, "low": None, "high": None}
-                best |= {"num_seeds": 0, "num_diverged": 0, "edges": [], "ties": []}
-            results += [] if best is None else [(part, best)]
+                print_line("nothing to tune")
+                best = {
+                    "algorithm": name,
+                    "point": {},
+                    "value": None,
+                    "low": None,
+                    "high": None,
+                    "num_seeds": 0,
+                    "num_diverged": 0,
+                    "edges": [],
+                    "ties": [],
+                }
+            if best is not None:
+                results.append((part, best))
         if results:
             tuned.append(choose(results, key=lambda result: result[1]["value"]))
     _save_points(run_dir / "sweep.csv", records)
@@ -502,7 +542,7 @@ def _tune_and_compare(
         "tuned": bests,
         "comparison": comparison,
         "run_dir": str(run_dir),
-        "figures": [file for each in (comparison, *records) if each for file in each["figures"]],
+        "figures": [file for source in (comparison, *records) if source for file in source["figures"]],
     }
     return record, int(comparison is None or len(comparison["runs"]) < len(variants))
 
@@ -512,49 +552,54 @@ def _compare_at_best(
 ) -> dict[str, Any] | None:
     """Train each variant at its best point; return what `elastic-jax compare` records, or None if all diverge."""
     is_tuned = any(best["point"] for _, best in tuned)
-    _print_line("\nEach variant at its best point, with seeds that were not used for tuning:" if is_tuned else "")
+    print_line("\nEach variant at its best point, with seeds that were not used for tuning:" if is_tuned else "")
     folders: list[Path] = []
     labels: dict[str, str] = {}
     shared = set.intersection(*({*flags.set} for flags, _ in tuned))
     for number, ((flags, best), legend) in enumerate(zip(tuned, _legend(tuned), strict=True), 1):
         folder = run_dir / "best" / best["algorithm"]
-        _print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
-        if _finishes(_with_grad_norm(_at_best(flags, best["point"], folder), problem), problem, flags.run_dir):
+        print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
+        train_flags = _with_grad_norm(_at_best(flags, best["point"], folder), problem)
+        if _finishes(train_flags, problem, flags.run_dir):
             folders.append(folder)
-            chosen = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
-            name = " ".join([best["algorithm"], *chosen])  # the table has a column for step sizes
-            whole = " ".join([name, *(text for text in flags.set if text not in shared)])
-            labels[abridged.text(whole, legend)] = name
+            tuned_settings = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
+            name = " ".join([best["algorithm"], *tuned_settings])  # the table has a column for step sizes
+            full_name = " ".join([name, *(text for text in flags.set if text not in shared)])
+            labels[abridged.text(full_name, legend)] = name
     if not folders:
         return None
-    place = run_dir / "comparison"
-    files = tuple(place.with_suffix(suffix) for suffix in (".tex", ".md", ".csv"))
+
+    stem = run_dir / "comparison"
+    files = tuple(stem.with_suffix(suffix) for suffix in (".tex", ".md", ".csv"))
     metric = ",".join(flags.measure) or ("loss" if flags.metric == "loss" else None)
     look = {name: getattr(flags, name) for name in ("x", "log", "style", "font")}
-    compare = Compare(tuple(folders), metric=metric, figure=place, table=files, label=tuple(labels), **look)
+    compare = Compare(tuple(folders), metric=metric, figure=stem, table=files, label=tuple(labels), **look)
     record = compare.execute(ACCURACIES.get(flags.metric, "") if is_tuned else "")[0]
-    record["runs"] = [each | {"name": labels[each["name"]]} for each in record["runs"]]
-    counted = {each["name"]: each["totals"]["total_gradients"] for each in record["runs"]}
-    most = max(filter(None, counted.values()), default=0)
-    for name, num_gradients in counted.items():  # steps were chosen as if every worker took part in each
-        if num_gradients is not None and num_gradients < SAME_GRADIENTS * most:
-            _print_line(
-                f"warning: {name} has used {num_gradients:.0f} gradients, and another method {most:.0f}: the budgets "
-                "are not equal, as when workers are absent or steps vary in size. For equal ones: elastic-jax compare "
-                f"{run_dir / 'best'} --after gradients={int(num_gradients)}"
+    record["runs"] = [row | {"name": labels[row["name"]]} for row in record["runs"]]
+
+    gradients_used = {row["name"]: row["totals"]["total_gradients"] for row in record["runs"]}
+    max_gradients = max(filter(None, gradients_used.values()), default=0)
+    for name, num_gradients in gradients_used.items():  # steps were chosen as if every worker took part in each
+        if num_gradients is not None and num_gradients < SAME_GRADIENTS * max_gradients:
+            print_line(
+                f"warning: {name} has used {num_gradients:.0f} gradients, and another method {max_gradients:.0f}: "
+                "the budgets are not equal, as when workers are absent or steps vary in size. For equal ones: "
+                f"elastic-jax compare {run_dir / 'best'} --after gradients={int(num_gradients)}"
             )
     return record
 
 
 def _legend(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:
     """Return the names of the variants with the arguments that differ, but for step sizes; a label replaces `--set`."""
-    given = [[*(f"{name}={text}" for name, text in best["point"].items()), *flags.set] for flags, best in tuned]
-    shared = set.intersection(*({_RATE.sub(r"\1", text) for text in own} for own in given))
+    all_settings = [[*_as_assignments(best["point"]), *flags.set] for flags, best in tuned]
+    shared = set.intersection(*({_RATE.sub(r"\1", text) for text in settings} for settings in all_settings))
     entries = []
-    for (flags, best), own in zip(tuned, given, strict=True):
+    for (flags, best), settings in zip(tuned, all_settings, strict=True):
         hidden = () if best["algorithm"] == registry.short_name(flags.algorithm) else flags.set
-        shown = [text for text in own if _RATE.sub(r"\1", text) not in shared and text not in hidden]
-        entries.append(" ".join([best["algorithm"], *(text for text in shown if not text.startswith("step_size="))]))
+        differing = [text for text in settings if _RATE.sub(r"\1", text) not in shared and text not in hidden]
+        entries.append(
+            " ".join([best["algorithm"], *(text for text in differing if not text.startswith("step_size="))])
+        )
     return abridged.schedules(entries)
 
 
@@ -565,19 +610,22 @@ def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Ite
     number of steps.
     """
     plan = _plan(flags)
+
     grid = labelled_values(plan.over) if plan.over else {}
     for choice in itertools.product(*grid.values()):  # refuses invalid values
         plan.build(problem.oracle, **{name: value for name, (_, value) in zip(grid, choice, strict=True)})
     first = {name: pairs[0][1] for name, pairs in grid.items()}
     stored = [run_folder.read_config(file) for file in Path(str(flags.run_dir)).glob(f"**/0/{run_folder.CONFIG}")]
-    is_uncounted = any(each and TOLD not in each["run"]["config"] for each in stored)  # such a sweep keeps its steps
+    # a stored sweep that did not count the calls of the oracle keeps its numbers of steps
+    is_uncounted = any(config and TOLD not in config["run"]["config"] for config in stored)
 
     def num_gradients(point: dict[str, Any]) -> int:
         algorithm = plan.build(problem.oracle, **first | point)
         num_active = base.num_active(algorithm, params, problem.data)
         if is_uncounted or descriptions.is_ours(algorithm.step):
             return num_active
-        state = jax.eval_shape(algorithm.init, key := jax.random.key(0), params)
+        key = jax.random.key(0)
+        state = jax.eval_shape(algorithm.init, key, params)
         return max(num_active, _engine.oracle_calls.count(algorithm.step, key, state, problem.data, at_least=True) or 0)
 
     uneven = {}
@@ -587,6 +635,7 @@ def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Ite
             tried = [tried[0], tried[-1]]  # each takes a trace of the step, and real numbers are rarely sizes
         if len({num_gradients({name: value}) for value in tried}) > 1:
             uneven[name] = pairs
+
     for choice in itertools.product(*uneven.values()):
         over = {name: f"{name}={label}" for name, (label, _) in zip(uneven, choice, strict=True)}
         gradients = num_gradients({name: value for name, (_, value) in zip(uneven, choice, strict=True)})
@@ -608,12 +657,12 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
     for record in records:
         with (Path(record["run_dir"]) / file.name).open(newline="", encoding="utf-8") as table:
             rows += [{"algorithm": record["points"][0]["algorithm"], **row} for row in csv.DictReader(table)]
-    ends = [records[0]["metric"], "low", "high"] if records else []
-    if "test_accuracy" not in ends and any("test_accuracy" in row for row in rows):
-        ends.append("test_accuracy")
-    names = dict.fromkeys(name for row in rows for name in row if name not in ends)
+    result_columns = [records[0]["metric"], "low", "high"] if records else []
+    if "test_accuracy" not in result_columns and any("test_accuracy" in row for row in rows):
+        result_columns.append("test_accuracy")
+    names = dict.fromkeys(name for row in rows for name in row if name not in result_columns)
     with file.open("w", newline="", encoding="utf-8") as table:
-        writer = csv.DictWriter(table, [*names, *ends], restval="")
+        writer = csv.DictWriter(table, [*names, *result_columns], restval="")
         writer.writeheader()
         writer.writerows(rows)
 
@@ -621,19 +670,16 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
 def _at_best(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
     """Return the flags of a run at a point, with a seed whose runs are not those of the sweep."""
     shared = {field.name: getattr(flags, field.name) for field in (*fields(Flags), *fields(Devices), *fields(DryRun))}
-    num_seeds = flags.final_seeds or max(FEWEST_SEEDS, _plan(flags).num_seeds)
-    return Train(
-        **shared
-        | {
-            "set": (*flags.set, *(f"{name}={text}" for name, text in point.items())),
-            "seed": -1 - flags.seed,
-            "num_seeds": num_seeds,
-            "run_dir": run_dir,
-            "regression": flags.regression,
-            "measure": flags.measure,
-            "measure_every": _measure_every(flags, run_dir),
-        }
-    )
+    changes: dict[str, Any] = {
+        "set": (*flags.set, *_as_assignments(point)),
+        "seed": -1 - flags.seed,
+        "num_seeds": flags.final_seeds or max(FEWEST_SEEDS, _plan(flags).num_seeds),
+        "run_dir": run_dir,
+        "regression": flags.regression,
+        "measure": flags.measure,
+        "measure_every": _measure_every(flags, run_dir),
+    }
+    return Train(**(shared | changes))
 
 
 def _with_grad_norm(flags: Train, problem: Problem) -> Train:
@@ -644,7 +690,7 @@ def _with_grad_norm(flags: Train, problem: Problem) -> Train:
 
 
 def _measure_every(flags: Sweep, run_dir: Path) -> int:
-    """Return the distance of measurements with which a final run has at least `FEWEST_POINTS` of a cheap objective.
+    """Return an interval at which a final run measures a cheap objective at least `FEWEST_POINTS` times.
 
     A run that has begun with that of the sweep, as in earlier versions, keeps it.
     """
@@ -668,16 +714,15 @@ def _finishes(flags: Train, problem: Problem, tuned_in: Path | None = None) -> b
         except run.ConfigMismatch:  # the sweep has grown since, and has another best point
             earlier = run_dir.parents[1] / "earlier"
             earlier.mkdir(exist_ok=True)
-            run_dir.rename(
-                next(place for n in itertools.count(1) if not (place := earlier / f"{run_dir.name}-{n}").exists())
-            )
+            candidates = (earlier / f"{run_dir.name}-{number}" for number in itertools.count(1))
+            run_dir.rename(next(path for path in candidates if not path.exists()))
             result = _runs.prepare(flags, problem, tuned_in).start()
     except run.Diverged as diverged:
         step = diverged.divergence.step
-        _print_line(f"{run_dir.name} is left out of the comparison, since a run has diverged at step {step}")
+        print_line(f"{run_dir.name} is left out of the comparison, since a run has diverged at step {step}")
         return False
     try:
         _runs.evaluate(problem, result, run_dir)
     except Exception as error:  # the comparison does not depend on the user's `evaluate`
-        _print_line(f"warning: {run_dir.name} has no test values: {error}")
+        print_line(f"warning: {run_dir.name} has no test values: {error}")
     return True

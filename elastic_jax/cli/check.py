@@ -87,23 +87,28 @@ class Check:
                 f"{self.what} is written with {framework}; give a variant written with elastic_jax, to which "
                 "`elastic-jax new my_sgd` is a start, or a run that any framework has recorded: run.npz"
             ) from error
+
         with console.status("") as status:
             for finding in laws.findings(module, on_mesh=self.on_mesh, at_scale=self.at_scale):
                 findings.append(finding)
                 status.update(Text(texts.visible(f"{finding.case}: {finding.law}")))
+
         table = Table("law", "holds in", "broken", "does not apply", "what it says")
         for law in dict.fromkeys(finding.law for finding in findings):
-            of_law = [finding for finding in findings if finding.law == law]
-            verdicts = [finding.verdict for finding in of_law]
+            law_findings = [finding for finding in findings if finding.law == law]
+            verdicts = [finding.verdict for finding in law_findings]
             counts = [verdicts.count(verdict) for verdict in (laws.HOLDS, laws.BROKEN, laws.UNMET)]
             notes: dict[str, str] = {}  # each reason once, with the first setting that has it
-            for finding in of_law:
+            for finding in law_findings:
                 if finding.verdict == laws.BROKEN:
                     notes.setdefault(finding.reason, f"{finding.case}: {finding.reason}")
-            notes = notes or {finding.reason: finding.reason for finding in of_law if finding.verdict == laws.UNMET}
-            explanation = "\n  ".join([of_law[0].claim, *notes.values()])
+            notes = notes or {
+                finding.reason: finding.reason for finding in law_findings if finding.verdict == laws.UNMET
+            }
+            explanation = "\n  ".join([law_findings[0].claim, *notes.values()])
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
+
         if not self.at_scale and (warning := _of_cost(module)):
             console.print(warning, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
@@ -222,7 +227,13 @@ class New:
                 f"name = {self.name!r} is an installed module, which programs in this folder would no longer find; "
                 f"give another name, such as my_{name.lower()}"
             )
-        source = _STATEMENT if self.statement else _PROBLEM if self.problem else _VARIANTS / f"{self.like}.py"
+
+        if self.statement:
+            source = _STATEMENT
+        elif self.problem:
+            source = _PROBLEM
+        else:
+            source = _VARIANTS / f"{self.like}.py"
         text = source.read_text(encoding="utf-8")
         try:
             with path.open("x", encoding="utf-8") as file:
@@ -251,6 +262,5 @@ class New:
 
 def _is_module(name: str) -> bool:
     """Return whether Python finds a module of this name outside the current folder."""
-    here = Path.cwd()
-    elsewhere = [place for place in sys.path if Path(place or ".").resolve() != here]
+    elsewhere = [folder for folder in sys.path if Path(folder or ".").resolve() != Path.cwd()]
     return name in sys.stdlib_module_names or PathFinder.find_spec(name, elsewhere) is not None

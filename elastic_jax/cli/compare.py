@@ -80,7 +80,7 @@ class Compare(Look):
     def execute(self, tuned_by: str = "") -> tuple[dict[str, Any], int]:
         """Print and write the table, and draw the curves; return the record and status 0."""
         from elastic_jax import comparisons, figures, tables
-        from elastic_jax._reports.console import counting_seconds, page
+        from elastic_jax._reports.console import counting_seconds, page, print_line
         from elastic_jax.cli import _to_loss
         from elastic_jax.comparisons import _runs
 
@@ -90,31 +90,39 @@ class Compare(Look):
             tables.check_path("--table", file)
         after = [_assigned("--after", text, "WHAT=AMOUNT, e.g. bits=1e9") for text in self.after]
         with counting_seconds("reading measurements"):
-            runs = self._labelled(comparisons.read(self.runs))
+            runs = self._apply_labels(comparisons.read(self.runs))
             metrics = _split(self.metric, runs) or [comparisons.shared_metric(runs)]
             goals = [_assigned("--reach", text, "a number, or METRIC=VALUE") for text in self.reach]
             reach = [(name or metrics[0], value) for name, value in goals]
             rows = comparisons.compare(runs, metrics, after=after, reach=reach)
-            more = _runs.of_convergence(runs) if self.metric is None else []
-        added = [
-            tables.Column(name, [_runs.last(run, name) for run in runs.values()], undefined="diverged") for name in more
+            convergence_metrics = _runs.of_convergence(runs) if self.metric is None else []
+
+        extra_columns = [
+            tables.Column(name, [_runs.last(run, name) for run in runs.values()], undefined="diverged")
+            for name in convergence_metrics
         ]
         if tuned_by:
-            added.append(tables._Note("tuned by", [tuned_by] * len(rows)))
-        page().print(tables.as_rich(comparisons.table(rows, x=self.x) + added))
+            extra_columns.append(tables._Note("tuned by", [tuned_by] * len(rows)))
+        page().print(tables.as_rich(comparisons.table(rows, x=self.x) + extra_columns))
         columns = comparisons.table(rows, x=self.x, has_settings=not self.label, only=self.columns)
-        columns += [] if self.columns else added
+        if not self.columns:
+            columns += extra_columns
         for line in _to_loss.warnings((row.name, remark) for row in rows for remark in row.remarks):
-            page().print(line, soft_wrap=True)
+            print_line(line)
+
         with self.drawing():
-            shown = runs if self.label else {_with_settings(row): runs[row.name] for row in rows}
-            drawn = more if _runs.GAP in more else metrics + more
-            files = figures.save_twice(comparisons.draw(shown, drawn, x=self.x, log=self.log), self.figure)
-        short = columns if self.columns else comparisons.without_equal(columns)
-        written = [tables.save(short if file.suffix.lower() == ".tex" else columns, file) for file in self.table]
+            labeled_runs = runs if self.label else {_with_settings(row): runs[row.name] for row in rows}
+            drawn_metrics = convergence_metrics if _runs.GAP in convergence_metrics else metrics + convergence_metrics
+            files = figures.save_twice(
+                comparisons.draw(labeled_runs, drawn_metrics, x=self.x, log=self.log), self.figure
+            )
+        latex_columns = columns if self.columns else comparisons.without_equal(columns)
+        written = [
+            tables.save(latex_columns if file.suffix.lower() == ".tex" else columns, file) for file in self.table
+        ]
         for kind, paths in {"curves": files, "tables": written}.items():
             if paths:
-                page().print(f"{kind}: {', '.join(map(str, paths))}", soft_wrap=True)
+                print_line(f"{kind}: {', '.join(map(str, paths))}")
         return {
             "metric": metrics[0],
             "runs": [_record(row) for row in rows],
@@ -122,7 +130,7 @@ class Compare(Look):
             "tables": [str(file) for file in written],
         }, 0
 
-    def _labelled(self, runs: dict[str, StoredRun]) -> dict[str, StoredRun]:
+    def _apply_labels(self, runs: dict[str, StoredRun]) -> dict[str, StoredRun]:
         """Return the runs under the names of --label."""
         if not self.label:
             return runs
@@ -132,17 +140,17 @@ class Compare(Look):
                 f"{', '.join(runs)}"
             )
         if len(self.runs) < len(runs):  # from a folder of runs, whose order the user has not given
-            from elastic_jax._reports.console import page
+            from elastic_jax._reports.console import print_line
 
             pairs = ", ".join(f"{name} is {label!r}" for name, label in zip(runs, self.label, strict=True))
-            page().print(f"labels: {pairs}", soft_wrap=True)
+            print_line(f"labels: {pairs}")
         return dict(zip(self.label, runs.values(), strict=True))
 
 
 def _with_settings(row: Row) -> str:
     """Return the name of a run for the legend, with the settings in which it differs if they fit."""
-    own = " ".join(f"{name}={text}" for name, text in row.settings.items() if text and f"{text}-" not in row.name)
-    return f"{row.name}: {own}" if 0 < len(own) <= 80 else row.name
+    settings = " ".join(f"{name}={text}" for name, text in row.settings.items() if text and f"{text}-" not in row.name)
+    return f"{row.name}: {settings}" if 0 < len(settings) <= 80 else row.name
 
 
 def _split(metric: str | None, runs: Mapping[str, StoredRun]) -> list[str] | None:
@@ -218,14 +226,14 @@ class Plot(Look):
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Draw the curves; return {figures} and status 0."""
-        from elastic_jax._reports.console import page
+        from elastic_jax._reports.console import print_line
 
         is_experiment = any((self.run / name).exists() for name in ("answer.json", "pieces"))
-        files = self._of_experiment() if is_experiment else self._of_run()
-        page().print(f"curves: {', '.join(map(str, files))}", soft_wrap=True)
+        files = self._plot_experiment() if is_experiment else self._plot_run()
+        print_line(f"curves: {', '.join(map(str, files))}")
         return {"figures": [str(file) for file in files]}, 0
 
-    def _of_run(self) -> list[Path]:
+    def _plot_run(self) -> list[Path]:
         from elastic_jax import comparisons, figures
         from elastic_jax._reports.console import counting_seconds
         from elastic_jax.run import _results
@@ -233,10 +241,10 @@ class Plot(Look):
         with counting_seconds("reading measurements"):
             run = comparisons._runs.with_gap(_results.read(self.run))
         with self.drawing():
-            drawn = comparisons.draw_run(run, _split(self.metric, {"": run}), x=self.x, log=self.log)
-            return figures.save_twice(drawn, self.figure or self.run / "curves")
+            figure = comparisons.draw_run(run, _split(self.metric, {"": run}), x=self.x, log=self.log)
+            return figures.save_twice(figure, self.figure or self.run / "curves")
 
-    def _of_experiment(self) -> list[Path]:
+    def _plot_experiment(self) -> list[Path]:
         from elastic_jax._core import registry
 
         if self.metric or self.log or self.x != "steps":

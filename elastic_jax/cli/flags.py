@@ -84,13 +84,13 @@ class Devices:
         if self._is_dry_run():  # the GPUs of this machine, if it has any, are not those that it plans for
             jax.config.update("jax_platforms", "cpu")
         per_worker = arguments.positive_integer("--devices-per-worker", self.devices_per_worker)
-        num_devices, given = self._count()
+        num_devices, description = self._count_devices()
         if num_devices is None:
             if per_worker == 1:
                 return None
             example = per_worker * (num_workers or 1)
             raise ValueError(f"--devices-per-worker = {per_worker} needs --num-devices, e.g. --num-devices {example}")
-        check_layout(given, num_devices, per_worker, num_workers)
+        check_layout(description, num_devices, per_worker, num_workers)
         if num_devices != 1 and not self.is_multiprocess():
             devices.request_cpu_devices(num_devices)
         return devices.make_mesh(num_devices, devices_per_worker=per_worker)
@@ -102,7 +102,7 @@ class Devices:
     def _is_dry_run(self) -> bool:
         return getattr(self, "dry_run", False)
 
-    def _count(self) -> tuple[int | None, str]:
+    def _count_devices(self) -> tuple[int | None, str]:
         """Return the number of devices, and the words for it in an error."""
         from elastic_jax._core import arguments
 
@@ -123,8 +123,9 @@ def check_layout(given: str, num_devices: int, per_worker: int, num_workers: int
     if num_devices % per_worker:
         sizes = [str(size) for size in range(fitting, num_devices + 1, fitting) if num_devices % size == 0]
         raise ValueError(f"--devices-per-worker = {per_worker} does not divide {given}; it can be {', '.join(sizes)}")
-    if num_workers is not None and num_workers % (num_groups := num_devices // per_worker):
-        groups = f" in groups of --devices-per-worker = {per_worker}" * (per_worker > 1)
+    num_groups = num_devices // per_worker
+    if num_workers is not None and num_workers % num_groups:
+        groups = f" in groups of --devices-per-worker = {per_worker}" if per_worker > 1 else ""
         raise ValueError(
             f"--num-workers = {num_workers} cannot be split evenly over {given}{groups}; give --devices-per-worker "
             f"{fitting}, or a multiple of {num_groups} workers, or fewer devices"
@@ -179,20 +180,20 @@ class Distributed(Devices):
         with open(os.devnull, "w", encoding="utf-8") as nowhere, contextlib.redirect_stdout(nowhere):
             yield False
 
-    def _count(self) -> tuple[int | None, str]:
+    def _count_devices(self) -> tuple[int | None, str]:
         import jax
 
         from elastic_jax._core import arguments
 
         if self.is_multiprocess():
             return jax.device_count(), f"the {jax.device_count()} devices of {jax.process_count()} processes"
-        own, given = super()._count()
+        per_process, description = super()._count_devices()
         if self.num_processes is not None:  # in a dry run
-            number = (own or 1) * arguments.positive_integer("--num-processes", self.num_processes)
+            number = (per_process or 1) * arguments.positive_integer("--num-processes", self.num_processes)
             return number, f"the {number} devices of --num-processes = {self.num_processes}"
         if self.distributed:
             warnings.warn("--dry-run plans for one process, unless --num-processes is given", UserWarning, stacklevel=1)
-        return own, given
+        return per_process, description
 
     @contextmanager
     def spreading(self, mesh: Mesh | None) -> Iterator[None]:
@@ -223,7 +224,7 @@ class Distributed(Devices):
         from elastic_jax._io import files
 
         mesh = self.mesh()
-        with self.spreading(mesh), tempfile.TemporaryDirectory() as own:
+        with self.spreading(mesh), tempfile.TemporaryDirectory() as scratch:
             if processes.writes(mesh):
                 for name in SHARED if self.is_multiprocess() else ():
                     (run_dir / name).mkdir(parents=True, exist_ok=True)
@@ -231,12 +232,12 @@ class Distributed(Devices):
                 yield run_dir
                 return
             if files.is_visible(config := run_dir / "config.json"):  # an older folder continues with its settings
-                (Path(own) / config.name).write_bytes(config.read_bytes())
+                Path(scratch, config.name).write_bytes(config.read_bytes())
             processes.exchange(mesh, (0,))
             for name in SHARED:
                 files.is_visible(run_dir / name, wait=True)
-                (Path(own) / name).symlink_to((run_dir / name).resolve())
-            yield Path(own)
+                Path(scratch, name).symlink_to((run_dir / name).resolve())
+            yield Path(scratch)
 
 
 SHARED = ("pieces", "runs")
@@ -245,22 +246,22 @@ NAMES = ("distributed", "coordinator", "num_processes", "process")
 """Flags that say how processes find each other; they may change when a run is resumed."""
 
 
-def _unused_devices_warning(num_devices: int | None, own: Sequence[Device]) -> str | None:
+def _unused_devices_warning(num_devices: int | None, local_devices: Sequence[Device]) -> str | None:
     """Return a warning if --num-devices differs from the GPUs or TPUs that this process uses; None if it does not."""
-    if num_devices in (None, len(own)):
+    if num_devices in (None, len(local_devices)):
         return None
-    kind = own[0].platform.upper()
+    kind = local_devices[0].platform.upper()
     numbers = ",".join(str(number) for number in range(num_devices))
     hint = f"; with one process for each machine, JAX_LOCAL_DEVICE_IDS={numbers} lets it see {num_devices}"
     warning = f"--num-devices {num_devices} has no effect: each of several processes uses all {kind}s that it sees"
-    return f"{warning}, {len(own)}{hint if kind == 'GPU' else ''}"
+    return f"{warning}, {len(local_devices)}{hint if kind == 'GPU' else ''}"
 
 
 def quit_with(status: int) -> NoReturn:
     """End this process; at once if the processes of its run have been aborted."""
-    started = sys.modules.get("elastic_jax.processes")  # not imported if there is only one process
-    if started is not None and started.has_given_up():
-        started.leave(status)
+    processes = sys.modules.get("elastic_jax.processes")  # not imported if there is only one process
+    if processes is not None and processes.has_given_up():
+        processes.leave(status)
     sys.exit(status)
 
 
@@ -283,8 +284,8 @@ def plain(values: Any) -> Any:
     import numpy as np
 
     array = np.asarray(values)
-    is_lost = (array != array) | (array == np.inf) | (array == -np.inf)  # `isfinite` refuses None and text
-    return np.where(is_lost, np.array(None), array).tolist()
+    is_not_finite = (array != array) | (array == np.inf) | (array == -np.inf)  # `isfinite` refuses None and text
+    return np.where(is_not_finite, np.array(None), array).tolist()
 
 
 _PROBLEM = (

@@ -40,27 +40,34 @@ class List:
 
         from elastic_jax._reports.console import page
 
-        listed = variants()
+        registered = variants()
         table = Table("variant", "usual name, paper", "family", "idea", "arguments of its own")
         table.columns[0].no_wrap = True
-        for variant in listed:
+        for variant in registered:
             known_as = f"{variant.usual_name}\n{_cited(variant)}"
             table.add_row(variant.name, known_as, variant.family, variant.idea, _quoted(variant.arguments))
-        others = registry.installed(algorithms.GROUP)
-        for name, point in others.items():
+        entry_points = registry.installed(algorithms.GROUP)
+        for name, point in entry_points.items():
             table.add_row(name, "", INSTALLED, f"registered by {point.dist.name if point.dist else point.module}", "")
+
         presets = usual_names.presets().values()
-        of_presets = Table("preset", "usual name", "variant", "paper")
+        preset_table = Table("preset", "usual name", "variant", "paper")
         for preset in presets:
-            of_presets.add_row(*preset[:3], _cited(preset))
-        page().print(table, of_presets)
+            preset_table.add_row(*preset[:3], _cited(preset))
+        page().print(table, preset_table)
+
         if self.write_tables:
-            text = with_table((file := Path("docs/variants.md")).read_text(encoding="utf-8"))
-            file.write_text(with_traffic(with_presets(text)) if "<!-- presets:" in text else text, encoding="utf-8")
+            file = Path("docs/variants.md")
+            text = with_table(file.read_text(encoding="utf-8"))
+            if "<!-- presets:" in text:
+                text = with_traffic(with_presets(text))
+            file.write_text(text, encoding="utf-8")
+
         keys = ("name", "family", "module", "usual_name", "paper", "mark")
-        rows = [{name: getattr(variant, name) for name in keys} for variant in listed]
+        rows = [{name: getattr(variant, name) for name in keys} for variant in registered]
         rows += [
-            dict(zip(keys, (name, INSTALLED, point.module, "", "", ""), strict=True)) for name, point in others.items()
+            dict(zip(keys, (name, INSTALLED, point.module, "", "", ""), strict=True))
+            for name, point in entry_points.items()
         ]
         return {"variants": rows, "presets": [preset._asdict() for preset in presets]}, 0
 
@@ -100,19 +107,18 @@ def _variant(package: str, name: str) -> Variant:
         for node in tree.body
         if isinstance(node, ast.Assign | ast.AnnAssign) and ast.unparse(node).startswith("SGD_LIMIT")
     ]
-    about = ast.get_docstring(tree) or ""
-    named = [preset.usual_name for preset in usual_names.presets().values() if preset.variant == name]
+    docstring = ast.get_docstring(tree) or ""
     return Variant(
         name=name,
         family=package.rpartition(".")[2],
         module=f"{package}.{name}",
-        idea=_idea(about),
+        idea=_idea(docstring),
         arguments=[argument.arg for argument in (*build.args, *build.kwonlyargs) if argument.arg not in COMMON],
         limit=[ast.literal_eval(key) for key in limit.keys if key] if isinstance(limit, ast.Dict) else None,
-        usual_name=about.partition(":")[0],
-        paper=usual_names.paper(about),
-        presets=tuple(named),
-        mark=usual_names.mark(about),
+        usual_name=docstring.partition(":")[0],
+        paper=usual_names.paper(docstring),
+        presets=tuple(preset.usual_name for preset in usual_names.presets().values() if preset.variant == name),
+        mark=usual_names.mark(docstring),
     )
 
 
@@ -146,7 +152,8 @@ def variants_table() -> str:
         needs, copes_with = (", ".join(labels) or "–" for labels in properties(variant.name))
         limit = "–" if variant.limit is None else _quoted(variant.limit) or "its defaults"
         known_as = f"{variant.usual_name}<br>{_linked(_cited(variant))}"
-        known_as += f"<br>[presets](#all-presets): {', '.join(variant.presets)}" if variant.presets else ""
+        if variant.presets:
+            known_as += f"<br>[presets](#all-presets): {', '.join(variant.presets)}"
         cells = f"[`{variant.name}`]({path})<br>{known_as}", idea, variant.family, needs, copes_with, limit
         rows.append(f"| {' | '.join(cells)} | {describe_route(variant.name)} |")
     return "\n".join(rows)
@@ -155,9 +162,9 @@ def variants_table() -> str:
 def presets_table() -> str:
     """Return the table of presets in Markdown."""
     rows = [
-        f"| `{each.name}`<br>calls `{each.variant}` | {each.usual_name}<br>{_linked(_cited(each))} "
-        f"| {each.equals or '–'} |"
-        for each in usual_names.presets().values()
+        f"| `{preset.name}`<br>calls `{preset.variant}` | {preset.usual_name}<br>{_linked(_cited(preset))} "
+        f"| {preset.equals or '–'} |"
+        for preset in usual_names.presets().values()
     ]
     return "\n".join(["| preset | usual name, paper | equals |", "|---|---|---|", *rows])
 

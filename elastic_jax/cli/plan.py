@@ -79,34 +79,40 @@ class Plan:
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables, what was assumed and the decision, and draw the figure; return the record and status 0."""
         from elastic_jax import planning
-        from elastic_jax._reports.console import counting_seconds, page
+        from elastic_jax._reports.console import counting_seconds, page, print_line
         from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods, _plan_output, _to_loss
 
         inputs = _plan_inputs.read(self)
-        show = page().print
         for line in _plan_output.what_was_read(self, inputs):
-            show(line, soft_wrap=True)
+            print_line(line)
+
         with counting_seconds("simulating"):
             methods = _plan_methods.predict(self, inputs)
         rows, names, to_loss, _ = methods
-        show(_plan_output.table(methods, inputs))
+        page().print(_plan_output.table(methods, inputs))
         for line in _plan_output.missing_periods(methods):
-            show(line, soft_wrap=True)
-        show(_to_loss.report(dict(zip(names, to_loss, strict=True))) if to_loss else NOT_TO_A_LOSS, soft_wrap=True)
-        assumed = list(_plan_assumptions.assumed(self, inputs, methods))
+            print_line(line)
+        print_line(_to_loss.report(dict(zip(names, to_loss, strict=True))) if to_loss else NOT_TO_A_LOSS)
+
+        assumptions = list(_plan_assumptions.assumed(self, inputs, methods))
         warnings = list(_plan_assumptions.warnings(self, inputs, methods))
-        for line in ["assumed:", *(f"  {each.text}" for each in assumed), *(f"warning: {each}" for each in warnings)]:
-            show(line, soft_wrap=True)
+        print_line("assumed:")
+        for assumption in assumptions:
+            print_line(f"  {assumption.text}")
+        for warning in warnings:
+            print_line(f"warning: {warning}")
+
         from elastic_jax import figures  # Matplotlib is slow to import, and a refusal must be quick
 
         with figures.paper(), counting_seconds("drawing"):
             files = figures.save_twice(planning.draw(rows, inputs.link, names), self.figure)
-        show(f"compute share by bandwidth: {', '.join(map(str, files))}", soft_wrap=True)
+        print_line(f"compute share by bandwidth: {', '.join(map(str, files))}")
+
         decision = planning.decide(rows, to_loss, num_steps=None if to_loss else inputs.num_steps, names=names)
-        show(decision.sentence, soft_wrap=True, style="bold", highlight=False)
+        page().print(decision.sentence, soft_wrap=True, style="bold", highlight=False)
         record = {
             **_plan_output.record(methods, inputs),
-            "assumed": [each._asdict() for each in assumed],
+            "assumed": [assumption._asdict() for assumption in assumptions],
             "warnings": warnings,
             "decision": decision._asdict(),
             "figures": [str(file) for file in files],

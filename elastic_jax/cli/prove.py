@@ -56,50 +56,57 @@ class Prove:
         from elastic_jax.cli import _statements
         from proofs_check import page as pages, record, report
 
-        own, chosen = _statements.split(self.ids)
-        own = [each._replace(statement=_statements.with_method(each.statement, self.algorithm)) for each in own]
+        sources, registered_ids = _statements.split(self.ids)
+        sources = [
+            source._replace(statement=_statements.with_method(source.statement, self.algorithm)) for source in sources
+        ]
         if not self.ids:
-            chosen = list(proofs_check.statements())
-        for statement_id in chosen:
+            registered_ids = list(proofs_check.statements())
+        for statement_id in registered_ids:
             proofs_check.statement(statement_id)
         if self.algorithm is not None:
             algorithms.variant(self.algorithm)  # report errors in it before the long part begins
+
         num_processes = min(2, os.cpu_count() or 1) if self.num_processes is None else self.num_processes
         console = page()
         started_at = time.perf_counter()
         outcomes = []
-        with counting_jobs(console, len(chosen) + len(own)) as begin:
+        with counting_jobs(console, len(registered_ids) + len(sources)) as begin:
             begin("")
-            of_own = _statements.outcomes(own, is_quick=self.quick)
-            registered = report.outcomes(
-                chosen, is_quick=self.quick, num_processes=num_processes, algorithm=self.algorithm
+            user_outcomes = _statements.outcomes(sources, is_quick=self.quick)
+            registered_outcomes = report.outcomes(
+                registered_ids, is_quick=self.quick, num_processes=num_processes, algorithm=self.algorithm
             )
-            for outcome in chain(of_own, registered if chosen else ()):
+            for outcome in chain(user_outcomes, registered_outcomes if registered_ids else ()):
                 outcomes.append(outcome)
                 begin(outcome.id)
         seconds = time.perf_counter() - started_at
+
+        # Violated statements come first.
         checks = [check for outcome in outcomes for check in outcome.checks]
-        own_ids = {each.statement.name for each in own}
-        registered_checks = [check for check in checks if check.id not in own_ids]
+        user_ids = {source.statement.name for source in sources}
+        registered_checks = [check for check in checks if check.id not in user_ids]
         violated = {check.id for check in checks if check.verdict == "violated"}
-        _statements.show(console, [each for each in own if each.statement.name in violated], checks)
-        others = [each for each in own if each.statement.name not in violated]
+        _statements.show(console, [source for source in sources if source.statement.name in violated], checks)
+        not_violated = [source for source in sources if source.statement.name not in violated]
         if not report.is_violated(registered_checks):
-            _statements.show(console, others, checks)
+            _statements.show(console, not_violated, checks)
         if registered_checks:
             console.print(report.table(registered_checks))
             console.print(report.summary(registered_checks))
-        elif chosen:
+        elif registered_ids:
             console.print(f"None of these statements is about {self.algorithm}.")
         for check in registered_checks:
             if check.verdict == "violated" or check.control_tripped is False:
                 console.print(record.as_json(check))
         if report.is_violated(registered_checks):
-            _statements.show(console, others, checks)
+            _statements.show(console, not_violated, checks)
+
         if self.html is not None:
-            pages.write(outcomes, self.html, seconds=seconds, own=_statements.sources(own, outcomes, self.html))
-        return report.as_data(outcomes, seconds=seconds), report.exit_status(
-            checks, is_one_variant=self.algorithm is not None
+            pages.write(outcomes, self.html, seconds=seconds, own=_statements.sources(sources, outcomes, self.html))
+        return (
+            report.as_data(outcomes, seconds=seconds),
+            report.exit_status(checks, is_one_variant=self.algorithm is not None),
         )
 
     def _list(self) -> dict[str, Any]:
@@ -107,13 +114,13 @@ class Prove:
         from elastic_jax._reports.console import page
         from proofs_check import listing
 
-        found = listing.about(self.ids)
-        if len(found) == 1:
-            [module] = found.values()
+        modules = listing.about(self.ids)
+        if len(modules) == 1:
+            [module] = modules.values()
             page().print((module.__doc__ or "").strip(), highlight=False)
         else:
-            page().print(listing.table(found))
-        return {"statements": [{"id": id, "statement": listing.sentence(module)} for id, module in found.items()]}
+            page().print(listing.table(modules))
+        return {"statements": [{"id": id, "statement": listing.sentence(module)} for id, module in modules.items()]}
 
 
 # `elastic-jax tighten`.
@@ -157,13 +164,13 @@ class Tighten:
         from proofs_check.worst_cases.bounds import search
 
         arguments.integer("--seed", self.seed, low=0, high=search.LARGEST_SEED)
-        if any(name.endswith(".py") or "." in name for name in self.settings):
-            return self._of_own()
+        if any("." in name for name in self.settings):
+            return self._tighten_user_statements()
         if self.stalls:
             raise ValueError("--stalls needs a statement of your own, such as ./my_theorem.py")
         return _bounds.tighten(self.settings, folder=self.folder, seed=self.seed, algorithm=self.algorithm)
 
-    def _of_own(self) -> tuple[dict[str, Any], int]:
+    def _tighten_user_statements(self) -> tuple[dict[str, Any], int]:
         """Search for each statement of the user's own. A single one has its keys at the top of the data, too."""
         from elastic_jax.cli import _attacks, _stalls, _statements
 
@@ -171,12 +178,12 @@ class Tighten:
             if "." not in name or name.endswith(".npz"):
                 hint = _statements.file_for(name) or "; give files such as ./my_theorem.py, or only words of settings"
                 raise ValueError(f"settings = {' '.join(self.settings)!r} has {name!r}, which is not a statement{hint}")
-        own = _statements.loaded(self.settings)  # an error in the last file shows before the first search
+        sources = _statements.loaded(self.settings)  # an error in the last file shows before the first search
         options: dict[str, Any] = {"folder": self.folder, "seed": self.seed, "algorithm": self.algorithm}
         if self.stalls:
-            results = [_stalls.tighten(each.file, **options) for each in own]
+            results = [_stalls.tighten(source.file, **options) for source in sources]
         else:
-            results = _attacks.tighten(own, **options)
-        found = [{name: value for name, value in data.items() if name != "instances"} for data, _ in results]
-        single = found[0] if len(found) == 1 else {}
-        return {"instances": [], **single, "statements": found}, max(status for _, status in results)
+            results = _attacks.tighten(sources, **options)
+        records = [{name: value for name, value in data.items() if name != "instances"} for data, _ in results]
+        single = records[0] if len(records) == 1 else {}
+        return {"instances": [], **single, "statements": records}, max(status for _, status in results)

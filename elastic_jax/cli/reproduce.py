@@ -74,6 +74,7 @@ class Reproduce(Engine, Distributed):
             import jax
 
             jax.config.update("jax_platforms", "cpu")
+
         mesh = self.mesh()  # before an experiment is imported, which may start JAX
         with registry.bundled_package("experiments") as experiments:
             from experiments.parts import answer, jobs, listing, settings
@@ -81,7 +82,7 @@ class Reproduce(Engine, Distributed):
             is_run = any(
                 (self.size, self.smoke, self.all, self.run_dir, self.dry_run, self.set, self.status, self.only)
             )
-            if (self.list and is_run) or (not self.name and is_run):
+            if is_run and (self.list or not self.name):
                 problem = "--list runs nothing" if self.list else "the experiment is missing"
                 raise ValueError(
                     f"{problem}; e.g. elastic-jax reproduce families_on_digits --smoke, or reproduce --list"
@@ -90,7 +91,10 @@ class Reproduce(Engine, Distributed):
             if not is_run and (self.list or name != self.name or not name):
                 return listing.show(papers), 0
             if name != self.name and len(papers) > 1:
-                raise ValueError(f"{self.name} may mean {' or '.join(each.title for each in papers)}; name one of them")
+                raise ValueError(
+                    f"{self.name} may mean {' or '.join(paper.title for paper in papers)}; name one of them"
+                )
+
             size = "smoke" if self.smoke else self.size or "small"
             module = experiments.experiment(name)
             config = module.SIZES[size]
@@ -104,6 +108,7 @@ class Reproduce(Engine, Distributed):
                 print(f"The main experiment of {papers[0].title} is {name}.")
             if changes := settings.differences(config, unchanged):
                 print(answer.as_changed(changes, size))
+
             patterns = () if self.status else self.only or ("*",)
             options = jobs.assigned(jobs.options, jobs.Options(patterns, minutes, self.seed_strategy))
             if self.dry_run:
@@ -117,12 +122,13 @@ class Reproduce(Engine, Distributed):
             folder = arguments.folder("--run-dir", self.run_dir or default)
             with self.shared(folder) as run_dir, drawing.styled(self.style, self.font), options:
                 try:
-                    found = module.main(config, size=size, run_dir=run_dir)
+                    result = module.main(config, size=size, run_dir=run_dir)
                 except jobs.Pending as pending:
-                    left = [folder / "pieces" / path.name for path in pending.left]
+                    pending_paths = [folder / "pieces" / path.name for path in pending.left]
                 else:
-                    return found.as_json(), found.status
-            pieces = status.show(folder, left)
+                    return result.as_json(), result.status
+
+            pieces = status.show(folder, pending_paths)
             for pattern in self.only:
                 if not fnmatch.filter((piece["name"] for piece in pieces), pattern):
                     raise ValueError(f"--only {pattern} matches none of these pieces; * stands for any text")
@@ -150,8 +156,8 @@ def _find(experiments: Any, text: str) -> tuple[str, Sequence[Any]]:
 
     if text in experiments.names():
         return text, papers.of_experiment(text)
-    if found := papers.find(text):
-        return next(iter(found[0].experiments)), found
-    known = {each.lower(): each for each in (*experiments.names(), *(paper.title for paper in papers.PAPERS))}
-    close = "".join(f" did you mean {known[each]!r}?" for each in difflib.get_close_matches(text.lower(), known, n=1))
-    raise ValueError(f"there is no experiment or paper {text!r};{close} elastic-jax reproduce --list shows all")
+    if matches := papers.find(text):
+        return next(iter(matches[0].experiments)), matches
+    known = {name.lower(): name for name in (*experiments.names(), *(paper.title for paper in papers.PAPERS))}
+    hint = "".join(f" did you mean {known[name]!r}?" for name in difflib.get_close_matches(text.lower(), known, n=1))
+    raise ValueError(f"there is no experiment or paper {text!r};{hint} elastic-jax reproduce --list shows all")
