@@ -33,10 +33,10 @@ def loss_curve(stored: StoredRun) -> Curve:
     if metric is None:
         raise ValueError(f"{stored.folder} has measured neither the objective nor the loss")
     steps, losses = _doubts.mean_curve(stored, metric)
-    lost = _doubts.diverged_at(stored)
-    if lost is None:
+    diverged_at = _doubts.diverged_at(stored)
+    if diverged_at is None:
         return steps, losses
-    return np.append(steps[steps < lost], lost), np.append(losses[steps < lost], np.nan)
+    return np.append(steps[steps < diverged_at], diverged_at), np.append(losses[steps < diverged_at], np.nan)
 
 
 def _metric(run: StoredRun) -> str | None:
@@ -57,9 +57,12 @@ def curves_from_csv(path: str | os.PathLike[str], rows: Sequence[Row]) -> list[C
     """
     file = files.expanded(path)
     points = _read_curves(file)
-    missing = [f"{row.algorithm} with period {row.period}" for row in rows if (row.algorithm, row.period) not in points]
-    if missing:
-        raise ValueError(f"{file} does not have a curve for {missing[0]}; it must have one for each method")
+    for row in rows:
+        if (row.algorithm, row.period) not in points:
+            raise ValueError(
+                f"{file} does not have a curve for {row.algorithm} with period {row.period}; "
+                "it must have one for each method"
+            )
     return [(curve[:, 0], curve[:, 1]) for curve in (np.array(points[row.algorithm, row.period]) for row in rows)]
 
 
@@ -78,14 +81,17 @@ def periods_of_curves(
         FileNotFoundError: the file does not exist.
         ValueError: a line is wrong; its number is given.
     """
-    found: dict[str, list[int]] = {}
+    by_variant: dict[str, list[int]] = {}
     for algorithm, period in _read_curves(files.expanded(path)):
-        found.setdefault(algorithm, []).append(period)
-    found = {name: found.get(name, []) for name in variants or found}
-    known = {period for own in found.values() for period in own}
+        by_variant.setdefault(algorithm, []).append(period)
+    by_variant = {name: by_variant.get(name, []) for name in variants or by_variant}
     if not periods:
-        return found
-    return {name: [each for each in periods if each in own or each not in known] for name, own in found.items()}
+        return by_variant
+    known = {period for available in by_variant.values() for period in available}
+    return {
+        name: [period for period in periods if period in available or period not in known]
+        for name, available in by_variant.items()
+    }
 
 
 def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]:
@@ -100,7 +106,7 @@ def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]
     )
     values = table.read(columns)
     names = list(table.words)
-    for row, (name, period, steps, loss) in enumerate(zip(*(each.tolist() for each in values), strict=True)):
+    for row, (name, period, steps, loss) in enumerate(zip(*(column.tolist() for column in values), strict=True)):
         curve = points.setdefault((names[name], period), [])
         if curve and steps <= curve[-1][0]:
             raise table.error(
@@ -160,12 +166,12 @@ def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: floa
     runs = [curve for curve in curves if isinstance(curve, StoredRun)]
     shared = next((name for name in _METRICS if all(run.name_of(name) for run in runs if _metric(run))), None)
     problems = iter(_doubts.other_problems(runs))
-    courses = [
+    histories = [
         _of_run(curve, shared, next(problems)) if isinstance(curve, StoredRun) else _of_curve(*curve)
         for curve in curves
     ]
-    goal = _default_goal(courses) if loss is None else arguments.real("loss", loss)
-    return [_reached(goal, course, row.seconds_per_step) for row, course in zip(rows, courses, strict=True)]
+    goal = _default_goal(histories) if loss is None else arguments.real("loss", loss)
+    return [_reached(goal, history, row.seconds_per_step) for row, history in zip(rows, histories, strict=True)]
 
 
 class _Course(NamedTuple):
@@ -193,55 +199,63 @@ class _Course(NamedTuple):
 def _of_curve(steps: np.ndarray, losses: np.ndarray) -> _Course:
     steps = np.asarray(steps)
     losses = np.asarray(losses, np.float64)
-    lost = crossings.first_lost(steps, losses)
-    return _Course(steps, losses[None], None if lost is None else f"diverged by step {lost:.0f}")
+    diverged_at = crossings.first_lost(steps, losses)
+    return _Course(steps, losses[None], None if diverged_at is None else f"diverged by step {diverged_at:.0f}")
 
 
-def _of_run(run: StoredRun, shared: str | None, other_problem: str | None) -> _Course:
-    own = _metric(run)
-    if own is None:
+def _of_run(run: StoredRun, shared_metric: str | None, other_problem: str | None) -> _Course:
+    metric = _metric(run)
+    if metric is None:
         return _Course(np.empty(0), np.empty((1, 0)), "has measured neither the objective nor the loss")
     remarks = [] if other_problem is None else [other_problem]
-    if own == "loss":
-        others = "all runs are compared" if shared else "it is compared with the objective of others"
+    if metric == "loss":
+        others = "all runs are compared" if shared_metric else "it is compared with the objective of others"
         remarks.append(f"has not measured the objective, so {others} by the loss of single batches, which is noisy")
-    steps, values = run.history[str(run.name_of(shared or own))]
-    end = _doubts.early_end(run)
-    remedy = _doubts.remedy(run)
-    return _Course(steps, values.mean(axis=2), end, tuple(remarks), remedy, other_problem is not None)
+    steps, values = run.history[str(run.name_of(shared_metric or metric))]
+    return _Course(
+        steps,
+        values.mean(axis=2),
+        _doubts.early_end(run),
+        tuple(remarks),
+        _doubts.remedy(run),
+        other_problem is not None,
+    )
 
 
-def _default_goal(courses: Sequence[_Course]) -> float:
+def _default_goal(histories: Sequence[_Course]) -> float:
     """Return the lowest loss that all sound curves reach; without any, that all of the least doubtful ones do."""
     flaws = {
-        number: (not course.falls(), course.has_other_problem, course.early_end is not None)
-        for number, course in enumerate(courses)
-        if np.isfinite(course.means()).any()
+        number: (not history.falls(), history.has_other_problem, history.early_end is not None)
+        for number, history in enumerate(histories)
+        if np.isfinite(history.means()).any()
     }
     if not flaws:
         raise ValueError("no curve has a finite loss; runs must have measured the objective or the loss")
-    chosen = [courses[number] for number, own in flaws.items() if own == min(flaws.values())]
-    return max(float(crossings.finite(course.steps, course.means())[1].min()) for course in chosen)
+    soundest = [histories[number] for number, flaw in flaws.items() if flaw == min(flaws.values())]
+    return max(float(crossings.finite(history.steps, history.means())[1].min()) for history in soundest)
 
 
-def _reached(goal: float, course: _Course, seconds_per_step: float) -> ToLoss:
-    steps = course.steps
-    means = course.means()
-    remarks = list(course.remarks)
+def _reached(goal: float, history: _Course, seconds_per_step: float) -> ToLoss:
+    steps = history.steps
+    means = history.means()
+    remarks = list(history.remarks)
     known_steps, known = crossings.finite(steps, means)
-    if num_gaps := np.sum(steps < known_steps.max(initial=-1)) - max(0, len(known) - 1):
+    num_gaps = np.sum(steps < known_steps.max(initial=-1)) - max(0, len(known) - 1)
+    if num_gaps:
         remarks.append(f"is not finite in {num_gaps} of its {len(steps)} measurements, which are left out")
-    needed = bands.of_time(partial(crossings.first, goal, steps), course.losses)
-    if not np.isfinite(needed.middle):
+
+    crossing = bands.of_time(partial(crossings.first, goal, steps), history.losses)
+    if not np.isfinite(crossing.middle):
         lowest = f"got no lower than {known.min():.6g} by step {known_steps[-1]:.0f}" if len(known) else "is empty"
-        return ToLoss(goal, None, None, reason=course.early_end or lowest, remarks=tuple(remarks))
+        return ToLoss(goal, None, None, reason=history.early_end or lowest, remarks=tuple(remarks))
+
     between = crossings.rough_bracket(goal, steps, means)
     if between is not None:
-        remarks.append(crossings.rough_text(f"reached a loss of {goal:.4g}", between, course.remedy))
-    if needed.middle == 0:
+        remarks.append(crossings.rough_text(f"reached a loss of {goal:.4g}", between, history.remedy))
+    if crossing.middle == 0:
         remarks.append(f"starts at a loss of {known[0]:.4g}, and so needs no step; choose a lower loss")
-    if course.early_end is not None:
-        remarks.append(f"reached the loss, but {course.early_end}")
-    band = None if between is not None or np.isnan(needed.low) else (float(needed.low), float(needed.high))
-    number = float(needed.middle)
-    return ToLoss(goal, number, number * seconds_per_step, between, None, band, tuple(remarks))
+    if history.early_end is not None:
+        remarks.append(f"reached the loss, but {history.early_end}")
+    band = None if between is not None or np.isnan(crossing.low) else (float(crossing.low), float(crossing.high))
+    num_steps = float(crossing.middle)
+    return ToLoss(goal, num_steps, num_steps * seconds_per_step, between, None, band, tuple(remarks))

@@ -73,23 +73,30 @@ def decide(
         raise ValueError(f"rows has {len(rows)} rows; it must have at least one, and as many as to_loss")
     if to_loss is not None and num_steps is not None:
         raise ValueError("to_loss and num_steps are both given; give one of them")
+
     labels = names_of(rows, names)
     if to_loss is None:
         num_steps = STEPS_OF_WORK if num_steps is None else num_steps
         num_steps = arguments.integer("num_steps", num_steps, low=1, high=MOST_STEPS_OF_WORK)
         times = [_time(row, num_steps * row.seconds_per_round) for row in rows]
-        work = f"for {num_steps:,} gradient{'s' * (num_steps > 1)} of each worker"
+        work = f"for {num_steps:,} gradient{'s' if num_steps > 1 else ''} of each worker"
     else:
-        times = [_time(row, each.seconds, each.range_of_seconds()) for row, each in zip(rows, to_loss, strict=True)]
+        times = [
+            _time(row, estimate.seconds, estimate.range_of_seconds())
+            for row, estimate in zip(rows, to_loss, strict=True)
+        ]
         work = f"to a loss of {to_loss[0].loss:.4g}"
         if reason := _why_none(to_loss, labels):
             return Decision(None, (), None, None, False, None, None, reason)
-    best, *others = sorted(range(len(rows)), key=lambda place: times[place].seconds)
-    ties = tuple(labels[place] for place in others if times[best].is_tied_with(times[place]))
+
+    best, *others = sorted(range(len(rows)), key=lambda index: times[index].seconds)
+    ties = tuple(labels[index] for index in others if times[best].is_tied_with(times[index]))
     is_rough = to_loss is not None and to_loss[best].between is not None
     limit, cause = _limit(rows[best])
-    is_named = rows[best].algorithm in labels[best]
-    name = labels[best] if is_named else f"{labels[best]} ({rows[best].label or rows[best].algorithm})"
+
+    name = labels[best]
+    if rows[best].algorithm not in name:
+        name += f" ({rows[best].label or rows[best].algorithm})"
     duration = f"{times[best].as_text(is_rough=is_rough)} {work}"
     verdict = f"The fastest is {name}, with {duration}" if others else f"{name} takes {duration}"
     is_equal = all(times[labels.index(tie)].seconds <= times[best].seconds * (1 + TIE) for tie in ties)
@@ -101,12 +108,12 @@ def decide(
 
 def names_of(rows: Sequence[Row], names: Sequence[str] | None = None) -> list[str]:
     """Return a distinct name for each row: of `names`, or its label; those that are repeated get a number."""
-    given = [row.label or row.algorithm for row in rows] if names is None else list(names)
-    if len(given) != len(rows):
-        raise ValueError(f"names has {len(given)} names; it must have one for each of the {len(rows)} rows")
+    labels = [row.label or row.algorithm for row in rows] if names is None else list(names)
+    if len(labels) != len(rows):
+        raise ValueError(f"names has {len(labels)} names; it must have one for each of the {len(rows)} rows")
     return [
-        name if given.count(name) == 1 else f"{name} ({given[: place + 1].count(name)})"
-        for place, name in enumerate(given)
+        name if labels.count(name) == 1 else f"{name} ({labels[: index + 1].count(name)})"
+        for index, name in enumerate(labels)
     ]
 
 
@@ -125,20 +132,26 @@ class _Time(NamedTuple):
         """Return the time in days or hours, and a short one also in minutes or seconds."""
         scale, unit = (86400, "day") if self.seconds >= 2 * 86400 else (3600, "hour")
         error = max(self.error, 0.0 if is_rough else (self.high - self.low) / 4)
-        most = 2 if is_rough else 3
+        max_digits = 2 if is_rough else 3
 
-        def counted(scale: int, unit: str) -> str:
-            number = units.rounded(self.seconds / scale, error / scale, most=most)
-            return f"{number} {unit}{'s' * (number != '1')}"
+        def format_in_unit(scale: int, unit: str) -> str:
+            number = units.rounded(self.seconds / scale, error / scale, most=max_digits)
+            return f"{number} {unit}{'' if number == '1' else 's'}"
 
-        short = (scale, unit) if self.seconds >= 3600 else (60, "minute") if self.seconds >= 120 else (1, "second")
-        notes = [counted(*short)] * (self.seconds < 3600)
+        text = format_in_unit(scale, unit)
+        if self.seconds < 3.6:  # it would be written with an exponent
+            text = "less than 0.001 hours"
+        elif is_rough:
+            text = f"≈{text}"
+
+        notes = []
+        if self.seconds < 3600:
+            scale, unit = (60, "minute") if self.seconds >= 120 else (1, "second")
+            notes.append(format_in_unit(scale, unit))
         if is_rough:
-            low, high = (units.rounded(end / short[0], most=2) for end in (self.low, self.high))
-            notes.append(f"rough: between {low} and {high} {short[1]}s")
-        is_tiny = self.seconds < 3.6  # which would be written with an exponent
-        shown = "less than 0.001 hours" if is_tiny else f"{'≈' * is_rough}{counted(scale, unit)}"
-        return shown + f" ({'; '.join(notes)})" * bool(notes)
+            low, high = (units.rounded(end / scale, most=2) for end in (self.low, self.high))
+            notes.append(f"rough: between {low} and {high} {unit}s")
+        return f"{text} ({'; '.join(notes)})" if notes else text
 
 
 def _time(row: Row, seconds: float | None, ends: tuple[float, float] | None = None) -> _Time:
@@ -150,10 +163,12 @@ def _time(row: Row, seconds: float | None, ends: tuple[float, float] | None = No
 def _why_none(to_loss: Sequence[ToLoss], names: Sequence[str]) -> str | None:
     """Return a sentence on why the times to a loss do not tell which method is the fastest; None if they do."""
     goal = f"a loss of {to_loss[0].loss:.4g}"
-    if all(each.seconds is None for each in to_loss):
-        reasons = [f"{name} {each.reason or 'does not reach it'}" for name, each in zip(names, to_loss, strict=True)]
+    if all(estimate.seconds is None for estimate in to_loss):
+        reasons = [
+            f"{name} {estimate.reason or 'does not reach it'}" for name, estimate in zip(names, to_loss, strict=True)
+        ]
         return f"None of the methods reaches {goal}: {_listed(reasons)}."
-    if all(each.steps == 0 for each in to_loss):
+    if all(estimate.steps == 0 for estimate in to_loss):
         return f"None of the methods is the fastest, since all start at {goal} or below; choose a lower one."
     return None
 

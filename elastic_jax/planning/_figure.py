@@ -41,21 +41,28 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
     figure, axes = figures.panels(1, 1, height=3.0)
     axis = axes.flat[0]
     curves = _merged(rows, names_of(rows, names))
-    for number, (shares, own) in enumerate(curves):
+    for number, (shares, labels) in enumerate(curves):
         axis.semilogx(
             BANDWIDTHS,
             shares,
-            label="\n".join(map(figures.plain_text, own)),
+            label="\n".join(map(figures.plain_text, labels)),
             marker=figures.MARKERS[(number + number // len(figures.COLORS)) % len(figures.MARKERS)],
             markevery=(number % len(shares), max(_MARKER_SPACING, min(len(curves), len(shares) // 2))),
             **figures.CURVES[number % len(figures.CURVES)],
         )
     if math.isfinite(link.bandwidth):
         axis.axvline(link.bandwidth, color=figures.GREY, linestyle=":", zorder=1)
-        place = {"xy": (link.bandwidth, 1.0), "xycoords": axis.get_xaxis_transform(), "ha": "center", "va": "bottom"}
-        axis.annotate(units.as_bandwidth(link.bandwidth), color=figures.GREY, **place)
-    of_whom = "a worker" if link.inner is None else "a group"
-    axis.set(xlabel=f"bandwidth of {of_whom}, bits per second", ylabel="fraction of the time spent computing")
+        axis.annotate(
+            units.as_bandwidth(link.bandwidth),
+            xy=(link.bandwidth, 1.0),
+            xycoords=axis.get_xaxis_transform(),
+            ha="center",
+            va="bottom",
+            color=figures.GREY,
+        )
+
+    sender = "a worker" if link.inner is None else "a group"
+    axis.set(xlabel=f"bandwidth of {sender}, bits per second", ylabel="fraction of the time spent computing")
     axis.set_ylim(-0.02, 1.02)
     figures.legend(figure, axes, columns=3)
     if figure.get_figheight() == 3.0:  # unless the layout fixes the height, a long legend must not squeeze the curves
@@ -69,9 +76,9 @@ def _merged(rows: Sequence[Row], names: Sequence[str]) -> list[tuple[np.ndarray,
     for row, name in zip(rows, names, strict=True):
         if row.shares is None:
             raise ValueError(f"the row of {name} does not have shares; it must be planned with has_shares=True")
-        equal = next((own for shares, own in curves if np.abs(shares - row.shares).max() <= SAME), None)
-        if equal is None:
+        shared_labels = next((labels for shares, labels in curves if np.abs(shares - row.shares).max() <= SAME), None)
+        if shared_labels is None:
             curves.append((row.shares, [name]))
         else:
-            equal.append(f"= {name}")
+            shared_labels.append(f"= {name}")
     return curves

@@ -47,42 +47,55 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
         ValueError: it is past a limit of this module.
     """
     n = algorithm.num_workers
-    how = algorithm.communication
+    communication = algorithm.communication
     numbers = list(_numbers({**base.hyper_parameters(algorithm), **algorithm.asked}))
     check_workers(name, algorithm, n)
-    periods = {label: value for label, own, value in numbers if own.endswith("period") and isinstance(value, int)}
-    traces = {label: len(value) for label, own, value in numbers if own == "recorded"}
-    starts = {label: value + 1 for label, own, value in numbers if own in _STARTS}
-    rare = [1 / value for _, own, value in numbers if own in _CHANCES and value > 0]
-    rare += [value for _, own, value in numbers if own.endswith("period") and isinstance(value, float)]
-    cycles = {**periods, **traces, " and ".join(periods) + " together" if periods else "its mixing": how.cycle}
-    if has_own_times := timing.own_times(algorithm) in ("clock", "schedule"):  # workers arrive in turn
+
+    periods = {
+        label: value for label, keyword, value in numbers if keyword.endswith("period") and isinstance(value, int)
+    }
+    traces = {label: len(value) for label, keyword, value in numbers if keyword == "recorded"}
+    starts = {label: value + 1 for label, keyword, value in numbers if keyword in _STARTS}
+    event_intervals = [1 / value for _, keyword, value in numbers if keyword in _CHANCES and value > 0]
+    event_intervals += [
+        value for _, keyword, value in numbers if keyword.endswith("period") and isinstance(value, float)
+    ]
+    cycle_label = " and ".join(periods) + " together" if periods else "its mixing"
+    cycles = {**periods, **traces, cycle_label: communication.cycle}
+    has_own_times = timing.own_times(algorithm) in ("clock", "schedule")
+    if has_own_times:  # workers arrive in turn
         cycles["num_workers"] = n // math.gcd(n, num_active)
-    width = n * n if how.waits is not None else n
-    most = min(MOST_PERIOD, MOST_WORK // width)
+
+    width = n * n if communication.waits is not None else n
+    max_steps = min(MOST_PERIOD, MOST_WORK // width)
     for label, steps in (cycles | starts).items():
-        if steps > most:
+        if steps > max_steps:
             raise ValueError(
-                f"{label} of {name}: {steps} steps are out of range; a plan with {n} workers takes at most {most}"
+                f"{label} of {name}: {steps} steps are out of range; a plan with {n} workers takes at most {max_steps}"
             )
-    if (how.max_wait + 1) * n > MOST_IN_FLIGHT:
+    if (communication.max_wait + 1) * n > MOST_IN_FLIGHT:
         raise ValueError(
-            f"the period, overlap or delay of {name} keeps messages on their way for {how.max_wait} steps; a plan with "
-            f"{n} workers takes at most {MOST_IN_FLIGHT // n - 1}"
+            f"the period, overlap or delay of {name} keeps messages on their way for "
+            f"{communication.max_wait} steps; a plan with {n} workers takes at most {MOST_IN_FLIGHT // n - 1}"
         )
+
     cycle = 1
     for steps in sorted(cycles.values(), reverse=True):
         cycle = together(cycle, steps)
     work = 4 + n // 32 if has_own_times else 24 + n + (width - n) // 8
-    return Horizon(max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(rare, default=0)), work)
+    return Horizon(
+        max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(event_intervals, default=0)), work
+    )
 
 
 def check_workers(name: str, algorithm: Algorithm, num_workers: int) -> None:
     """Raise a `ValueError` if these are too many workers for a method of this kind."""
-    is_in_turn = timing.own_times(algorithm) in ("clock", "schedule")  # each of n arrivals looks at n workers
-    most = math.isqrt(MOST_WORK) if is_in_turn else MOST_IN_GRAPH if algorithm.communication.waits else MOST_WORKERS
-    if num_workers > most:
-        raise ValueError(f"num_workers = {num_workers} is out of range for {name}; a plan takes at most {most}")
+    if timing.own_times(algorithm) in ("clock", "schedule"):  # each of n arrivals looks at n workers
+        limit = math.isqrt(MOST_WORK)
+    else:
+        limit = MOST_IN_GRAPH if algorithm.communication.waits else MOST_WORKERS
+    if num_workers > limit:
+        raise ValueError(f"num_workers = {num_workers} is out of range for {name}; a plan takes at most {limit}")
 
 
 def call_of(part: Any) -> Mapping[str, Any]:
@@ -100,11 +113,11 @@ def _numbers(bound: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     """Yield (argument, name, value) for the arguments, and for what the function of each part has bound."""
     for label, value in bound.items():
         if hasattr(value, "_fields"):
-            found = getattr(value[0], "keywords", {}).items() if value else ()
+            entries = getattr(value[0], "keywords", {}).items() if value else ()
+        elif label == "period" and isinstance(value, tuple):
+            entries = [(label, period) for period in set(value)]
         else:
-            found = [
-                (label, each) for each in (set(value) if label == "period" and isinstance(value, tuple) else [value])
-            ]
-        for place, (name, own) in enumerate(found):
-            if isinstance(own, int | float) or hasattr(own, "shape"):
-                yield (label if name != "period" or not place else f"{label} {own}"), name, own
+            entries = [(label, value)]
+        for index, (name, number) in enumerate(entries):
+            if isinstance(number, int | float) or hasattr(number, "shape"):
+                yield (f"{label} {number}" if name == "period" and index else label), name, number

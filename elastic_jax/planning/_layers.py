@@ -43,9 +43,8 @@ def round_by_layers(
     seconds = period * step_seconds
     for fragment in range(num_fragments):
         arrived = 0.0
-        for layer in range(num_layers - 1, -1, -1):
-            if layer % num_fragments == fragment:
-                known = step_seconds if layer == 0 else (num_layers + 2 * (num_layers - layer)) * part
-                arrived = max(arrived, known) + layer_seconds
+        for layer in reversed(range(fragment, num_layers, num_fragments)):
+            ready = step_seconds if layer == 0 else (num_layers + 2 * (num_layers - layer)) * part
+            arrived = max(arrived, ready) + layer_seconds
         seconds += max(0.0, arrived - (1 + overlap) * step_seconds)
     return seconds

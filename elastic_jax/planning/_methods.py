@@ -58,11 +58,11 @@ class Method(NamedTuple):
         return self._replace(bound={**self.bound, holder: with_clock(part, case.clock)})._build(case)
 
     def _build(self, case: Case) -> Algorithm:
-        given = {name: value for name, value in case._asdict().items() if self.takes(name)}
-        given |= {"oracle": oracle, "num_workers": self.num_workers}
+        fixed = {name: value for name, value in case._asdict().items() if self.takes(name)}
+        fixed |= {"oracle": oracle, "num_workers": self.num_workers}
         if self.takes("leaf_order"):  # shapes do not show the forward pass
-            given["leaf_order"] = "names"
-        return by_name.call(self.build, self.bound, what=self.name, **given)
+            fixed["leaf_order"] = "names"
+        return by_name.call(self.build, self.bound, what=self.name, **fixed)
 
 
 def with_clock(part: Any, clock: Clock | None) -> Any:
@@ -79,29 +79,35 @@ def methods(
     bound: Mapping[str, Any],
 ) -> list[Method]:
     """Return each variant with each of its periods, and with those of the arguments `bound` that it takes."""
-    plain = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
-    bound = check_bound(bound, plain)
-    found = []
-    for method in plain:
-        own = {name: value for name, value in bound.items() if method.takes(name)}
+    defaults = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
+    bound = check_bound(bound, defaults)
+    configured = []
+    for method in defaults:
+        accepted = {name: value for name, value in bound.items() if method.takes(name)}
         tried = list(periods.get(method.name, ()) if isinstance(periods, Mapping) else periods)
-        each = [own | {"period": period} for period in tried] if tried and method.takes("period") else [own]
-        found += [method._replace(bound=one) for one in each]
-        if tried and "period" in own:
-            unused(f"period = {own['period']!r} is given besides the periods {tried}; give one of them")
+        if tried and method.takes("period"):
+            configured += [method._replace(bound=accepted | {"period": period}) for period in tried]
+        else:
+            configured.append(method._replace(bound=accepted))
+        if tried and "period" in accepted:
+            unused(f"period = {accepted['period']!r} is given besides the periods {tried}; give one of them")
+
     if isinstance(periods, Mapping):
-        asked = [([method for method in plain if method.name == name], name, own) for name, own in periods.items()]
+        asked = [
+            ([method for method in defaults if method.name == name], name, values) for name, values in periods.items()
+        ]
     else:
-        asked = [(plain, ", ".join(method.name for method in plain), periods)]
+        asked = [(defaults, ", ".join(method.name for method in defaults), periods)]
     for named, names, values in asked:
         if any(period != 1 for period in values) and not any(method.takes("period") for method in named):
             cause = "takes no period" if named else "is not among the methods"
             unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
-    for method in found:
+
+    for method in configured:
         for name, value in method.bound.items():
             if name.endswith("period") and isinstance(value, int):
                 arguments.integer(name, value, low=1, high=MOST_PERIOD)
-    return found
+    return configured
 
 
 def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, Any]:
@@ -141,25 +147,28 @@ def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Para
                 f"Its messages depend on the layers, and the model was taken for one vector: that sends {ratio:,.1f} "
                 f"times the bits of {_MATRIX} × {_MATRIX} matrices. Give the model itself."
             )
-    number = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1
-    if 1 < number <= min(vector.size, _MOST_VECTORS):
-        remarks.append(f"Its {number} fragments were taken to be of equal size.")
+
+    num_vectors = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1
+    if 1 < num_vectors <= min(vector.size, _MOST_VECTORS):
+        remarks.append(f"Its {num_vectors} fragments were taken to be of equal size.")
     else:
-        number = 1
+        num_vectors = 1
     try:
         if vector.size > 2**30:
-            _simulation.num_active(algorithm, _split(vector, number))
+            _simulation.num_active(algorithm, _split(vector, num_vectors))
     except OverflowError:  # indices of a compressor are int32
-        number *= -(-vector.size // (number * 2**30))
-        if number > _MOST_VECTORS:
+        num_vectors *= -(-vector.size // (num_vectors * 2**30))
+        if num_vectors > _MOST_VECTORS:
             raise ValueError(
                 f"num_parameters = {vector.size} is out of range for these messages; it must be at most "
                 f"{_MOST_VECTORS * 2**30}"
             ) from None
-        remarks.append(f"The model was cut into {number} vectors, since one is too long for its compressor.")
-    return _split(vector, number), tuple(remarks)
+        remarks.append(f"The model was cut into {num_vectors} vectors, since one is too long for its compressor.")
+    return _split(vector, num_vectors), tuple(remarks)
 
 
-def _split(vector: jax.ShapeDtypeStruct, number: int) -> Params:
-    parts = [jax.ShapeDtypeStruct(((vector.size + place) // number,), vector.dtype) for place in range(number)]
-    return parts if number > 1 else vector
+def _split(vector: jax.ShapeDtypeStruct, num_vectors: int) -> Params:
+    parts = [
+        jax.ShapeDtypeStruct(((vector.size + index) // num_vectors,), vector.dtype) for index in range(num_vectors)
+    ]
+    return parts if num_vectors > 1 else vector

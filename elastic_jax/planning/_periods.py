@@ -61,7 +61,7 @@ def period_for(
         return SmallestPeriod(1) if only.compute_share >= share else SmallestPeriod(None, _reason(only))
     cluster = Case(settings.get("clock"), links.check(settings.get("link")))  # type: ignore[arg-type]  # `plan` checks
 
-    def fitting(periods: Iterable[int]) -> int | None:
+    def first_valid(periods: Iterable[int]) -> int | None:
         for period in periods:
             with contextlib.suppress(ValueError):
                 _horizon.of(variant, method._replace(bound={**bound, "period": period}).make(cluster), n)
@@ -75,11 +75,17 @@ def period_for(
     row = None
     for attempt in range(most + 1):
         guess = min(max(guess, low + 1), high - 1)
-        period = fitting(range(guess, high)) or fitting(range(guess - 1, low, -1)) if high - low > 1 else None
+        period = None
+        if high - low > 1:
+            period = first_valid(range(guess, high)) or first_valid(range(guess - 1, low, -1))
         if period is None and row is not None:
             break
         (row,) = plan([variant], periods=(period or most,), bound=bound, **{**settings, "has_shares": False})
-        low, high = (low, row.period) if row.compute_share >= share else (row.period, high)
+        if row.compute_share >= share:
+            high = row.period
+        else:
+            low = row.period
+
         # if a round waits equally long for any H, then H (1/share - 1) is constant
         guess = math.ceil(row.period * (1 / row.compute_share - 1) / (1 / share - 1))
         if attempt >= 2 and high > most and guess > 1.1 * low:  # it is not, as with stragglers
@@ -93,9 +99,12 @@ def period_for(
 def _reason(row: Row) -> str:
     """Return why workers do not compute for longer, given the row of the largest period."""
     slow = "workers wait for the slowest" if row.slowest_worker is None else f"rank {row.slowest_worker} is slower"
-    causes = {slow: row.straggler_share, "the latency is too long": row.latency_share}
-    causes |= {"the link is too slow": row.bandwidth_share}
+    causes = {
+        slow: row.straggler_share,
+        "the latency is too long": row.latency_share,
+        "the link is too slow": row.bandwidth_share,
+    }
     rest = 1 - row.compute_share / max(1 - sum(causes.values()), row.compute_share)
-    causes |= {"only some of the workers take part in a step": rest}
+    causes["only some of the workers take part in a step"] = rest
     cause = max(causes, key=causes.__getitem__)
     return f"{cause}: even with period {row.period}, workers compute for {row.compute_share:.1%} of the time"

@@ -119,14 +119,15 @@ def plan(
     clocks.finite_means(clock, num_workers=num_workers)
     cluster = Case(clock, links.check(link))
     buffer_bits = 8 * arguments.integer("buffer_bytes", buffer_bytes, low=0, high=MOST_PARAMETERS)
+
     methods = _methods.methods(
         [variants] if isinstance(variants, str) else variants,
         num_workers=num_workers,
         periods=periods,
         bound=arguments.mapping("bound", bound, "{argument: value}") if bound else {},
     )
-    checked = [_checked(method, cluster, shapes, is_vector=num_parameters is not None) for method in methods]
-    return [_row(each, cluster, buffer_bits, has_shares=has_shares) for each in checked]
+    prepared = [_checked(method, cluster, shapes, is_vector=num_parameters is not None) for method in methods]
+    return [_row(method, cluster, buffer_bits, has_shares=has_shares) for method in prepared]
 
 
 def broadcasts_buffers(name: str) -> bool:
@@ -151,6 +152,7 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
             small = method._replace(num_workers=8).make(cluster._replace(clock=clocks.constant()))
         if small is not None:
             _horizon.check_workers(method.name, small, method.num_workers)
+
     algorithm = method.make(cluster)
     resends = all(map(base.hyper_parameters(algorithm).get, ("resend", "has_distances")))
     if resends:  # which messages are sent again depends on gradients, and a plan computes none
@@ -160,8 +162,8 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
     shapes, remarks = _methods.as_vectors(algorithm, shapes) if is_vector else (shapes, ())
     num_active = _simulation.num_active(algorithm, shapes)
     means = cluster.clock.means(n)
-    own = timing.own_times(algorithm)
-    gradients = float(np.sum(means.max() / means)) if own in ("clock", "schedule") else n
+    time_source = timing.own_times(algorithm)
+    gradients = float(np.sum(means.max() / means)) if time_source in ("clock", "schedule") else n
     simulate = partial(
         _simulation.simulate,
         method.name,
@@ -170,27 +172,31 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
         horizon=_horizon.of(method.name, algorithm, num_active),
         steps_per_gradient=gradients / num_active,
     )
-    how = algorithm.communication
+
+    communication = algorithm.communication
     if resends:
         remarks += ("Checksums, and messages that are sent again after a decoding error, are not counted.",)
     if method.takes("leaf_order") and method.takes("deadline") and len(jax.tree.leaves(shapes)) > 1:
         remarks += ("Its layers were taken in the order of their names, which decides what a late worker sends.",)
-    if cluster.link.takes_time and how.collective == "none" and how.waits is None:
+    if cluster.link.takes_time and communication.collective == "none" and communication.waits is None:
         remarks += ("Its workers share their memory, so that the link has no effect.",)
-    if cluster.link.inner is not None and (own in ("clock", "schedule") or how.collective == "server"):
+    if cluster.link.inner is not None and (
+        time_source in ("clock", "schedule") or communication.collective == "server"
+    ):
         remarks += ("All its messages take the link between groups.",)
     return _Checked(method, algorithm, period, simulate, remarks)
 
 
-def _row(checked: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool) -> Row:
+def _row(prepared: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool) -> Row:
     """Compare the cluster with others, in each of which one cause of waiting is missing."""
-    method = checked.method
-    n = checked.algorithm.num_workers
+    method, algorithm, period, simulate, remarks = prepared
+    n = algorithm.num_workers
     clock, link = cluster
-    has_own_times = timing.own_times(checked.algorithm) is not None
+    has_own_times = timing.own_times(algorithm) is not None
     means = clock.means(n)
     slowest = int(np.argmax(means))
-    tried = BANDWIDTHS[:: 8 if has_own_times else 4].tolist() if has_shares else []
+    bandwidths = BANDWIDTHS[:: 8 if has_own_times else 4].tolist() if has_shares else []
+
     cases: dict[Any, Case] = {"given": cluster}
     if link.takes_time:
         cases |= {name: Case(clock, _without(link, name)) for name in ("latency", "bandwidth")}
@@ -199,44 +205,51 @@ def _row(checked: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool
         if has_own_times:
             cases["unlinked"] = Case(clock, links.link())
     if n > 1 and means[slowest] > 1.01 * np.partition(means, -2)[-2]:
-        others = float(np.delete(means, slowest).mean())
-        cases["slowest"] = Case(clock._replace(draw=partial(_replaced, clock, slowest, others), unit=None), link)
-    cases |= {bandwidth: Case(clock, link._replace(bandwidth=bandwidth)) for bandwidth in tried}
-    if has_own_times:  # they decide the order of its gradients, so that each case is a run of its own
-        results = [checked.simulate([case], effort=1.0 if case is cluster else 0.1)[0] for case in cases.values()]
-    else:
-        results = checked.simulate(list(cases.values()))
-    bits = buffer_bits * (n > 1) * broadcasts_buffers(method.name)
-    unused = ("It does not broadcast buffers, so that their bytes do not count.",) * (buffer_bits > bits and n > 1)
-    found = {
-        name: own._replace(seconds=own.seconds + bits / _among(case.link, n).bandwidth)
-        for (name, case), own in zip(cases.items(), results, strict=True)
-    }
-    given = found["given"]
+        mean_of_others = float(np.delete(means, slowest).mean())
+        cases["slowest"] = Case(
+            clock._replace(draw=partial(_replaced, clock, slowest, mean_of_others), unit=None), link
+        )
+    cases |= {bandwidth: Case(clock, link._replace(bandwidth=bandwidth)) for bandwidth in bandwidths}
 
-    def saved(name: str) -> float:
-        other = found.get(name, given)
-        return max(0.0, 1 - (other.seconds / other.gradients) / (given.seconds / given.gradients))
+    if has_own_times:  # they decide the order of its gradients, so that each case is a run of its own
+        results = [simulate([case], effort=1.0 if case is cluster else 0.1)[0] for case in cases.values()]
+    else:
+        results = simulate(list(cases.values()))
+
+    bits = buffer_bits if broadcasts_buffers(method.name) and n > 1 else 0
+    if buffer_bits > bits and n > 1:
+        remarks += ("It does not broadcast buffers, so that their bytes do not count.",)
+    by_case = {
+        name: result._replace(seconds=result.seconds + bits / _among(case.link, n).bandwidth)
+        for (name, case), result in zip(cases.items(), results, strict=True)
+    }
+    actual = by_case["given"]
+
+    def saved_share(name: str) -> float:
+        other = by_case.get(name, actual)
+        return max(0.0, 1 - (other.seconds / other.gradients) / (actual.seconds / actual.gradients))
 
     # a method that cancels late gradients uses those that are shorter than the mean
-    most = max(1.0, _share(found["unlinked"], n)) if "unlinked" in found else 1.0
-    nodes = {link.bandwidth: given} | {bandwidth: found[bandwidth] for bandwidth in tried}
+    max_share = max(1.0, _share(by_case["unlinked"], n)) if "unlinked" in by_case else 1.0
+    by_bandwidth = {link.bandwidth: actual} | {bandwidth: by_case[bandwidth] for bandwidth in bandwidths}
     return Row(
         algorithm=method.name,
-        period=checked.period,
-        seconds_per_step=given.seconds,
-        seconds_per_round=given.seconds * (n / given.gradients),
-        compute_share=min(1.0, _share(given, n) / most),
-        bits_per_step=given.bits / n,
-        straggler_share=saved("steady"),
-        shares=np.minimum(1.0, _shares(nodes, n) / most) if has_shares else None,
-        label=f"{method.name}, period {checked.period}" if method.takes("period") else method.name,
-        latency_share=saved("latency"),
-        bandwidth_share=saved("bandwidth"),
-        slowest_worker=slowest if saved("slowest") > max(0.01, saved("steady") / 2) and saved("steady") else None,
-        num_steps=given.num_steps,
-        standard_error=given.error,
-        remarks=checked.remarks + unused + given.remarks,
+        period=period,
+        seconds_per_step=actual.seconds,
+        seconds_per_round=actual.seconds * (n / actual.gradients),
+        compute_share=min(1.0, _share(actual, n) / max_share),
+        bits_per_step=actual.bits / n,
+        straggler_share=saved_share("steady"),
+        shares=np.minimum(1.0, _shares(by_bandwidth, n) / max_share) if has_shares else None,
+        label=f"{method.name}, period {period}" if method.takes("period") else method.name,
+        latency_share=saved_share("latency"),
+        bandwidth_share=saved_share("bandwidth"),
+        slowest_worker=slowest
+        if saved_share("slowest") > max(0.01, saved_share("steady") / 2) and saved_share("steady")
+        else None,
+        num_steps=actual.num_steps,
+        standard_error=actual.error,
+        remarks=remarks + actual.remarks,
     )
 
 

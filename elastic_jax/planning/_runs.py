@@ -49,8 +49,10 @@ def plan_runs(
     rows = []
     for method, replaced in methods:
         (row,) = plan([method.name], num_workers=num_workers, bound=method.bound, **settings)
-        remark = f"Its steps to a loss are those of the run, with the run's own {' and '.join(replaced)}."
-        rows.append(row._replace(remarks=row.remarks + (remark,) * bool(replaced)))
+        if replaced:
+            remark = f"Its steps to a loss are those of the run, with the run's own {' and '.join(replaced)}."
+            row = row._replace(remarks=(*row.remarks, remark))
+        rows.append(row)
     return rows
 
 
@@ -68,48 +70,50 @@ def _method(
     """Return the method of a run, and the names of its arguments that `bound` replaces."""
     flags = stored.config.get("config", {})
     recorded = stored.config.get("asked", stored.config).get("arguments", {})
-    is_of_train = isinstance(flags, dict) and {"algorithm", "set", "num_workers"} <= flags.keys()
-    if not is_of_train and not (isinstance(recorded, dict) and recorded.get("variant") in algorithms.variants()):
+    is_from_cli = isinstance(flags, dict) and {"algorithm", "set", "num_workers"} <= flags.keys()
+    if not is_from_cli and not (isinstance(recorded, dict) and recorded.get("variant") in algorithms.variants()):
         raise ValueError(
             f"{stored.folder} does not say which variant of this library it has used; it must be a run of one, or of "
             "`elastic-jax train`"
         )
-    found = flags["num_workers"] if is_of_train else stored.config["algorithm"]["num_workers"]
-    if found != num_workers:
-        raise ValueError(f"{stored.folder} has {found} workers; it must have {num_workers}, as planned")
-    name = flags["algorithm"] if is_of_train else recorded["variant"]
+    run_workers = flags["num_workers"] if is_from_cli else stored.config["algorithm"]["num_workers"]
+    if run_workers != num_workers:
+        raise ValueError(f"{stored.folder} has {run_workers} workers; it must have {num_workers}, as planned")
+
+    name = flags["algorithm"] if is_from_cli else recorded["variant"]
     method = _methods.Method(name, algorithms.variant(name).build, num_workers, {})
-    given = {argument: value for argument, value in bound.items() if method.takes(argument)}
+    overrides = {argument: value for argument, value in bound.items() if method.takes(argument)}
     unknown: list[str] = []
-    if is_of_train:  # a file of recorded times need not exist any more
-        texts = [text for text in flags["set"] if text.partition("=")[0] not in (*_methods.REPLACED, *given)]
-        own = by_name.assignments(texts, flag="--set", of=[method.build])
+    if is_from_cli:  # a file of recorded times need not exist any more
+        texts = [text for text in flags["set"] if text.partition("=")[0] not in (*_methods.REPLACED, *overrides)]
+        arguments = by_name.assignments(texts, flag="--set", of=[method.build])
     else:
-        own, unknown = _recorded_arguments(method, recorded, given)
-    sends_opt_state = (own | given).get("opt_states_at_averaging") == "averaged"
-    if sends_opt_state and "optimizer" in recorded.keys() - own.keys() - given.keys():
+        arguments, unknown = _recorded_arguments(method, recorded, overrides)
+    sends_opt_state = (arguments | overrides).get("opt_states_at_averaging") == "averaged"
+    if sends_opt_state and "optimizer" in recorded.keys() - arguments.keys() - overrides.keys():
         unknown.append("optimizer")
     if unknown:
         raise ValueError(
             f"{stored.folder} does not record {', '.join(unknown)} of {name} readably; give each with --set, e.g. "
             f"--set {unknown[0]}=..."
         )
-    replaced = [argument for argument, value in given.items() if _differs(argument, value, recorded)]
-    return method._replace(bound=_for_model(own, settings.get("params")) | given), replaced
+
+    replaced = [argument for argument, value in overrides.items() if _differs(argument, value, recorded)]
+    return method._replace(bound=_for_model(arguments, settings.get("params")) | overrides), replaced
 
 
 def _differs(name: str, value: Any, recorded: Mapping[str, Any]) -> bool:
     return name in recorded and not name.endswith(_WITHOUT_EFFECT) and descriptions.as_record(value) != recorded[name]
 
 
-def _for_model(own: dict[str, Any], params: Any) -> dict[str, Any]:
+def _for_model(arguments: dict[str, Any], params: Any) -> dict[str, Any]:
     """Return arguments without the names of the run's layers, which another model does not have, and its clocks."""
-    own = {name: _without_clock(value) for name, value in own.items() if not name.endswith("stages")}
-    if not isinstance(own.get("leaf_delays", 0), int):  # only a delay of all leaves hides messages
-        del own["leaf_delays"]
-    if params is None and own.get("fragments") is not None:
-        own["num_fragments"] = cuts.check(own.pop("fragments"), own.get("num_fragments", 1))[1]
-    return own
+    arguments = {name: _without_clock(value) for name, value in arguments.items() if not name.endswith("stages")}
+    if not isinstance(arguments.get("leaf_delays", 0), int):  # only a delay of all leaves hides messages
+        del arguments["leaf_delays"]
+    if params is None and arguments.get("fragments") is not None:
+        arguments["num_fragments"] = cuts.check(arguments.pop("fragments"), arguments.get("num_fragments", 1))[1]
+    return arguments
 
 
 def _without_clock(part: Any) -> Any:
@@ -117,23 +121,23 @@ def _without_clock(part: Any) -> Any:
 
 
 def _recorded_arguments(
-    method: _methods.Method, recorded: Mapping[str, Any], given: Mapping[str, Any]
+    method: _methods.Method, recorded: Mapping[str, Any], overrides: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the arguments of `build` that a run folder records, without those `given`; and the names of the others."""
+    """Return the recorded arguments of `build` except for `overrides`, and the names of those that cannot be read."""
     schedule = recorded.get("schedule")
     if isinstance(schedule, dict) and "num_awaited" in schedule:  # earlier versions record only what `build` has made
         recorded = {"num_awaited": schedule["num_awaited"], **recorded}
     # an argument that today's records have is missing only if it was added later, and then had its default
     added = base.hyper_parameters(method.build(_simulation.oracle, num_workers=4)).keys() - recorded.keys()
-    own: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}
     unknown = []
     for name in inspect.signature(method.build).parameters:
-        if not (name in (*_methods.REPLACED, *given, *added) or name.endswith(_WITHOUT_EFFECT)):
+        if not (name in (*_methods.REPLACED, *overrides, *added) or name.endswith(_WITHOUT_EFFECT)):
             try:
-                own |= _from_record(name, recorded[name])
+                arguments |= _from_record(name, recorded[name])
             except (KeyError, TypeError, ValueError):
                 unknown.append(name)
-    return own, unknown
+    return arguments, unknown
 
 
 def _from_record(name: str, value: Any) -> dict[str, Any]:
@@ -142,8 +146,11 @@ def _from_record(name: str, value: Any) -> dict[str, Any]:
         return {name: value}
     if name == "schedule" and "rule" in value.get("init", {}):  # with a link, only what it has bound is recorded
         start = value["init"]
-        value = {"part": start["rule"], "num_jobs": start["num_jobs"]} | {
-            size: value[size] for size in ("num_workers", "num_awaited")
+        value = {
+            "part": start["rule"],
+            "num_jobs": start["num_jobs"],
+            "num_workers": value["num_workers"],
+            "num_awaited": value["num_awaited"],
         }
     if name == "leaf_delays":
         return {name: value.get("delay")}
@@ -156,5 +163,5 @@ def _call(value: Any) -> str:
     """Return a recorded part as a call, such as "top_k(fraction=0.01)", without its clock."""
     if not isinstance(value, dict):
         return repr(value)
-    given = ", ".join(f"{name}={_call(item)}" for name, item in value.items() if name not in ("part", "clock"))
-    return f"{value['part'].rpartition('.')[2]}({given})"
+    arguments = ", ".join(f"{name}={_call(item)}" for name, item in value.items() if name not in ("part", "clock"))
+    return f"{value['part'].rpartition('.')[2]}({arguments})"

@@ -117,40 +117,52 @@ def simulate(
     """
     clock = cases[0].clock
     remarks = []
-    affordable = int(effort * _WORK) // horizon.work
-    of_log = math.ceil(clock.num_recorded * steps_per_gradient)
-    if of_log > effort * _WORK_OF_LOG * affordable:
-        sampled = partial(_in_stretches, length=max(64, horizon.cycle), of_log=clock.num_recorded)
+    affordable_steps = int(effort * _WORK) // horizon.work
+    log_steps = math.ceil(clock.num_recorded * steps_per_gradient)
+    if log_steps > effort * _WORK_OF_LOG * affordable_steps:
+        sampled = partial(_in_stretches, length=max(64, horizon.cycle), num_recorded=clock.num_recorded)
         clocks = {id(case.clock): case.clock._replace(draw=partial(sampled, case.clock)) for case in cases}
         cases = [case._replace(clock=clocks[id(case.clock)]) for case in cases]
-        of_log = 0
+        log_steps = 0
         remarks.append("Stretches from all over the recorded times were simulated, not every step.")
-    wanted = max(NUM_STEPS // MIN_ROUNDS, horizon.rare, math.ceil(4 * steps_per_gradient))
-    whole = _horizon.together(horizon.cycle, max(1, of_log))
-    batch = whole * max(1, -(-min(wanted, affordable // MIN_ROUNDS) // whole))
-    unsettled = min(max(wanted, 16 * horizon.rare), affordable // 4)
-    if MIN_ROUNDS * horizon.rare > affordable:
+
+    # A batch consists of whole cycles of the method and whole passes through a log.
+    wanted_steps = max(NUM_STEPS // MIN_ROUNDS, horizon.rare, math.ceil(4 * steps_per_gradient))
+    cycle = _horizon.together(horizon.cycle, max(1, log_steps))
+    batch = cycle * max(1, -(-min(wanted_steps, affordable_steps // MIN_ROUNDS) // cycle))
+    burn_in = min(max(wanted_steps, 16 * horizon.rare), affordable_steps // 4)
+    if MIN_ROUNDS * horizon.rare > affordable_steps:
         remarks.append(f"An event that happens once in {horizon.rare} steps is too rare for this simulation.")
+
     with platforms.float64_on_cpu():  # sums of many steps need float64
-        take, has_losses = _compiled(name, algorithm := make(cases[0]), cases, shapes)
-        take(horizon.start + max(2 * horizon.cycle, unsettled))
-        batches = [take(batch), take(batch)]
-        most = max(2, affordable // batch)
+        algorithm = make(cases[0])
+        advance, has_losses = _compiled(name, algorithm, cases, shapes)
+        advance(horizon.start + max(2 * horizon.cycle, burn_in))
+        batches = [advance(batch), advance(batch)]
+        max_batches = max(2, affordable_steps // batch)
         is_exact = partial(_is_exact, length=batch, tolerance=TOLERANCE / effort, is_alone=algorithm.num_workers == 1)
-        while len(batches) < most and not is_exact(batches):
-            batches += [take(batch) for _ in range(min(len(batches), most - len(batches)))]
+        while len(batches) < max_batches and not is_exact(batches):
+            batches += [advance(batch) for _ in range(min(len(batches), max_batches - len(batches)))]
     if has_losses:
         remarks.append("Its time depends on its losses, which were held constant; a run in which they fall differs.")
-    means = _Sums(*(np.mean(each, axis=0) / batch for each in zip(*batches, strict=True)))
-    others = float(means.gradients), float(means.bits)
+
+    means = _Sums(*(np.mean(values, axis=0) / batch for values in zip(*batches, strict=True)))
     return [
-        Means(seconds, computing, *others, _relative_error(batches) * seconds, len(batches) * batch, tuple(remarks))
+        Means(
+            seconds,
+            computing,
+            float(means.gradients),
+            float(means.bits),
+            _relative_error(batches) * seconds,
+            len(batches) * batch,
+            tuple(remarks),
+        )
         for seconds, computing in zip(means.seconds.tolist(), means.computing.tolist(), strict=True)
     ]
 
 
 def _is_exact(batches: list[_Sums], length: int, tolerance: float, *, is_alone: bool) -> bool:
-    exchanges = MIN_ROUNDS if is_alone else sum(each.exchanges for each in batches)
+    exchanges = MIN_ROUNDS if is_alone else sum(batch.exchanges for batch in batches)
     error = _relative_error(batches)
     if error == 0 and exchanges and length * len(batches) >= NUM_STEPS:  # the batches repeat, as passes of a log do
         return True
@@ -162,17 +174,17 @@ def _relative_error(batches: list[_Sums]) -> float:
 
     Batches agree as long as none of them has drawn one of a clock's rare long times. Their mean time then shows it.
     """
-    seconds = np.array([each.seconds[0] for each in batches])
+    seconds = np.array([batch.seconds[0] for batch in batches])
     spread = seconds.std(ddof=1) / math.sqrt(len(seconds)) / seconds.mean()
-    drawn = sum(each.computing[0] for each in batches) / sum(each.expected for each in batches)
+    drawn = sum(batch.computing[0] for batch in batches) / sum(batch.expected for batch in batches)
     error = float(max(spread, abs(drawn - 1) / 2))
     return error if error > 1e-6 else 0.0  # clocks round to float32
 
 
-def _in_stretches(clock: Clock, key: Array, workers: Array, numbers: Array, *, length: int, of_log: int) -> Array:
+def _in_stretches(clock: Clock, key: Array, workers: Array, numbers: Array, *, length: int, num_recorded: int) -> Array:
     """Draw recorded times in stretches whose beginnings, multiples of the golden ratio, are spread evenly."""
     fractions = ((numbers // length).astype(jnp.float64) * (math.sqrt(5) - 1) / 2) % 1
-    return clock.draw(key, workers, (fractions * of_log).astype(jnp.int32) + numbers % length)
+    return clock.draw(key, workers, (fractions * num_recorded).astype(jnp.int32) + numbers % length)
 
 
 @or_usual_keys
@@ -187,38 +199,38 @@ def _compiled(
         sums = _Sums(*[jnp.zeros(len(cases))] * 2, *[jnp.zeros(())] * 4)
         return (sums, jnp.int32(0), times), algorithm.init(key, jax.tree.map(jnp.zeros_like, shapes))
 
-    first = jax.eval_shape(start)
-    num_own = len(jax.tree.leaves(first[0]))
+    carry_shapes = jax.eval_shape(start)
+    num_timing_leaves = len(jax.tree.leaves(carry_shapes[0]))
     step, is_needed, (has_losses, has_gradients) = _engine.jaxprs.needed_part(
-        jax.make_jaxpr(partial(_step, algorithm, cases, key))(first, _DATA), num_own
+        jax.make_jaxpr(partial(_step, algorithm, cases, key))(carry_shapes, _DATA), num_timing_leaves
     )
     if has_gradients:
         raise ValueError(
             f"the time of {name} depends on its gradients; measure it in a run, with metrics.total_seconds"
         )
 
-    def steps(constants: Any, leaves: list[Array], number: Array) -> list[Array]:
-        def one(_: Array, leaves: list[Array]) -> list[Array]:
+    def run_steps(constants: Any, leaves: list[Array], num_steps: Array) -> list[Array]:
+        def body(_: Array, leaves: list[Array]) -> list[Array]:
             return list(jax_internals.eval_jaxpr(step.jaxpr, constants, *leaves, *_DATA[:has_losses]))
 
-        return list(lax.fori_loop(0, number, one, leaves))
+        return list(lax.fori_loop(0, num_steps, body, leaves))
 
-    def needed() -> list[Array]:
+    def init_needed_leaves() -> list[Array]:
         return [leaf for leaf, is_kept in zip(jax.tree.leaves(start()), is_needed, strict=True) if is_kept]
 
-    leaves = xla.jit_fast_compile(needed)()
-    program = jax.jit(steps)
+    leaves = xla.jit_fast_compile(init_needed_leaves)()
+    program = jax.jit(run_steps)
     constants = jax.device_put(step.consts)
-    before = [0.0] * len(_Sums._fields)
+    totals = [0.0] * len(_Sums._fields)
 
-    def take(number: int) -> _Sums:
-        nonlocal leaves, before
-        leaves = program(constants, leaves, np.int32(number))
-        earlier = before
-        before = jax.device_get(leaves[: len(before)])
-        return _Sums(*(after - then for after, then in zip(before, earlier, strict=True)))
+    def advance(num_steps: int) -> _Sums:
+        nonlocal leaves, totals
+        leaves = program(constants, leaves, np.int32(num_steps))
+        previous = totals
+        totals = jax.device_get(leaves[: len(totals)])
+        return _Sums(*(new - old for new, old in zip(totals, previous, strict=True)))
 
-    return take, has_losses
+    return advance, has_losses
 
 
 def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, data: Any) -> Any:
@@ -227,26 +239,32 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
     step_key = base.step_key(key, t)
     new_state, info = algorithm.step(step_key, state, data)
     moment = metrics.Moment(t, None, None, info, state, new_state, data, step_key, algorithm)
+
     is_active = info.workers >= 0
-    own = timing.own_times(algorithm)
+    time_source = timing.own_times(algorithm)
     means = jnp.asarray(cases[0].clock.means(algorithm.num_workers), jnp.float64)
     expected = jnp.sum(means[info.workers], where=is_active)
-    if own in ("clock", "schedule"):
+    if time_source in ("clock", "schedule"):
         now = sums.seconds + info.elapsed.astype(jnp.float64)
         computing = expected
     else:
-        clocks = {id(case.clock): None if own else case.clock for case in cases}
-        drawn = {place: timing.compute_seconds(times.numbers[0], moment, clock) for place, clock in clocks.items()}
+        clocks = {id(case.clock): None if time_source else case.clock for case in cases}
+        drawn = {
+            clock_id: timing.compute_seconds(times.numbers[0], moment, clock) for clock_id, clock in clocks.items()
+        }
         seconds = jnp.stack([drawn[id(case.clock)] for case in cases]).astype(jnp.float64)
 
-        def of_case(times: timing.Times, now: Array, seconds: Array, numbers: Array) -> tuple[timing.Times, Array]:
+        def advance_time(times: timing.Times, now: Array, seconds: Array, numbers: Array) -> tuple[timing.Times, Array]:
             return timing.step(times, now, moment, seconds, _with_numbers(cases[0].link, numbers))
 
-        times, now = jax.vmap(of_case)(times, sums.seconds, seconds, jnp.array([_numbers(case.link) for case in cases]))
-        computing = expected if own else jnp.sum(seconds, axis=1, where=is_active[None])
+        times, now = jax.vmap(advance_time)(
+            times, sums.seconds, seconds, jnp.array([_numbers(case.link) for case in cases])
+        )
+        computing = expected if time_source else jnp.sum(seconds, axis=1, where=is_active[None])
+
     bits = jnp.sum(info.bits_sent, dtype=jnp.float64)
-    added = computing, expected, jnp.sum(is_active, dtype=jnp.float64), bits, (bits > 0).astype(jnp.float64)
-    return (_Sums(now, *(old + new for old, new in zip(sums[1:], added, strict=True))), t + 1, times), new_state
+    increments = computing, expected, jnp.sum(is_active, dtype=jnp.float64), bits, (bits > 0).astype(jnp.float64)
+    return (_Sums(now, *(old + new for old, new in zip(sums[1:], increments, strict=True))), t + 1, times), new_state
 
 
 def _numbers(link: Link | None) -> list[float]:
