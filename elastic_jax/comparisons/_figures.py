@@ -61,29 +61,35 @@ def draw(
         curves = {label: _runs.measured(run, name, _MAX_POINTS) for label, run in runs.items()}
         for cost in _costs(runs, x):
             spent = {label: _runs.spent(runs[label], cost, steps) for label, (steps, _) in curves.items()}
-            places = {label: each.mean(axis=0) / COSTS[cost].unit for label, each in spent.items() if each is not None}
-            if cost == "gradients" and x is None and len(metrics) > 1 and _is_rescaled(places, panels[-1][3]):
+            x_values = {
+                label: amounts.mean(axis=0) / COSTS[cost].unit
+                for label, amounts in spent.items()
+                if amounts is not None
+            }
+            if cost == "gradients" and x is None and len(metrics) > 1 and _is_rescaled(x_values, panels[-1][3]):
                 continue
-            panels.append((name, COSTS[cost].title, curves, places))
+            panels.append((name, COSTS[cost].title, curves, x_values))
+
     figure, axes = figures.flat_panels(len(panels), height=2.3)
-    first: dict[str, Axes] = {}
-    for axis, (name, title, curves, places) in zip(axes, panels, strict=True):
-        if name in first:
-            axis.sharey(first[name])
+    first_axis: dict[str, Axes] = {}
+    for axis, (name, title, curves, x_values) in zip(axes, panels, strict=True):
+        if name in first_axis:
+            axis.sharey(first_axis[name])
         else:
+            first_axis[name] = axis
             means = [values.mean(axis=0) for _, values in curves.values()]
             _set_scale(axis, "y", means, name in _VANISHING or _is_log_useful(means), log)
-        ends = [each[-1] for each in places.values()]
-        _set_scale(axis, "x", places.values(), min(ends) > 0 and max(ends) > 10 * min(ends), log)
+        ends = [amounts[-1] for amounts in x_values.values()]
+        _set_scale(axis, "x", x_values.values(), min(ends) > 0 and max(ends) > 10 * min(ends), log)
         for style, (label, (_, values)) in zip(itertools.cycle(figures.CURVES), curves.items(), strict=False):
-            if label in places:
-                positions = _visible(axis, places[label])
+            if label in x_values:
+                positions = _visible(axis, x_values[label])
                 look = {**style, "marker": "o"} if len(positions) == 1 else style
-                shown = figures.plain_text(abridged.short(label))
-                figures.draw(axis, positions, bands.of_metric(name, values), label=shown, **look)
+                legend_label = figures.plain_text(abridged.short(label))
+                figures.draw(axis, positions, bands.of_metric(name, values), label=legend_label, **look)
         axis.set(xlabel=title)
-        place = axis.get_subplotspec()
-        if first.setdefault(name, axis) is axis or place is None or place.is_first_col():
+        spec = axis.get_subplotspec()
+        if first_axis[name] is axis or spec is None or spec.is_first_col():
             axis.set(ylabel=figures.plain_text(_LABELS.get(name, name)))
         else:
             axis.tick_params(labelleft=False)
@@ -92,9 +98,9 @@ def draw(
     return figure
 
 
-def _is_rescaled(places: Mapping[str, np.ndarray], steps: Mapping[str, np.ndarray]) -> bool:
+def _is_rescaled(x_values: Mapping[str, np.ndarray], steps: Mapping[str, np.ndarray]) -> bool:
     """Return whether all runs spend equally much in a step, so that a panel would repeat that of the steps."""
-    return len({round(own[-1] / max(1, steps[label][-1]), 6) for label, own in places.items()}) == 1
+    return len({round(amounts[-1] / max(1, steps[label][-1]), 6) for label, amounts in x_values.items()}) == 1
 
 
 def _costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
@@ -117,31 +123,33 @@ def draw_run(
         x: as in `draw`.
         log: as in `draw`.
     """
-    shown = [label for label, (steps, values) in run.history.items() if len(steps) and values.size]
+    names = [label for label, (steps, values) in run.history.items() if len(steps) and values.size]
     seconds = run.name_of("total_seconds")
-    if len(shown) > 1 and seconds in shown and not run.history[seconds][1].any():
-        shown.remove(seconds)  # without a clock
-    if _doubts.DISTANCE_BETWEEN in shown:
-        shown.remove(_doubts.DISTANCE_BETWEEN)  # it is in the panel of the distance
-    if not shown:
+    if len(names) > 1 and seconds in names and not run.history[seconds][1].any():
+        names.remove(seconds)  # without a clock
+    if _doubts.DISTANCE_BETWEEN in names:
+        names.remove(_doubts.DISTANCE_BETWEEN)  # it is in the panel of the distance
+    if not names:
         raise ValueError(f"{run.folder} has no measurements yet")
+    runs = {str(run.folder): run}
     if metric is not None:
-        runs = {str(run.folder): run}
-        shown = [run.name_of(name) or name for name in _runs.shared_metrics(runs, metric)]
-    (cost,) = _costs({str(run.folder): run}, x)
-    figure, axes = figures.flat_panels(len(shown[:MAX_PANELS]), height=1.7)
-    for axis, label in zip(axes, shown, strict=False):
+        names = [run.name_of(name) or name for name in _runs.shared_metrics(runs, metric)]
+    (cost,) = _costs(runs, x)
+
+    figure, axes = figures.flat_panels(len(names[:MAX_PANELS]), height=1.7)
+    for axis, label in zip(axes, names, strict=False):
         steps, values = _runs.subsample(*_doubts.drawn_curve(run, label), _MAX_POINTS)
         rows = np.moveaxis(values, 1, 0).reshape(len(steps), -1)
         spent = _runs.spent(run, cost, steps)
         assert spent is not None
-        _set_scale(axis, "y", [rows.mean(axis=1)], label in _VANISHING or _is_log_useful([rows.mean(axis=1)]), log)
+        means = rows.mean(axis=1)
+        _set_scale(axis, "y", [means], label in _VANISHING or _is_log_useful([means]), log)
         _set_scale(axis, "x", [spent], False, log)
         positions = _visible(axis, spent.mean(axis=0) / COSTS[cost].unit)
         axis.fill_between(
             positions, rows.min(axis=1), rows.max(axis=1), color=figures.COLORS[0], alpha=0.18, linewidth=0
         )
-        axis.plot(positions, rows.mean(axis=1), color=figures.COLORS[0])
+        axis.plot(positions, means, color=figures.COLORS[0])
         axis.set(title=figures.plain_text(label), xlabel=COSTS[cost].title)
         axis.set_ylabel(figures.plain_text(_LABELS.get(label, label.removeprefix("total_"))))
     _label_decades(axes)
@@ -156,7 +164,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
     """
     steps, curves = sweep.curves(metric)
     last = sweep.last(metric)
-    texts = [sweep.texts(place) for place in range(len(sweep.points))]
+    texts = [sweep.texts(index) for index in range(len(sweep.points))]
     heading = sweep._label(metric)
     costs = sweep._costs(metric).mean(axis=1)
     if optimal_value is not None:
@@ -166,45 +174,52 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
         metric = GAP
     means = last.mean(axis=1)
     is_gap = metric == GAP and bool(np.any(np.isfinite(means) & (means > 0)))
-    across = next((name for name, value in sweep.points[0].items() if isinstance(value, (int, float))), None)
+
+    x_name = next((name for name, value in sweep.points[0].items() if isinstance(value, (int, float))), None)
     lines: dict[str, list[int]] = {}
-    varied = [name for name in texts[0] if name != across and len({point[name] for point in texts}) > 1]
+    varied = [name for name in texts[0] if name != x_name and len({point[name] for point in texts}) > 1]
     labels = abridged.schedules([" ".join(f"{name}={point[name]}" for name in varied) for point in texts])
-    for place, label in enumerate(labels):
-        lines.setdefault(label, []).append(place)
-    best = {label: places[int(np.argmin(costs[places]))] for label, places in lines.items()}
+    for index, label in enumerate(labels):
+        lines.setdefault(label, []).append(index)
+    best = {label: indices[int(np.argmin(costs[indices]))] for label, indices in lines.items()}
+
     figure, axes = figures.flat_panels(2, height=2.5)
-    ends, courses = axes
-    if is_gap or _is_log_useful(means[places] for places in lines.values()):
-        ends.set_yscale("log")
-    if is_gap or _is_log_useful(curves[place].mean(axis=0) for place in best.values()):
-        courses.set_yscale("log")
+    final_axis, curve_axis = axes
+    if is_gap or _is_log_useful(means[indices] for indices in lines.values()):
+        final_axis.set_yscale("log")
+    if is_gap or _is_log_useful(curves[index].mean(axis=0) for index in best.values()):
+        curve_axis.set_yscale("log")
     diverged = []
-    for number, (look, (label, places)) in enumerate(zip(itertools.cycle(figures.CURVES), lines.items(), strict=False)):
+    for number, (look, (label, indices)) in enumerate(
+        zip(itertools.cycle(figures.CURVES), lines.items(), strict=False)
+    ):
         style = {**look, "label": figures.plain_text(label)}
-        positions = np.array([number if across is None else sweep.points[place][across] for place in places], float)
+        positions = np.array([number if x_name is None else sweep.points[index][x_name] for index in indices], float)
         order = np.argsort(positions)
-        values = np.where(np.isfinite(last[places]), last[places], np.nan)[order]
+        values = np.where(np.isfinite(last[indices]), last[indices], np.nan)[order]
         band = bands.of_metric(metric, values.T)
-        if ends.get_yscale() == "log":
+        if final_axis.get_yscale() == "log":
             band = bands.of_logarithm(band)
-        lengths = np.nan_to_num([band.middle - band.low, band.high - band.middle])
-        ends.errorbar(positions[order], band.middle, lengths, marker="o", capsize=2, **style)
-        diverged += [(position, style["color"]) for position in positions[np.isinf(means[places])]]
+        error_bars = np.nan_to_num([band.middle - band.low, band.high - band.middle])
+        final_axis.errorbar(positions[order], band.middle, error_bars, marker="o", capsize=2, **style)
+        diverged += [(position, style["color"]) for position in positions[np.isinf(means[indices])]]
         if np.isfinite(means[best[label]]):
-            shown, course = _runs.subsample(steps, curves[best[label]], _MAX_POINTS)
-            figures.draw(courses, shown, bands.of_metric(metric, course), **style)
-    ends.set(xlabel=figures.plain_text(across or ""), ylabel=figures.plain_text(heading))
-    courses.set(xlabel="steps", ylabel=figures.plain_text(_LABELS.get(metric, metric)))
-    courses.set_title("at the best point of each line")
-    if across is None:
-        ends.set_xticks([])
-    elif (tried := sorted({float(point[across]) for point in sweep.points}))[0] > 0 and tried[-1] >= 8 * tried[0]:
-        ends.set_xscale("log")
-        figures.plain_ticks(ends, tried)
+            curve_steps, curve = _runs.subsample(steps, curves[best[label]], _MAX_POINTS)
+            figures.draw(curve_axis, curve_steps, bands.of_metric(metric, curve), **style)
+
+    final_axis.set(xlabel=figures.plain_text(x_name or ""), ylabel=figures.plain_text(heading))
+    curve_axis.set(xlabel="steps", ylabel=figures.plain_text(_LABELS.get(metric, metric)))
+    curve_axis.set_title("at the best point of each line")
+    if x_name is None:
+        final_axis.set_xticks([])
+    else:
+        tried = sorted({float(point[x_name]) for point in sweep.points})
+        if tried[0] > 0 and tried[-1] >= 8 * tried[0]:
+            final_axis.set_xscale("log")
+            figures.plain_ticks(final_axis, tried)
     _label_decades(axes, "y")
     for position, color in diverged:
-        ends.plot(position, 0.97, "x", color=color, transform=ends.get_xaxis_transform())
+        final_axis.plot(position, 0.97, "x", color=color, transform=final_axis.get_xaxis_transform())
     if len(lines) > 1:
         figures.legend(figure, axes, columns=4)
     return figure
@@ -222,8 +237,8 @@ def _is_log_useful(curves: Iterable[np.ndarray]) -> bool:
 
 def _set_scale(axis: Axes, which: str, values: Iterable[np.ndarray], is_useful: bool, log: str | None) -> None:
     """Make an axis logarithmic if that is useful, or if `log` says so and some values are positive."""
-    chosen = is_useful if log is None else which in arguments.one_of("log", log, LOG).removeprefix("none")
-    is_possible = chosen and any(np.any(each > 0) for each in values)
+    is_wanted = is_useful if log is None else which in arguments.one_of("log", log, LOG).removeprefix("none")
+    is_possible = is_wanted and any(np.any(curve > 0) for curve in values)
     axis.set(**{f"{which}scale": "log" if is_possible else "linear"})
 
 

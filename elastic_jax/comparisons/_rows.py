@@ -85,37 +85,41 @@ def compare(
         (name, arguments.real(f"{name} in `reach`", value)): _runs.rises(runs, _runs.shared_metric(runs, name))
         for name, value in reach
     }
+
     settings = {name: _settings.settings(run.config) for name, run in runs.items()}
-    names = list(dict.fromkeys(key for run_settings in settings.values() for key in run_settings))
-    differ = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
+    names = dict.fromkeys(key for run_settings in settings.values() for key in run_settings)
+    differing = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
+
     rows: list[Row] = []
     for (name, run), other_problem in zip(runs.items(), _doubts.other_problems(list(runs.values())), strict=True):
         num_steps = _doubts.num_steps(run)
         totals = {total: run.along(total, np.array([num_steps])) for total in TOTALS}
-        values = {each: _runs.last(run, each) for each in metrics}
-        amounts = [(each, *spent) for spent in after for each in metrics]
+        values = {metric: _runs.last(run, metric) for metric in metrics}
+        amounts = [(metric, *spent) for spent in after for metric in metrics]
         row = Row(
-            name,
-            {key: settings[name].get(key, "") for key in differ},
-            num_steps,
-            {total: None if spent is None else float(spent.mean()) for total, spent in totals.items()},
-            values[metrics[0]],
-            _settings.step_size(run.config),
-            values,
-            {key: _runs.after(run, *key) for key in amounts},
-            {
+            name=name,
+            settings={key: settings[name].get(key, "") for key in differing},
+            num_steps=num_steps,
+            totals={total: None if spent is None else float(spent.mean()) for total, spent in totals.items()},
+            value=values[metrics[0]],
+            step_size=_settings.step_size(run.config),
+            values=values,
+            after={key: _runs.after(run, *key) for key in amounts},
+            reach={
                 goal: {cost: _runs.until(run, *goal, cost, rises=rises) for cost in COSTS}
                 for goal, rises in goals.items()
             },
-            {
+            rough={
                 goal: between
                 for goal, rises in goals.items()
                 if (between := _runs.rough_crossing(run, *goal, rises=rises))
             },
-            frozenset(each for each, value in values.items() if np.isnan(value.middle) and _runs.is_finite(run)),
-            len(_runs.measured(run, metrics[0])[1]),
-            {key: between for key in amounts if (between := _runs.rough_value(run, *key))},
-            _unfinished(run, metrics),
+            undefined=frozenset(
+                metric for metric, value in values.items() if np.isnan(value.middle) and _runs.is_finite(run)
+            ),
+            num_seeds=len(_runs.measured(run, metrics[0])[1]),
+            rough_after={key: between for key in amounts if (between := _runs.rough_value(run, *key))},
+            unfinished=_unfinished(run, metrics),
         )
         row = _Row(*row._replace(remarks=tuple(filter(None, [other_problem, *_remarks(row, run)]))))
         row.seeds_share = _doubts.shared_by_seeds(run.config) if row.num_seeds > 1 and "data" in run.config else ""
@@ -137,9 +141,8 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
     if early := [name for name in row.values if _doubts.lacks_final(run, name)]:
         yield f"has its {', '.join(early)} from before the last step; start the same run again to add the final values"
     for name in dict.fromkeys(key[0] for key in (*row.values.items(), *row.reach) if not _runs.has_curve(run, key[0])):
-        yield f"has its {name} only after the last step" + f"; --measure {name} gives a curve" * (
-            name == "test_accuracy"
-        )
+        hint = f"; --measure {name} gives a curve" if name == "test_accuracy" else ""
+        yield f"has its {name} only after the last step{hint}"
     for (name, goal), between in row.rough.items():
         yield crossings.rough_text(f"reached {name} {goal:g}", between, _doubts.remedy(run))
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}
@@ -163,36 +166,41 @@ def table(
     costs = COSTS if x is None else {x: COSTS[arguments.one_of("x", x, COSTS)]}
     columns = [Column("run", [row.name for row in rows], plain_heading="name")]
     if has_settings:
-        started = [{name: text for name, text in row.settings.items() if text and name != "step_size"} for row in rows]
-        texts = [" ".join(f"{n}={text}" for n, text in own.items()) for own in started]
+        texts = [
+            " ".join(f"{name}={text}" for name, text in row.settings.items() if text and name != "step_size")
+            for row in rows
+        ]
         columns.append(Column("started with", list(map(abridged.text, texts, abridged.schedules(texts)))))
     columns.append(Column("step size", [row.step_size for row in rows], plain_heading="step_size"))
     for cost in costs.values():
         totals = [row.num_steps if cost.total is None else row.totals[cost.total] for row in rows]
-        shown = [None if cost.short == "seconds" and not total else total for total in totals]  # 0 without a clock
-        columns.append(Column(cost.title, shown, cost.unit, plain_heading=cost.total or "num_steps"))
+        amounts = [None if cost.short == "seconds" and not total else total for total in totals]  # 0 without a clock
+        columns.append(Column(cost.title, amounts, cost.unit, plain_heading=cost.total or "num_steps"))
     for name in rows[0].values:
         cells = ["–" if name in row.undefined else row.values[name] for row in rows]
         columns.append(Column(name, cells, undefined="diverged"))
+
     for key in rows[0].after:
-        name, of, amount = key
-        heading = f"{name} after {amount / COSTS[of].unit:g} {COSTS[of].short}"
-        plain = f"{name} after {amount:g} {of}"
+        name, cost_name, amount = key
+        heading = f"{name} after {amount / COSTS[cost_name].unit:g} {COSTS[cost_name].short}"
+        plain = f"{name} after {amount:g} {cost_name}"
         reached = [row.after[key] for row in rows]
         rough = [key in row.rough_after for row in rows]
         columns.append(Column(heading, reached, undefined="ended before", plain_heading=plain, is_rough=rough))
     for goal in rows[0].reach:
-        measured = [of for of in costs if any(row.reach[goal][of] is not None for row in rows)]
-        for of in [of for of in measured if of in ("bits", "seconds")] or measured:
-            heading, plain = (f"{unit} to {goal[0]} {goal[1]:g}" for unit in (COSTS[of].short, of))
-            spent = [row.reach[goal][of] for row in rows]
+        measured = [cost_name for cost_name in costs if any(row.reach[goal][cost_name] is not None for row in rows)]
+        for cost_name in [cost_name for cost_name in measured if cost_name in ("bits", "seconds")] or measured:
+            heading, plain = (f"{unit} to {goal[0]} {goal[1]:g}" for unit in (COSTS[cost_name].short, cost_name))
+            spent = [row.reach[goal][cost_name] for row in rows]
             rough = [goal in row.rough for row in rows]
-            columns.append(Column(heading, spent, COSTS[of].unit, "–", "not reached", plain, rough))
+            columns.append(Column(heading, spent, COSTS[cost_name].unit, "–", "not reached", plain, rough))
+
     if len({row.num_seeds for row in rows}) > 1:
         columns.append(Column("seeds", [row.num_seeds for row in rows]))
     columns.append(Column("unfinished", [row.unfinished or "" for row in rows]))
     columns.append(_Added("test_accuracy", [getattr(row, "test_accuracy", None) for row in rows], undefined="diverged"))
     columns.append(_Note("seeds share", [getattr(row, "seeds_share", "") for row in rows]))
+
     filled = [column for column in columns if any(cell not in (None, "") for cell in column.cells)]
     named = {column.plain_heading or column.heading: column for column in filled}
     return [named[arguments.one_of("column", name, named)] for name in only] or filled

@@ -61,9 +61,10 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
         ValueError: a folder does not contain a run, or is given twice.
     """
     requested = [arguments.folder("folder", folder).absolute() for folder in folders]
-    if len(set(requested)) < len(requested):
-        twice = next(path for path in requested if requested.count(path) > 1)
-        raise ValueError(f"{twice} is given twice")
+    for path in requested:
+        if requested.count(path) > 1:
+            raise ValueError(f"{path} is given twice")
+
     paths = list(dict.fromkeys(path for folder in requested for path in _runs_in(folder) or [folder]))
     runs = {}
     for path in paths:
@@ -85,23 +86,25 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
 def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
     """Return f - f*, but no less than the rounding error of f, so that a logarithmic axis can show it."""
     if np.any(values < optimal_value - 0.01 * abs(optimal_value) - 1e-6):
-        lowest = f"the objective falls to {np.nanmin(values):g}, below the problem's optimal_value = {optimal_value:g}"
-        warnings.warn(f"{lowest}, so f − f* is wrong", stacklevel=2)
+        problem = f"the objective falls to {np.nanmin(values):g}, below the problem's optimal_value = {optimal_value:g}"
+        warnings.warn(f"{problem}, so f − f* is wrong", stacklevel=2)
     with np.errstate(over="ignore"):  # metrics.csv does not record the precision
         is_single = np.allclose(values, values.astype(np.float32), rtol=1e-8, atol=0, equal_nan=True)
-    least = float(np.finfo(np.float32 if is_single else np.float64).eps) * abs(optimal_value)
-    return np.asarray(np.maximum(values.astype(np.float64) - optimal_value, least))
+    rounding_error = float(np.finfo(np.float32 if is_single else np.float64).eps) * abs(optimal_value)
+    return np.asarray(np.maximum(values.astype(np.float64) - optimal_value, rounding_error))
 
 
 def with_gap(run: StoredRun) -> StoredRun:
     """Return the run with the metric `GAP`, if it has measured f and knows f*."""
     name = run.name_of("objective")
-    lowest = run.optimal_value
-    if name is None or lowest is None or GAP in run.history:
+    optimal_value = run.optimal_value
+    if name is None or optimal_value is None or GAP in run.history:
         return run
     steps, values = run.history[name]
-    final = {GAP: gaps(run.final[name], lowest)} if name in run.final else {}
-    return run._replace(history={**run.history, GAP: (steps, gaps(values, lowest))}, final={**run.final, **final})
+    final = {GAP: gaps(run.final[name], optimal_value)} if name in run.final else {}
+    return run._replace(
+        history={**run.history, GAP: (steps, gaps(values, optimal_value))}, final={**run.final, **final}
+    )
 
 
 def of_convergence(runs: Mapping[str, StoredRun]) -> list[str]:
@@ -129,9 +132,9 @@ def shared_metric(runs: Mapping[str, StoredRun], metric: str | None = None) -> s
             return candidate
     shared = set.intersection(*(set(run.history) for run in runs.values()))
     shared = {name for name in shared if not name.startswith("proofs.")}  # the many numbers behind each verdict
-    without_it = [name for name, run in runs.items() if not run.name_of(metric or "loss")]
+    missing_in = [name for name, run in runs.items() if not run.name_of(metric or "loss")]
     raise ValueError(
-        f"metric = {metric or 'loss'!r} was not measured in {', '.join(without_it)}; all runs have "
+        f"metric = {metric or 'loss'!r} was not measured in {', '.join(missing_in)}; all runs have "
         f"{', '.join(sorted(shared)) or 'nothing in common'}"
     )
 
@@ -164,17 +167,17 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
     if len(steps) <= most:
         return steps, values
     numbers = np.arange(most)
-    within = numbers * (5**0.5 - 1) / 2 % 1  # multiples of the golden ratio, which are far from any period
-    places = np.append(((numbers + within) * len(steps) / most).astype(int)[:-1], len(steps) - 1)
-    places = np.unique(places)
-    return steps[places], values[:, places]
+    offsets = numbers * (5**0.5 - 1) / 2 % 1  # multiples of the golden ratio, which are far from any period
+    indices = np.append(((numbers + offsets) * len(steps) / most).astype(int)[:-1], len(steps) - 1)
+    indices = np.unique(indices)
+    return steps[indices], values[:, indices]
 
 
 def last(run: StoredRun, metric: str) -> Band:
     """Return a metric's last mean over seeds with its band; NaN if the run diverged, and did not measure it then."""
     steps, values = measured(run, metric)
-    lost = _doubts.diverged_at(run)
-    is_outdated = lost is not None and (steps[-1] < lost or run.divergence is not None)
+    diverged_at = _doubts.diverged_at(run)
+    is_outdated = diverged_at is not None and (steps[-1] < diverged_at or run.divergence is not None)
     return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_metric(metric, values[:, -1])
 
 
@@ -203,38 +206,40 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     steps, values = measured(run, metric)
     # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
     end = _doubts.num_steps(run) if _doubts.early_end(run) is None else steps[-1]
-    places = spent(run, cost, steps)
+    amounts = spent(run, cost, steps)
     ends = spent(run, cost, np.array([end]))
-    if places is None or ends is None or not has_curve(run, metric):
+    if amounts is None or ends is None or not has_curve(run, metric):
         return None
     if amount > ends.mean():
         return Band(*(np.asarray(np.nan if _doubts.diverged_at(run) is None else np.inf),) * 3)
+
     is_positive = not np.any(values <= 0)  # losses fall by a factor rather than by a difference
     heights = np.log(values) if is_positive else values
-    rows = zip(np.broadcast_to(places, values.shape), heights, strict=True)
-    reached = np.array([_interpolated(amount, own_places, own_heights) for own_places, own_heights in rows])
-    reached = np.exp(reached) if is_positive else reached
+    seeds = zip(np.broadcast_to(amounts, values.shape), heights, strict=True)
+    reached = np.array([_interpolated(amount, *curve) for curve in seeds])
+    if is_positive:
+        reached = np.exp(reached)
     return bands.of_metric(metric, reached) if np.isfinite(reached).all() else Band(*(np.asarray(np.inf),) * 3)
 
 
-def _interpolated(place: float, places: np.ndarray, values: np.ndarray) -> float:
-    """Return the value at a place, from the finite measurements: [m], [m] -> []; ∞ if all later ones are not finite."""
-    known_places, known = crossings.finite(places, values)
-    if not known.size or (place > known_places[-1] and not np.isfinite(values[-1])):
+def _interpolated(x: float, xs: np.ndarray, values: np.ndarray) -> float:
+    """Return the value at `x`, from the finite measurements: [m], [m] -> []; ∞ if all later ones are not finite."""
+    finite_xs, finite_values = crossings.finite(xs, values)
+    if not finite_values.size or (x > finite_xs[-1] and not np.isfinite(values[-1])):
         return np.inf
-    return float(np.interp(place, known_places, known))
+    return float(np.interp(x, finite_xs, finite_values))
 
 
 def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[int, int] | None:
     """Return the steps of the measurements between which an amount was spent, if they are far apart and differ."""
     steps, means = crossings.finite(*_doubts.mean_curve(run, metric))
-    places = spent(run, cost, steps)
-    if places is None or np.any(places.mean(axis=0) == amount):
+    amounts = spent(run, cost, steps)
+    if amounts is None or np.any(amounts.mean(axis=0) == amount):
         return None
-    place = int(np.searchsorted(places.mean(axis=0), amount))
-    if not 0 < place < len(steps) or math.isclose(means[place - 1], means[place], rel_tol=_FLAT):
+    index = int(np.searchsorted(amounts.mean(axis=0), amount))
+    if not 0 < index < len(steps) or math.isclose(means[index - 1], means[index], rel_tol=_FLAT):
         return None
-    between = int(steps[place - 1]), int(steps[place])
+    between = int(steps[index - 1]), int(steps[index])
     return between if crossings.are_far_apart(*between) else None
 
 
@@ -246,10 +251,10 @@ def until(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = 
     interpolated.
     """
     steps, values = measured(run, metric)
-    places = spent(run, cost, steps)
-    if places is None or not has_curve(run, metric):
+    amounts = spent(run, cost, steps)
+    if amounts is None or not has_curve(run, metric):
         return None
-    pairs = np.stack([np.broadcast_to(places, values.shape), values], axis=1)
+    pairs = np.stack([np.broadcast_to(amounts, values.shape), values], axis=1)
     return bands.of_time(lambda means: crossings.first(goal, means[0], means[1], rises=rises), pairs)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from elastic_jax._core import by_name, closures
@@ -29,20 +29,21 @@ def step_size(config: Mapping[str, Any]) -> str:
     """Return the step size of a run, or the learning rate inside its optimiser; "" if the run does not record it."""
     arguments = config.get("arguments") or config.get("algorithm", {}).get("consistency_bound") or {}
     flags = config.get("config") or {}
-    given = arguments.get("step_size", flags.get("step_size"))
-    if isinstance(given, (int, float)):
-        return f"{given:g}"
+    recorded = arguments.get("step_size", flags.get("step_size"))
+    if isinstance(recorded, (int, float)):
+        return f"{recorded:g}"
     parts = config.get("optimizers", {}).get("optimizer")
     texts = [text for text in flags.get("set", []) if text.startswith("optimizer=")]
     if parts is None and texts:  # an earlier version has recorded only the flag
         with contextlib.suppress(ValueError, TypeError):  # today's optax may not have this optimiser
             parts = closures.transforms(by_name.assignments(texts, flag="--set")["optimizer"])
-    whole = ", ".join(dict.fromkeys(_rates(parts or [])))
+
+    full_text = ", ".join(dict.fromkeys(_rates(parts or [])))
     schedules = [part for part in parts or [] if part["part"].endswith("schedule") and "init_value" in part]
     if not schedules:
-        return whole
+        return full_text
     largest = max(part.get(name, 0) for part in schedules for name in ("init_value", "end_value"))
-    return abridged.text(whole, ", ".join([f"{largest:g}", *dict.fromkeys(map(_kind, schedules))]))
+    return abridged.text(full_text, ", ".join([f"{largest:g}", *dict.fromkeys(map(_kind, schedules))]))
 
 
 def _kind(schedule: Mapping[str, Any]) -> str:
@@ -55,17 +56,16 @@ def _is_rate(part: Mapping[str, Any]) -> bool:
     return part["part"] in ("scale", "scale_by_learning_rate") or part["part"].endswith("schedule")
 
 
-def _rates(parts: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+def _rates(parts: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return schedules and factors of the updates; factors of 1 only set their sign."""
-    parts = list(parts)
     schedules = [
         f"{part['value']:g}" if part["part"] == "constant_schedule" else _as_text(part) or ""
         for part in parts
         if part["part"].endswith("schedule")
     ]
     factors = [abs(part["step_size"]) for part in parts if part["part"] == "scale" and abs(part["step_size"]) != 1]
-    given = [part["learning_rate"] for part in parts if "learning_rate" in part]
-    return schedules or [f"{factor:g}" for factor in factors or given]
+    rates = [part["learning_rate"] for part in parts if "learning_rate" in part]
+    return schedules or [f"{factor:g}" for factor in factors or rates]
 
 
 def _as_text(value: Any) -> str | None:
