@@ -29,8 +29,12 @@ from elastic_jax.benchmarks import _first_results, timing
 from elastic_jax.problems import supervised
 from proofs_check import live
 
-SMALL, DEEP, WIDE = (64, 128, 10), (64, 280, 280, 10), (784, 128, 10)
-"""Widths of perceptrons with 9,610, 99,690 and 101,770 parameters."""
+SMALL = (64, 128, 10)
+"""Widths of a perceptron with 9,610 parameters."""
+DEEP = (64, 280, 280, 10)
+"""99,690 parameters."""
+WIDE = (784, 128, 10)
+"""101,770 parameters."""
 MANY_LEAVES = (64, *[44] * 49, 10)
 """100 leaves, with 98,350 parameters."""
 ENTRY_WISE = (100_000,)
@@ -133,8 +137,8 @@ def _classifier(job: Job) -> tuple[base.Problem, Any]:
     inputs = random.standard_normal((count, job.widths[0]), np.float32)
     labels = np.arange(count, dtype=np.int32) % job.widths[-1]
     layers = [
-        (random.standard_normal((before, after), np.float32) / before**0.5, np.zeros(after, np.float32))
-        for before, after in pairwise(job.widths)
+        (random.standard_normal((fan_in, fan_out), np.float32) / fan_in**0.5, np.zeros(fan_out, np.float32))
+        for fan_in, fan_out in pairwise(job.widths)
     ]
     with data.without_padding():
         problem = supervised.build(
@@ -164,13 +168,18 @@ def _runner(job: Job) -> Callable[..., run.Result]:
         oracle = problem.oracle
         params = problem.init(key)
         examples = on_host if job.is_host_fed else problem.data
-    given = {**job.arguments, **({"mixing": job.mixing(n)} if job.mixing else {})}
-    algorithm = algorithms.variant(job.variant).build(oracle, num_workers=n, step_size=0.001, **given)
-    measured = {"measured": job.metric(algorithm, params, problem)} if job.metric else None
+
+    arguments = dict(job.arguments)
+    if job.mixing:
+        arguments["mixing"] = job.mixing(n)
+    algorithm = algorithms.variant(job.variant).build(oracle, num_workers=n, step_size=0.001, **arguments)
+    run_metrics = {"measured": job.metric(algorithm, params, problem)} if job.metric else None
 
     def start(**options: Any) -> run.Result:
         feed = data.batches(examples, num_workers=n, batch_size=job.batch_size) if job.is_host_fed else examples
-        return run.run(algorithm, params, feed, key=key, seeds=job.seeds, metrics=measured, progress=False, **options)
+        return run.run(
+            algorithm, params, feed, key=key, seeds=job.seeds, metrics=run_metrics, progress=False, **options
+        )
 
     return start
 
@@ -230,11 +239,11 @@ def _start_cold() -> None:
 
 
 def _in_new_process(function: Callable[[Job], float], job: Job) -> Callable[[], float]:
-    def value() -> float:
+    def measure_once() -> float:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _start_cold) as process:
             return process.submit(function, job).result()
 
-    return value
+    return measure_once
 
 
 def _plan(job: Job) -> Callable[[], float]:
@@ -258,7 +267,7 @@ PLANNING = Meter(_plan, "s", MOST_PROCESSES)
 def _case(subject: str, what: str, against: str, limit: float, job: Job, meter: Meter = STEP, **changes: Any) -> Case:
     """Return a case, named after its subject, its variant if it runs one, and its model."""
     names = {SMALL: "small", DEEP: "deep", WIDE: "wide", MANY_LEAVES: "100 leaves", ENTRY_WISE: "entry-wise loss"}
-    variant = f"`{job.variant}`, " * (meter not in (OBJECTIVE, OBJECTIVE_MEMORY))
+    variant = "" if meter in (OBJECTIVE, OBJECTIVE_MEMORY) else f"`{job.variant}`, "
     return Case(f"{subject}: {variant}{what} ({names[job.widths]})", against, limit, meter, job, changes)
 
 
@@ -267,14 +276,13 @@ def _many_workers() -> Iterator[Case]:
     elastic = "asynchronous_elastic_averaging_sgd"
     job = server._replace(widths=WIDE, metric=lambda *_: metrics.consistency_distance_sq(1))
     yield _case("metric", "256 workers, `consistency_distance_sq(1)`", "no metric", 2, job, metric=None)
-    job = server._replace(metric=lambda *given: live.metric(live.checks(*given), 10))
+    job = server._replace(metric=lambda *arguments: live.metric(live.checks(*arguments), 10))
     yield _case("prove", "256 workers, the checks of `--prove`", "no checks", 8, job, metric=None)
     servers = (server.variant, "fedbuff_sgd", "k_async_sgd", "ringmaster_sgd", elastic)
     for job in (*(Job(variant, 256, ENTRY_WISE) for variant in servers), Job(elastic, 256)):
         yield _case("workers", "256 workers", "16 workers", 2, job, num_workers=16)
-    job = Job(
-        "asynchronous_sgd", 8, WIDE, {"delays": delays.uniform(128)}, chunk=128
-    )  # the first chunk fills all slots
+    # the first chunk fills all slots
+    job = Job("asynchronous_sgd", 8, WIDE, {"delays": delays.uniform(128)}, chunk=128)
     yield _case("delays", "up to 128", "up to 8", 2, job, arguments={"delays": delays.uniform(8)})
 
 

@@ -55,14 +55,14 @@ def measure(
     seconds: list[list[float]] = [[] for _ in (IMPORTS, *commands)]
     with tempfile.TemporaryDirectory(prefix="elastic_jax_") as folder:
         for number in track(range(num_rounds * len(seconds))):
-            turn, place = divmod(number, len(seconds))
-            if place == 0:
+            turn, index = divmod(number, len(seconds))
+            if index == 0:
                 seconds[0].append(time_python(Path(folder), "-c", IMPORTS))
                 continue
-            arguments = commands[place - 1][1].split()
+            arguments = commands[index - 1][1].split()
             home = Path(folder, str(turn), arguments[0])  # a repeated command gets the same cache folder
-            run_dir = home / f"run {place}"
-            seconds[place].append(time_python(home, "-m", "elastic_jax.cli", *arguments, "--run-dir", str(run_dir)))
+            run_dir = home / f"run {index}"
+            seconds[index].append(time_python(home, "-m", "elastic_jax.cli", *arguments, "--run-dir", str(run_dir)))
     medians = np.median(seconds, axis=1)
     names = (f"`{IMPORTS}`", *(what for what, _ in commands))
     return [Wait(name, float(median), float(median / medians[0])) for name, median in zip(names, medians, strict=True)]
@@ -74,8 +74,8 @@ def time_python(home: Path, *arguments: str, **variables: str) -> float:
     Raises:
         RuntimeError: it fails; the message has its last line.
     """
-    chosen = ("JAX_COMPILATION_CACHE_DIR", "JAX_ENABLE_COMPILATION_CACHE", "XLA_FLAGS")
-    environment = {name: value for name, value in os.environ.items() if name not in chosen}
+    removed = ("JAX_COMPILATION_CACHE_DIR", "JAX_ENABLE_COMPILATION_CACHE", "XLA_FLAGS")
+    environment = {name: value for name, value in os.environ.items() if name not in removed}
     start = time.perf_counter()
     process = subprocess.run(
         [sys.executable, *arguments],

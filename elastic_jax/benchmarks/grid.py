@@ -72,34 +72,34 @@ def measure(
     mesh = devices.make_mesh(num_devices, devices_per_worker=devices_per_worker) if num_devices > 1 else None
     work = WORKLOADS[workload](num_workers, mesh)
     build = algorithms.variant(algorithm).build
-    own = parts or {}
-    built = build(work.problem.oracle, num_workers=num_workers, step_size=1e-3, **own)
+    built = build(work.problem.oracle, num_workers=num_workers, step_size=1e-3, **(parts or {}))
     params = work.problem.init(jax.random.key(0))
-    (state, data, key), placed = timing.begin(built, params, work.problem.data, mesh)
+    (state, data, key), shardings = timing.begin(built, params, work.problem.data, mesh)
     state_bytes = stacked.num_bytes(state)
     formula_bytes = metrics.promised_state_bytes(built, params)
 
     start = time.perf_counter()
-    jitted = jax.jit(timing.take_steps, static_argnums=0, donate_argnums=1, out_shardings=placed)
+    jitted = jax.jit(timing.take_steps, static_argnums=0, donate_argnums=1, out_shardings=shardings)
     loop = jitted.lower(built, state, data, key, 1).compile()
     compile_s = time.perf_counter() - start
 
-    hand = HandLoop(work, optax.sgd(1e-3), num_workers)
-    hand.seconds(1, 1)
+    hand_loop = HandLoop(work, optax.sgd(1e-3), num_workers)
+    hand_loop.seconds(1, 1)
 
-    def ours(num_steps: int) -> float:
+    def time_library_loop(num_steps: int) -> float:
         nonlocal state
         start = time.perf_counter()
         state = jax.block_until_ready(loop(state, data, key, num_steps))
         return time.perf_counter() - start
 
-    sides = [ours, lambda steps: hand.seconds(steps, 1), lambda steps: hand.seconds(steps, 2)]
+    sides = [time_library_loop, lambda steps: hand_loop.seconds(steps, 1), lambda steps: hand_loop.seconds(steps, 2)]
     lengths = [_calibrate(side) for side in sides]
     rounds = [[side(length) / length for side, length in zip(sides, lengths, strict=True)] for _ in range(num_rounds)]
-    step, *hands = (median(column) for column in zip(*rounds, strict=True))
+    step, *hand_seconds = map(median, zip(*rounds, strict=True))
+
     # an algorithm that uses k of its n workers in a step is compared with k hand-written steps, on at most k threads
     num_active = base.num_active(built, params, data)
-    ideal = min(hands[:num_active]) * num_active / num_workers
+    ideal = min(hand_seconds[:num_active]) * num_active / num_workers
     return Row(
         algorithm=algorithm,
         problem=workload,
@@ -155,9 +155,7 @@ class HandLoop:
             [jax.tree.map(lambda leaf: leaf.copy(), params), optimizer.init(params), jax.random.key(worker)]
             for worker in range(num_workers)
         ]
-        self._data = [
-            jax.tree.map(lambda leaf, i=worker: leaf[i], workload.problem.data) for worker in range(num_workers)
-        ]
+        self._data = [jax.tree.map(operator.itemgetter(worker), workload.problem.data) for worker in range(num_workers)]
 
     def seconds(self, num_steps: int, num_threads: int) -> float:
         """Return the wall-clock seconds of `num_steps` steps of all workers, split over `num_threads` threads."""
@@ -191,6 +189,7 @@ def _step(
     else:
         batch = data
         key_loss = key_batch
-    _, grad = workload.value_and_grad(params, batch, *[key_loss] * takes_key)
+    inputs = (batch, key_loss) if takes_key else (batch,)
+    _, grad = workload.value_and_grad(params, *inputs)
     updates, opt_state = optimizer.update(grad, opt_state, params)
     return [optax.apply_updates(params, updates), opt_state, key]

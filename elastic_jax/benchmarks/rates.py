@@ -150,11 +150,11 @@ def _steps(algorithm: base.Algorithm, params: Any, data: Any, num_steps: int) ->
     """Return a function that takes `num_steps` steps; each call continues in the memory of the one before."""
     (state, data, key), _ = timing.begin(algorithm, params, data, None)
     steps = jax.jit(partial(timing.take_steps, algorithm), donate_argnums=0)
-    held = [state]
 
     def call() -> Any:
-        held[0] = steps(held[0], data, key, num_steps)
-        return held[0]
+        nonlocal state
+        state = steps(state, data, key, num_steps)
+        return state
 
     return call
 
@@ -172,13 +172,13 @@ def _lattice_ratio(num_rounds: int, *, is_split: bool = False) -> float:
     key = keys.unrolled(jax.random.key(1))
     encode = jax.jit(lattice.encode)
     decode = jax.jit(lattice.decode)
-    together = jax.jit(lambda message, reference: lattice.decode(key, lattice.encode(key, message), reference))
+    fused = jax.jit(lambda message, reference: lattice.decode(key, lattice.encode(key, message), reference))
     one_pass = jax.jit(lambda numbers: numbers + 1.0)
 
-    def round_trip_seconds() -> Any:
-        return decode(key, encode(key, message), reference) if is_split else together(message, reference)
+    def round_trip() -> Any:
+        return decode(key, encode(key, message), reference) if is_split else fused(message, reference)
 
-    return _ratio(round_trip_seconds, lambda: one_pass(message), num_rounds, calls=100)
+    return _ratio(round_trip, lambda: one_pass(message), num_rounds, calls=100)
 
 
 def _convolution_ratio(num_rounds: int) -> float:
@@ -268,7 +268,7 @@ def per_second(name: str, num_rounds: int, *, seeds: int | None = None, num_step
         seeds: number of seeds under `vmap`; None: a single run without a seed axis.
         num_steps: steps in a round, in one loop.
     """
-    variant, parts, of_a_step = TRAINED[name]
+    variant, parts, events_per_step = TRAINED[name]
     problem = quadratic.build(num_workers=NUM_WORKERS, dim=DIM, noise=1.0)
     build = algorithms.variant(variant).build
     algorithm = build(problem.oracle, num_workers=NUM_WORKERS, step_size=0.01, **parts)
@@ -281,7 +281,7 @@ def per_second(name: str, num_rounds: int, *, seeds: int | None = None, num_step
     run_keys = key if seeds is None else jax.random.split(key, seeds)
     compiled = jax.jit(run if seeds is None else jax.vmap(run))
     seconds = timing.medians([lambda: compiled(run_keys)], num_rounds, calls=1)[0]
-    return num_steps * of_a_step * (seeds or 1) / seconds
+    return num_steps * events_per_step * (seeds or 1) / seconds
 
 
 def per_second_alone(name: str, num_rounds: int, *, num_workers: int = 10_000, num_events: int = 2000) -> float:

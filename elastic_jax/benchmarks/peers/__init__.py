@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -106,9 +106,10 @@ def compare_in(python: Path, comparison: Comparison, *, num_rounds: int) -> Row:
     Raises:
         RuntimeError: a program ends early; the message has its error.
     """
-    with ExitStack() as both:
-        ours = both.enter_context(_served(Path(sys.executable), "ours.py", comparison.ours))
-        theirs = both.enter_context(_served(python, comparison.peer.script, comparison.theirs))
+    with (
+        _served(Path(sys.executable), "ours.py", comparison.ours) as ours,
+        _served(python, comparison.peer.script, comparison.theirs) as theirs,
+    ):
         seconds = [(_ask(ours), _ask(theirs)) for _ in range(num_rounds)]
     our_ms, their_ms = (1e3 * median(column) for column in zip(*seconds, strict=True))
     return Row(comparison.work, comparison.peer.name, our_ms, their_ms, their_ms / our_ms)
@@ -129,9 +130,9 @@ def environment(peer: Peer, folder: Path) -> Path:
 def _python(minor: int) -> str:
     if sys.version_info >= (3, minor):
         return sys.executable
-    kept = Path(os.environ.get("PYENV_ROOT") or "~/.pyenv").expanduser() / "versions"
+    pyenv_versions = Path(os.environ.get("PYENV_ROOT") or "~/.pyenv").expanduser() / "versions"
     for newer in range(NEWEST_PYTHON, minor - 1, -1):
-        candidates = [shutil.which(f"python3.{newer}"), *map(str, kept.glob(f"3.{newer}.*/bin/python"))]
+        candidates = [shutil.which(f"python3.{newer}"), *map(str, pyenv_versions.glob(f"3.{newer}.*/bin/python"))]
         for python in filter(None, candidates):
             if subprocess.run([python, "-c", "import ensurepip"], capture_output=True, check=False).returncode == 0:
                 return python  # tested first, since pyenv's commands fail if another version is selected
@@ -147,7 +148,9 @@ def _run(*command: str | Path) -> None:
 def _reason(errors: str) -> str:
     """Return the line with the reason: the last one of a traceback, otherwise the first that is not a warning."""
     lines = [line for line in errors.strip().splitlines() if not line.startswith("WARNING")]
-    return "" if not lines else lines[-1 if any(line.startswith("Traceback") for line in lines) else 0]
+    if any(line.startswith("Traceback") for line in lines):
+        return lines[-1]
+    return lines[0] if lines else ""
 
 
 @contextmanager

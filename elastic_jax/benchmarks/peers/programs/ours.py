@@ -44,7 +44,7 @@ def _two_rounds(shards: list[work.Shard]) -> tuple[Any, Any]:
 
 def _sampled_rounds(shards: list[work.Shard]) -> Callable[[int], Any]:
     sizes = [len(labels) for _, labels in shards]
-    padded = jax.tree.map(lambda *own: np.stack([np.resize(x, (max(sizes), *x.shape[1:])) for x in own]), *shards)
+    padded = jax.tree.map(lambda *arrays: np.stack([np.resize(x, (max(sizes), *x.shape[1:])) for x in arrays]), *shards)
     algorithm = presets.fedavg(
         oracles.from_loss(work.loss_of_pixels, batch_size=work.BATCH_SIZE),
         num_workers=len(shards),

@@ -14,8 +14,8 @@ from work import STEP_SIZE, quadratics, serve
 
 interoperability.set_backend("numpy", "cpu")
 agents = [
-    Agent(QuadraticCost(*map(interoperability.from_numpy, own)), state_snapshot_period=10**9)
-    for own in zip(*quadratics(int(sys.argv[1])), strict=True)
+    Agent(QuadraticCost(*map(interoperability.from_numpy, coefficients)), state_snapshot_period=10**9)
+    for coefficients in zip(*quadratics(int(sys.argv[1])), strict=True)
 ]
 network = P2PNetwork(networkx.cycle_graph(len(agents)), agents)
 algorithm = DGD(step_size=STEP_SIZE)

@@ -52,6 +52,6 @@ def two_rounds(backend: str, shards: list[work.Shard]) -> tuple[Any, Any]:
     return rounds(backend, shards)(2)
 
 
-for each in BACKENDS:
-    work.check_rounds(partial(two_rounds, each))
-work.serve(*(rounds(each, work.unequal_shards()) for each in BACKENDS))
+for name in BACKENDS:
+    work.check_rounds(partial(two_rounds, name))
+work.serve(*(rounds(name, work.unequal_shards()) for name in BACKENDS))

@@ -78,8 +78,10 @@ def unequal_shards() -> list[Shard]:
     num_pixels, *_, num_classes = SAMPLED.widths
     counts = random.multinomial((60 - BATCH_SIZE) * n // num_classes, random.dirichlet(np.full(n, 0.1), num_classes))
     counts += random.multinomial(BATCH_SIZE, np.full(num_classes, 1 / num_classes), n).T
-    labels = [np.repeat(np.arange(num_classes, dtype=np.int32), own) for own in counts.T]
-    return [(random.integers(0, 256, (len(own), num_pixels), np.uint8), own) for own in labels]
+    labels = [np.repeat(np.arange(num_classes, dtype=np.int32), class_counts) for class_counts in counts.T]
+    return [
+        (random.integers(0, 256, (len(shard_labels), num_pixels), np.uint8), shard_labels) for shard_labels in labels
+    ]
 
 
 def loss_of_pixels(params: Any, batch: Any) -> Any:
@@ -116,10 +118,10 @@ def check_rounds(two_rounds: Callable[[list[Shard]], tuple[Any, Any]]) -> None:
     for workers in (first, second):
         sent = []
         for pixels, labels in (shards[worker] for worker in workers):
-            own = server
+            local = server
             for _ in range(LOCAL_STEPS):
-                own = step(own, (pixels[:BATCH_SIZE], labels[:BATCH_SIZE]))
-            sent.append(own)
+                local = step(local, (pixels[:BATCH_SIZE], labels[:BATCH_SIZE]))
+            sent.append(local)
         server = np.average(sent, 0, [len(shards[worker][1]) for worker in workers]).astype(np.float32)
     error = np.linalg.norm(ravel_pytree(params)[0] - server) / np.linalg.norm(server - start)
     if not error < 1e-4:
