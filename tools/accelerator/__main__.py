@@ -35,8 +35,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     measure(report, parts.PARTS, 60 * flags.minutes - SECONDS_TO_END)
     misses = report.misses
     print(f"\n{len(misses)} beyond their limits or failed" if misses else "\nEverything is within its limits.")
-    print(*(f"  {texts.visible(miss)}" for miss in misses), sep="\n", end="\n" if misses else "")
-    print(*(f"{path}" for path in report.files), sep="\n")
+    for miss in misses:
+        print(f"  {texts.visible(miss)}")
+    print(*report.files, sep="\n")
     return int(bool(misses))
 
 
@@ -48,7 +49,7 @@ def measure(report: Report, chosen: Sequence[parts.Part], seconds: float) -> Non
     end = time.monotonic() + seconds
     size = platform = "unknown"
     for number, part in enumerate(chosen):
-        limit = (end - time.monotonic()) * part.weight / sum(each.weight for each in chosen[number:])
+        limit = (end - time.monotonic()) * part.weight / sum(remaining.weight for remaining in chosen[number:])
         print(f"\n{part.name} (at most {limit:.0f} s)", flush=True)
         with closing(part.findings(size, platform, limit)) as part_findings:
             for finding in part_findings:

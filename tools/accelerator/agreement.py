@@ -48,12 +48,12 @@ def variants(size: str) -> Iterator[Finding]:
     from elastic_jax.benchmarks import relaxed  # here, since it takes seconds and models do not need it
 
     num_different = 0
-    with sides.computing(size, VARIANTS, {}) as here, sides.computing(size, VARIANTS, ON_CPU) as on_cpu:
+    with sides.computing(size, VARIANTS, {}) as on_device, sides.computing(size, VARIANTS, ON_CPU) as on_cpu:
         for case in VARIANTS:
 
             def compare(case: str = case) -> Finding:
                 nonlocal num_different
-                run = here(case)
+                run = on_device(case)
                 reference = on_cpu(case)
                 num_different += schedule_differences(run, reference)
                 return compared(f"{relaxed.CASES[case][0]} ({case})", run, reference, VARIANT_LIMIT)
@@ -73,7 +73,7 @@ def model(size: str, name: str) -> Iterator[Finding]:
     cases = {precision: of_model(name, precision) for precision in precisions}
     references = [cases[EXACT], cases[BFLOAT16]]
     with (
-        sides.computing(size, list(cases.values()), {}) as here,
+        sides.computing(size, list(cases.values()), {}) as on_device,
         sides.computing(size, references, ON_CPU) as on_cpu,
     ):
         for precision, case in cases.items():
@@ -83,14 +83,14 @@ def model(size: str, name: str) -> Iterator[Finding]:
                 limit = MODEL_LIMIT
                 if precision != EXACT:
                     limit = BFLOAT16_FACTOR * distance(on_cpu(cases[BFLOAT16]), reference)
-                return compared(case, here(case), reference, limit)
+                return compared(case, on_device(case), reference, limit)
 
             yield attempt(case, compare)
 
 
 def options(size: str) -> Iterator[Finding]:
     """Compare the results and times of runs with and without each option, in one process after the other."""
-    cases = TIMED[: 1 if size == "small" else None]
+    cases = TIMED[:1] if size == "small" else TIMED
     flags = os.environ.get("XLA_FLAGS", "")
     with sides.computing(size, cases, {}) as usual:
         references = {case: usual(case) for case in cases}
@@ -117,8 +117,7 @@ def distance(run: Trajectory, reference: Trajectory, step: int = -1) -> float:
 
 def schedule_differences(run: Trajectory, reference: Trajectory) -> int:
     """Count the entries of `workers` and `staleness` that are not the same."""
-    pairs = ((run.workers, reference.workers), (run.staleness, reference.staleness))
-    return sum(int(np.sum(first != second)) for first, second in pairs)
+    return int(np.sum(run.workers != reference.workers) + np.sum(run.staleness != reference.staleness))
 
 
 def replays(size: str, platform: str) -> Iterator[Finding]:
@@ -139,5 +138,6 @@ def replays(size: str, platform: str) -> Iterator[Finding]:
 
 def replayed(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:
     """Compare bits, so that NaN equals itself and 0 differs from -0."""
-    bits = [each.params.view(np.uint32) for each in (run, *others)]
-    return Finding(case, sum(int(np.sum(each != bits[0])) for each in bits[1:]), "numbers differ", 0, note)
+    bits = run.params.view(np.uint32)
+    num_different = sum(int(np.sum(replay.params.view(np.uint32) != bits)) for replay in others)
+    return Finding(case, num_different, "numbers differ", 0, note)

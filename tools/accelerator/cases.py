@@ -21,8 +21,12 @@ VARIANTS = (
 """Names in `benchmarks.relaxed.CASES`, each of another variant."""
 TIMED = ("local_sgd", "outer_optimizer_sgd", "asynchronous_sgd")
 """Variants that train an MLP in the loop of `run.run`; their record has only x_0 and x_T."""
-EXACT, DEFAULT, BFLOAT16 = "float32", "float32 as JAX rounds products", "bfloat16"
-"""Precisions of a model. By default GPUs round the factors of float32 products to TF32, and TPUs to bfloat16."""
+
+# Precisions of a model.
+EXACT = "float32"
+DEFAULT = "float32 as JAX rounds products"
+"""GPUs round the factors of float32 products to TF32, and TPUs to bfloat16."""
+BFLOAT16 = "bfloat16"
 
 
 def of_model(name: str, precision: str) -> str:

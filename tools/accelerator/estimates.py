@@ -69,7 +69,7 @@ class Pace:
         return (self._marks[-1][0] - self._marks[0][0]) / self.num_steps
 
 
-def of_experiment(size: str) -> Iterator[Finding]:
+def check_estimates(size: str) -> Iterator[Finding]:
     """Compare measured and estimated seconds of a step in some settings of the experiment."""
     config = families_on_digits.SIZES[SIZES[size]]
     problem = cnn.build(num_workers=config.num_workers, batch_size=config.batch_size)
@@ -87,7 +87,7 @@ def compare(case: str, train: Callable[[], object], seconds: float) -> Finding:
     accelerator = costs.ACCELERATORS[known or DEFAULT]
     with dry_run.recording(accelerator) as programs:
         train()
-    planned = max(programs, key=lambda each: each.num_steps)
+    planned = max(programs, key=lambda program: program.num_steps)
     estimated = planned.cost.seconds(accelerator) / planned.num_steps
     pace = Pace(seconds)
     with mock.patch.object(run, "run", partial(run.run, watch=pace)), suppress(Measured):

@@ -38,15 +38,15 @@ def state(label: str, dim: int) -> Finding:
     key = jax.random.key(1)
     step = jax.jit(lambda key, state, data: algorithm.step(key, state, data)[0], donate_argnums=1)
     before = bytes_in_use()
-    held = jax.block_until_ready(step(key, algorithm.init(key, params), problem.data))
+    new_state = jax.block_until_ready(step(key, algorithm.init(key, params), problem.data))
     after = bytes_in_use()
     formula = metrics.promised_state_bytes(algorithm, params)
-    counted = stacked.num_bytes(held)
-    measured = counted if before is None or after is None else after - before
+    array_bytes = stacked.num_bytes(new_state)
+    measured = array_bytes if before is None or after is None else after - before
     note = f"{measured / 1e6:.2f} MB; the formula says {formula / 1e6:.2f} MB"
     if before is None:
         note += "; this device does not count its memory, so the arrays are counted"
-    details = {"measured_bytes": measured, "array_bytes": counted, "formula_bytes": formula}
+    details = {"measured_bytes": measured, "array_bytes": array_bytes, "formula_bytes": formula}
     return Finding(f"{variant} ({label})", measured / formula, "of the formula", LIMIT, note, details=details)
 
 

@@ -47,9 +47,12 @@ def two_axes(size: str, platform: str) -> Iterator[Finding]:
     per_worker = max(2, num_devices // NUM_WORKERS)
     mesh = devices.make_mesh(num_devices, devices_per_worker=per_worker)
     where = f"{num_devices} devices, {per_worker} a worker"
-    yield attempt(case := f"memory of a device, {where}", partial(held, case, mesh, size))
+
+    case = f"memory of a device, {where}"
+    yield attempt(case, partial(held, case, mesh, size))
     for variant in COMPARED:
-        yield attempt(case := f"{variant}, {where}", partial(compared, case, variant, mesh, size))
+        case = f"{variant}, {where}"
+        yield attempt(case, partial(compared, case, variant, mesh, size))
 
 
 def held(case: str, mesh: Mesh, size: str) -> Finding:
@@ -82,13 +85,13 @@ def peak_bytes(mesh: Mesh) -> int | None:
 
 def compared(case: str, variant: str, mesh: Mesh, size: str) -> Finding:
     """Return the relative distance of a run on the mesh from that on one device, with products in full precision."""
-    ends = []
+    final_params = []
     with jax.default_matmul_precision("highest"):
-        for own in (mesh, None):
-            problem, algorithm = _built(variant, MODELS[size], own, step_size=0.05, **COMPARED[variant])
+        for run_mesh in (mesh, None):
+            problem, algorithm = _built(variant, MODELS[size], run_mesh, step_size=0.05, **COMPARED[variant])
             start = problem.init(jax.random.key(0))
-            ends.append(_flat(_train(algorithm, problem, start, own).params))
-    distance = float(np.linalg.norm(ends[0] - ends[1]) / np.linalg.norm(ends[1] - _flat(start)))
+            final_params.append(_flat(_train(algorithm, problem, start, run_mesh).params))
+    distance = float(np.linalg.norm(final_params[0] - final_params[1]) / np.linalg.norm(final_params[1] - _flat(start)))
     return Finding(case, distance, "relative", agreement.MODEL_LIMIT, f"from one device, after {NUM_STEPS} steps")
 
 
@@ -100,8 +103,16 @@ def _built(
 
 
 def _train(algorithm: base.Algorithm, problem: base.Problem, params: base.Params, mesh: Mesh | None) -> run.Result:
-    options: dict[str, Any] = {"num_steps": NUM_STEPS, "check": "every_step", "progress": False}
-    return run.run(algorithm, params, problem.data, key=jax.random.key(1), mesh=mesh, **options)
+    return run.run(
+        algorithm,
+        params,
+        problem.data,
+        key=jax.random.key(1),
+        mesh=mesh,
+        num_steps=NUM_STEPS,
+        check="every_step",
+        progress=False,
+    )
 
 
 def _flat(params: base.Params) -> np.ndarray:

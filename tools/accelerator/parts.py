@@ -53,7 +53,7 @@ class Part(NamedTuple):
         """
         root = str(Path(elastic_jax.__file__).parents[1])
         paths = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
-        arguments = (each.format(size=size, platform=platform) for each in self.arguments)
+        arguments = (argument.format(size=size, platform=platform) for argument in self.arguments)
         start = time.monotonic()
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             file = Path(folder) / "findings"
@@ -92,18 +92,18 @@ PARTS = (
     Part("step times against DrJAX", 30, ".steps", "rounds", ("{size}", "{platform}")),
     Part("agreement with the CPU: ResNet", 90, ".agreement", "model", ("{size}", "resnet")),
     Part("step times against the ideal loop", 90, ".steps", "against_ideal", ("{size}",)),
-    Part("estimates of dry runs", 120, ".estimates", "of_experiment", ("{size}",)),
+    Part("estimates of dry runs", 120, ".estimates", "check_estimates", ("{size}",)),
 )
 """The first one describes the device. The longest come last, so that they are the ones to run out of time."""
 
 
 def _whole(lines: TextIO) -> Iterator[Finding]:
     """Yield the findings written since the last call; a line that is still being written waits for the next one."""
-    place = lines.tell()
+    offset = lines.tell()
     while (line := lines.readline()).endswith("\n"):
         yield Finding(**json.loads(line))
-        place = lines.tell()
-    lines.seek(place)
+        offset = lines.tell()
+    lines.seek(offset)
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

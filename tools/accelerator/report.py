@@ -60,8 +60,10 @@ class Report:
         }
 
     def _remarks(self) -> list[str]:
-        without = [NO_ACCELERATOR] if self.about.get("platform") == "cpu" else []
-        return without + ([] if self.is_complete else ["Incomplete: the program is still running, or was stopped."])
+        remarks = [NO_ACCELERATOR] if self.about.get("platform") == "cpu" else []
+        if not self.is_complete:
+            remarks.append("Incomplete: the program is still running, or was stopped.")
+        return remarks
 
     def _page(self) -> str:
         versions = ", ".join(f"{name} {version}" for name, version in self.about.get("versions", {}).items())

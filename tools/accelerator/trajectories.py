@@ -11,10 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import algorithms, base, data, keys, problems, run
+from elastic_jax import algorithms, base, data, problems, run
 from elastic_jax._engine import xla
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.benchmarks import relaxed
+from elastic_jax.benchmarks import relaxed, timing
 from elastic_jax.problems import language_model, quadratic
 from tools.accelerator.cases import BFLOAT16, EXACT, TIMED, Trajectory
 
@@ -60,32 +60,31 @@ def _timed(variant: str, size: str) -> Trajectory:
     problem = problems.problem("mlp").build(num_workers=8, widths=(8,) if size == "small" else (2048, 2048))
     algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=8)
     key = jax.random.key(0)
-    train = partial(run.run, algorithm, start := problem.init(key), problem.data, key=key, progress=False)
+    start = problem.init(key)
+    train = partial(run.run, algorithm, start, problem.data, key=key, progress=False)
     with jax.default_matmul_precision("highest"):
         results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
     ends = np.stack([_flat(start), _flat(results[0].params)])
     unknown = np.zeros((0, 0), np.int32)
-    return Trajectory(ends, unknown, unknown, float(np.median([each.seconds for each in results])))
+    return Trajectory(ends, unknown, unknown, float(np.median([result.seconds for result in results])))
 
 
 def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
-    own = dict(MODELS[name][size])
+    options = dict(MODELS[name][size])
     if name != "language_model":
         digits = data.load("digits")
         square = np.ones((1, PIXEL_SIDE[size], PIXEL_SIDE[size], 1), np.uint8)
-        own["dataset"] = digits._replace(
+        options["dataset"] = digits._replace(
             train_inputs=np.kron(digits.train_inputs, square), test_inputs=np.kron(digits.test_inputs, square)
         )
     build = problems.problem(name).build
-    own |= {"batch_size": MODEL_BATCH, "strategy": STRATEGY[size], "is_bfloat16": is_bfloat16}
-    return build(num_workers=MODEL_WORKERS[size], **own)
+    options |= {"batch_size": MODEL_BATCH, "strategy": STRATEGY[size], "is_bfloat16": is_bfloat16}
+    return build(num_workers=MODEL_WORKERS[size], **options)
 
 
 def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, size: str) -> Trajectory:
     params = problem.init(jax.random.key(0))
-    # the kind of keys that `run.run` uses
-    state = algorithm.init(jax.random.key(1), params)
-    key = keys.unrolled(jax.random.key(2))
+    start, _ = timing.begin(algorithm, params, problem.data, None)
 
     @(xla.jit_fast_compile if size == "small" else jax.jit)
     def steps(state: Any, data: Any, key: Array) -> Any:
@@ -95,9 +94,8 @@ def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, si
 
         return lax.scan(step, state, jnp.arange(num_steps, dtype=jnp.int32))[1]
 
-    later, workers, staleness = map(np.asarray, steps(state, problem.data, key))
-    first = np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(params)])
-    return Trajectory(np.concatenate([first[None], later]), workers, staleness)
+    later, workers, staleness = map(np.asarray, steps(*start))
+    return Trajectory(np.concatenate([_flat(params)[None], later]), workers, staleness)
 
 
 def _flat(params: base.Params) -> Array:
