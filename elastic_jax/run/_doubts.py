@@ -38,16 +38,16 @@ def drawn_curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
     if name != "consistency_distance_sq" or DISTANCE_BETWEEN not in run.history:
         return steps, values
     more_steps, more_values = run.history[DISTANCE_BETWEEN]
-    steps, places = np.unique(np.append(steps, more_steps), return_index=True)
-    return steps, np.concatenate([values, more_values], axis=1)[:, places]
+    steps, indices = np.unique(np.append(steps, more_steps), return_index=True)
+    return steps, np.concatenate([values, more_values], axis=1)[:, indices]
 
 
 def lacks_final(run: StoredRun, metric: str) -> bool:
     """Return whether a finished run does not have a metric's value after its last step, although there is one."""
     name = run.name_of(metric) or metric
     part = run.config.get("measures", {}).get(name.partition(".")[0], {}).get("part", f"metrics.{metric}")
-    is_of_model = part.removeprefix("metrics.") in ("objective", "evaluate", "grad_norm_sq", "curvature")
-    return is_of_model and "metrics" in run.config and name not in run.final and early_end(run) is None
+    measures_model = part.removeprefix("metrics.") in ("objective", "evaluate", "grad_norm_sq", "curvature")
+    return measures_model and "metrics" in run.config and name not in run.final and early_end(run) is None
 
 
 def mean_curve(run: StoredRun, metric: str) -> tuple[np.ndarray, np.ndarray]:
@@ -65,12 +65,12 @@ def diverged_at(run: StoredRun) -> int | None:
     if (divergence := run.divergence) is not None:
         return divergence.step
     objective = mean_curve(run, "objective")
-    of_objective = crossings.first_lost(*objective)
-    of_loss = crossings.first_lost(*mean_curve(run, "loss"))
+    objective_step = crossings.first_lost(*objective)
+    loss_step = crossings.first_lost(*mean_curve(run, "loss"))
     # the loss is also NaN in a step in which no worker is active
-    if of_loss is not None and np.any(crossings.finite(*objective)[0] >= of_loss):
-        of_loss = None
-    return min((int(step) for step in (of_objective, of_loss) if step is not None), default=None)
+    if loss_step is not None and np.any(crossings.finite(*objective)[0] >= loss_step):
+        loss_step = None
+    return min((int(step) for step in (objective_step, loss_step) if step is not None), default=None)
 
 
 def early_end(run: StoredRun) -> str | None:
@@ -85,9 +85,9 @@ def early_end(run: StoredRun) -> str | None:
 def _which_seeds(run: StoredRun) -> str:
     if (divergence := run.divergence) is not None:  # all seeds stop with the first, so the others are not known
         return "" if divergence.seed is None else f" in seed {divergence.seed}"
-    last = [curve(run, name)[1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
-    is_lost = np.atleast_1d(~np.isfinite(last).all(axis=0))
-    return f" in {is_lost.sum()} of {len(is_lost)} seeds" if len(is_lost) > 1 else ""
+    last_values = [curve(run, name)[1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
+    has_diverged = np.atleast_1d(~np.isfinite(last_values).all(axis=0))
+    return f" in {has_diverged.sum()} of {len(has_diverged)} seeds" if len(has_diverged) > 1 else ""
 
 
 def shared_by_seeds(config: Mapping[str, Any]) -> str:
@@ -111,24 +111,30 @@ def remedy(run: StoredRun) -> str:
 
 def other_problems(runs: Sequence[StoredRun]) -> list[str | None]:
     """Return for each run a warning, to follow its name, if its problem is not that of most runs; otherwise None."""
-    usual = max(runs, key=lambda run: sum(_difference(run, other) is None for other in runs), default=None)
-    found = [usual and _difference(run, usual) for run in runs]
+    reference = max(runs, key=lambda run: sum(_difference(run, other) is None for other in runs), default=None)
+    differences = [reference and _difference(run, reference) for run in runs]
     return [
-        f"has another problem than {usual.folder.name} ({text}), so their losses may not be comparable"
-        if usual and text
+        f"has another problem than {reference.folder.name} ({difference}), so their losses may not be comparable"
+        if reference and difference
         else None
-        for text in found
+        for difference in differences
     ]
 
 
 def _difference(run: StoredRun, other: StoredRun) -> str | None:
     """Return a sign that two runs minimise different functions; None if their folders show none."""
-    own = _problem(run)
-    others = _problem(other)
-    for name in own:
-        if own[name] and others[name] and own[name] != others[name]:
-            return "other shapes of parameters" if name == "shapes" else f"{own[name]} instead of {others[name]}"
-    starts = [values[0] for steps, values in (mean_curve(each, "objective") for each in (run, other)) if 0 in steps[:1]]
+    problem = _problem(run)
+    other_problem = _problem(other)
+    for name in problem:
+        if problem[name] and other_problem[name] and problem[name] != other_problem[name]:
+            return (
+                "other shapes of parameters"
+                if name == "shapes"
+                else f"{problem[name]} instead of {other_problem[name]}"
+            )
+    starts = [
+        values[0] for steps, values in (mean_curve(stored, "objective") for stored in (run, other)) if 0 in steps[:1]
+    ]
     has_same_start = "params" in run.config and run.config["params"] == other.config.get("params")
     has_same_start &= not (run.config.get("own_starts") or other.config.get("own_starts"))
     is_comparable = has_same_start and len(starts) == 2 and np.isfinite(starts).all()
@@ -140,10 +146,10 @@ def _difference(run: StoredRun, other: StoredRun) -> str | None:
 def _problem(run: StoredRun) -> dict[str, Any]:
     """Return what a folder records of its problem; None or [] for what it does not."""
     flags = run.config.get("config") or {}
-    of_train = flags if {"algorithm", "problem"} <= flags.keys() else {}
-    data = of_train.get("data")
+    train_flags = flags if {"algorithm", "problem"} <= flags.keys() else {}
+    data = train_flags.get("data")
     return {
-        "problem": registry.short_name(str(of_train.get("problem") or "")),
+        "problem": registry.short_name(str(train_flags.get("problem") or "")),
         "data": data and str(data).replace("\\", "/").rpartition("/")[2],  # a file may be given by several paths
         "shapes": [text.partition(" crc32")[0].rpartition("[")[2] for text in run.config.get("params", ())],
     }

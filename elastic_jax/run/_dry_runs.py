@@ -25,10 +25,10 @@ def shapes(program: Program, keys: Array, state: PyTree, data: PyTree) -> Shapes
     if (recorder := dry_run.recorder()) is None:
         return _program.shapes(program, keys, state, data)
     leaves, treedef = jax.tree.flatten((keys, state, data))
-    kind = "shapes", program, treedef, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
-    if kind not in recorder.known:
-        recorder.known[kind] = _program.shapes(program, keys, state, data)
-    return recorder.known[kind]
+    cache_key = "shapes", program, treedef, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
+    if cache_key not in recorder.known:
+        recorder.known[cache_key] = _program.shapes(program, keys, state, data)
+    return recorder.known[cache_key]
 
 
 def plan(
@@ -67,68 +67,74 @@ def plan(
     measured_steps = {name: _measured_steps(metric.every, num_steps) for name, metric in program.metrics}
     inputs = pytrees.shapes((keys, state, data))
     leaves, treedef = jax.tree.flatten((given, inputs))
-    kind = program, treedef, tuple(leaves)
-    if kind not in recorder.known:
-        recorder.known[kind] = _costs(*kind, recorder)
-    step, measured = recorder.known[kind]
-    total = step.times(num_steps)
+    cache_key = program, treedef, tuple(leaves)
+    if cache_key not in recorder.known:
+        recorder.known[cache_key] = _costs(*cache_key, recorder)
+    step_cost, metric_costs = recorder.known[cache_key]
+
+    lane_cost = step_cost.times(num_steps)
     for name, steps in measured_steps.items():
-        total = total.then(measured[name].times(len(steps)))
+        lane_cost = lane_cost.then(metric_costs[name].times(len(steps)))
     lanes = num_lanes or 1
-    whole = total.times(lanes)
+    total_cost = lane_cost.times(lanes)
     if strategy == "vmap":
-        whole = whole._replace(num_operations=total.num_operations, memory=lanes * total.memory)
-    held = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + whole.memory
+        total_cost = total_cost._replace(num_operations=lane_cost.num_operations, memory=lanes * lane_cost.memory)
+
+    # memory: an estimate, unless the loop is compiled for a mesh or a GPU
+    memory_bytes = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + total_cost.memory
     name = (described or program.algorithm).name
     on_mesh = None
     mesh = program.mesh
-    batched = lanes if strategy == "vmap" else None
-    alike = name, mesh, batched, step, tuple(measured.items()), tuple(leaves)  # e.g. with another step size
-    if (mesh is not None or recorder.chip) and alike not in recorder.known:
+    num_batched = lanes if strategy == "vmap" else None
+    # without the program, so that runs that differ only in a step size share a compilation
+    loop_key = name, mesh, num_batched, step_cost, tuple(metric_costs.items()), tuple(leaves)
+    if (mesh is not None or recorder.chip) and loop_key not in recorder.known:
         start = params if point is None else (point, params)
-        loop: dict[str, Any] = {"mesh": mesh, "metrics": dict(program.metrics), "seeds": batched}
-        recorder.known[alike] = _footprint.of_loop(program.algorithm, start, data, **loop)
+        recorder.known[loop_key] = _footprint.of_loop(
+            program.algorithm, start, data, mesh=mesh, metrics=dict(program.metrics), seeds=num_batched
+        )
     if mesh is None and recorder.chip:
-        held = recorder.known[alike].memory + (0 if batched else lanes - 1) * stacked.num_bytes(state)
+        memory_bytes = recorder.known[loop_key].memory + (0 if num_batched else lanes - 1) * stacked.num_bytes(state)
     elif mesh is not None:
-        on_mesh = _on_mesh(recorder.known[alike], params if keeps_params else (), mesh, lanes)
-        held = on_mesh.state_bytes + on_mesh.loop_bytes
+        on_mesh = _on_mesh(recorder.known[loop_key], params if keeps_params else (), mesh, lanes)
+        memory_bytes = on_mesh.state_bytes + on_mesh.loop_bytes
         recorder.devices_per_worker = on_mesh.devices_per_worker
-    recorder.programs.append(dry_run.Planned(name, num_steps, whole, held, on_mesh))
-    leading = () if num_lanes is None else (num_lanes,)
+    recorder.programs.append(dry_run.Planned(name, num_steps, total_cost, memory_bytes, on_mesh))
 
-    def stack(shapes: Any, *more: int) -> Any:
-        return dry_run.ones(jax.tree.map(lambda leaf: leaf.update(shape=(*leading, *more, *leaf.shape)), shapes))
+    seed_axis = () if num_lanes is None else (num_lanes,)
 
-    def repeated(leaf: Any) -> Any:
-        return (np if dry_run.is_unallocated(leaf) else jnp).broadcast_to(leaf, (*leading, *leaf.shape))
+    def placeholders(shapes: Any, *step_axis: int) -> Any:
+        return dry_run.ones(jax.tree.map(lambda leaf: leaf.update(shape=(*seed_axis, *step_axis, *leaf.shape)), shapes))
+
+    def repeat_for_lanes(leaf: Any) -> Any:
+        return (np if dry_run.is_unallocated(leaf) else jnp).broadcast_to(leaf, (*seed_axis, *leaf.shape))
 
     return Result(
-        state=stack(state),
-        params=jax.tree.map(repeated, params),
-        history={name: (steps, stack(given.values[name], len(steps))) for name, steps in measured_steps.items()},
+        state=placeholders(state),
+        params=jax.tree.map(repeat_for_lanes, params),
+        history={name: (steps, placeholders(given.values[name], len(steps))) for name, steps in measured_steps.items()},
         num_steps=num_steps,
         seconds=0.0,
         compile_seconds=0.0,
         divergence=None,
         seed_strategy=strategy,
         num_failures=0,
-        final={name: stack(given.values[name]) for name in _outcome.final_metrics(program)},
+        final={name: placeholders(given.values[name]) for name in _outcome.final_metrics(program)},
     )
 
 
-def _on_mesh(one: _footprint.Footprint, params: Params, mesh: Mesh, num_lanes: int) -> dry_run.OnMesh:
+def _on_mesh(footprint: _footprint.Footprint, params: Params, mesh: Mesh, num_lanes: int) -> dry_run.OnMesh:
     """Return the needs of a device, given those of one lane; it holds the states of all, which step in turn."""
     return dry_run.OnMesh(
         num_devices=mesh.size,
         devices_per_worker=layouts.devices_per_worker(mesh),
-        state_bytes=num_lanes * one.state,
-        loop_bytes=one.memory - one.state,
+        state_bytes=num_lanes * footprint.state,
+        loop_bytes=footprint.memory - footprint.state,
         start_bytes=_footprint.share([params], mesh),
-        between_workers_bytes=one.between_workers,
-        between_workers_always_bytes=one.between_workers_always,
-        within_worker_bytes=one.within_worker,
-        within_worker_always_bytes=one.within_worker_always,
+        between_workers_bytes=footprint.between_workers,
+        between_workers_always_bytes=footprint.between_workers_always,
+        within_worker_bytes=footprint.within_worker,
+        within_worker_always_bytes=footprint.within_worker_always,
     )
 
 
@@ -136,25 +142,25 @@ def _costs(
     program: Program, treedef: Any, leaves: tuple[Any, ...], recorder: dry_run.Recorder
 ) -> tuple[Cost, dict[str, Cost]]:
     """Return the cost of a step, and of each metric; also have the whole program lowered."""
-    given, (keys, state, data) = jax.tree.unflatten(treedef, leaves)
+    step_shapes, (keys, state, data) = jax.tree.unflatten(treedef, leaves)
 
-    def cost(metrics: tuple[Any, ...]) -> Cost:
+    def cost_with(metrics: tuple[Any, ...]) -> Cost:
         """Return the cost of a step with these metrics."""
-        own = program._replace(metrics=metrics)
-        return costs.of(jax.make_jaxpr(partial(measured_step, own))(keys, state, data))
+        take_step = partial(measured_step, program._replace(metrics=metrics))
+        return costs.of(jax.make_jaxpr(take_step)(keys, state, data))
 
-    step = cost(())
-    measured = {metric[0]: cost((metric,)).then(step.times(-1)) for metric in program.metrics}
+    step_cost = cost_with(())
+    metric_costs = {metric[0]: cost_with((metric,)).then(step_cost.times(-1)) for metric in program.metrics}
 
-    def whole() -> Any:
-        core, rows = jax.eval_shape(partial(_program.start, program, given), state)
+    def trace_loop() -> Any:
+        core, rows = jax.eval_shape(partial(_program.start, program, step_shapes), state)
         number = jax.ShapeDtypeStruct((), jnp.int32)
         flag = jax.ShapeDtypeStruct((), jnp.bool_)
         advance = partial(_program.advance, program)
         return jax.make_jaxpr(advance)(core, rows, keys, data, number, number, number, flag)
 
-    recorder.lower((base.module_of(program.algorithm), step, tuple(measured.items()), leaves), whole)
-    return step, measured
+    recorder.lower((base.module_of(program.algorithm), step_cost, tuple(metric_costs.items()), leaves), trace_loop)
+    return step_cost, metric_costs
 
 
 def _measured_steps(every: int, num_steps: int) -> np.ndarray:

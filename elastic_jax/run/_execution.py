@@ -15,7 +15,7 @@ from jax import Array
 from elastic_jax import devices, processes, stacked
 from elastic_jax._core import arrays, layouts
 from elastic_jax._reports import console
-from elastic_jax.base import Params, PyTree
+from elastic_jax.base import PyTree
 from elastic_jax.run._loop import Loop
 from elastic_jax.run._peers import in_any_process
 from elastic_jax.run._program import LoopCarry
@@ -41,12 +41,13 @@ def execute(
     every = checkpoint_every or loop.num_steps
     mesh = loop.program.mesh
     is_shown = progress and processes.writes(mesh)
-    with console.interrupts() as interruption, contextlib.ExitStack() as shown:
-        bar = shown.enter_context(console.Bar(loop.num_steps, loop.done, is_shown=is_shown))
+    with console.interrupts() as interruption, contextlib.ExitStack() as progress_display:
+        bar = progress_display.enter_context(console.Bar(loop.num_steps, loop.done, is_shown=is_shown))
         compile_seconds = 0.0
         if loop.done < loop.num_steps:  # a finished run needs no program
             with console.counting_seconds("compiling", is_shown=is_shown):
                 compile_seconds = loop.compile(None if checkpoints is None else checkpoints.prepare)
+
         start = saved_at = time.perf_counter()
         is_stopped = False
         while loop.done < loop.num_steps and loop.divergence is None:
@@ -67,12 +68,14 @@ def execute(
                 if processes.num_in(mesh) == 1:  # saving needs all processes
                     _save_partial(loop, checkpoints)
                 raise
+
             is_due = loop.done % every == 0
             if scratch:
                 is_due = in_any_process(mesh, time.perf_counter() - saved_at > scratch.seconds)
             if checkpoints is not None and loop.divergence is None and is_due:
                 _save(loop, checkpoints)
                 saved_at = time.perf_counter()
+
         is_worth_saving = not scratch or in_any_process(
             mesh, interruption.name is not None or time.perf_counter() - start > scratch.seconds / 10
         )
@@ -80,10 +83,11 @@ def execute(
         if checkpoints is not None and loop.divergence is None and loop.done and is_worth_saving:
             _save(loop, checkpoints)
         seconds = time.perf_counter() - start
-        shown.close()
+        progress_display.close()
         if checkpoints is not None:
             with console.counting_seconds("saving the last checkpoint", is_shown=is_shown):
                 checkpoints.wait()
+
     if scratch:  # further runs follow, so a signal in the last chunk must not be lost
         is_stopped = in_any_process(mesh, interruption.name is not None)
     result = _result(loop, seconds, compile_seconds, strategy)
@@ -92,21 +96,21 @@ def execute(
             f"{result.num_failures} messages were decoded wrongly, since sender and receiver were farther apart than "
             "the quantiser allows; use a larger distance or margin, more levels or a smaller step size",
             RuntimeWarning,
-            stacklevel=4,
+            stacklevel=5,
         )
     if loop.divergence is not None and on_divergence == "raise":
         raise Diverged(loop.divergence, result)
     if is_stopped:
-        saved = "nothing is saved, since there is no run_dir; the run so far is in .result"
+        advice = "nothing is saved, since there is no run_dir; the run so far is in .result"
         if checkpoints is not None:
-            saved = f"saved in {checkpoints.folder}; start it again with the same run_dir to resume"
+            advice = f"saved in {checkpoints.folder}; start it again with the same run_dir to resume"
         cause = interruption.name or "another process was stopped"
-        raise Interrupted(f"{cause} after {loop.done} of {loop.num_steps} steps: {saved}", result)
+        raise Interrupted(f"{cause} after {loop.done} of {loop.num_steps} steps: {advice}", result)
     return result
 
 
 def _save(loop: Loop, checkpoints: Checkpoints) -> None:
-    notes = {"feed": loop.feed.state_at(loop.done), "batches": loop.feed.sums_at(loop.done)}
+    notes = {"feed": loop.feed.state_at(loop.done), "batches": loop.feed.checksums_at(loop.done)}
     loop.history.save_binary()  # first, so that no checkpoint is ahead of its measurements
     checkpoints.save(loop.done, loop.cores(), notes)
     loop.history.mark(loop.done)
@@ -133,29 +137,29 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
         checkpoints: of its folder.
         progress: whether to report slow operations on the terminal.
     """
-    is_shown = progress and processes.writes(loop.program.mesh)
-    with console.counting_seconds("reading the last checkpoint", is_shown=is_shown):
-        _restore_newest(loop, checkpoints)
 
-
-def _restore_newest(loop: Loop, checkpoints: Checkpoints) -> None:
-    def create() -> list[LoopCarry]:
+    def create_cores() -> list[LoopCarry]:
         return [lane.core if lane.create is None else lane.create() for lane in loop.lanes]
 
-    checkpoint = checkpoints.restore(Deferred(loop.cores(), create))
-    done = 0 if checkpoint is None else checkpoint[0]
-    if done > loop.num_steps:
-        raise ValueError(
-            f"num_steps = {loop.num_steps}, but the run in {checkpoints.folder} has already taken {done} steps; it "
-            "must be at least that"
-        )
-    loop.history.load(done, loop.num_steps - 1)
-    if checkpoint is not None:
+    is_shown = progress and processes.writes(loop.program.mesh)
+    with console.counting_seconds("reading the last checkpoint", is_shown=is_shown):
+        checkpoint = checkpoints.restore(Deferred(loop.cores(), create_cores))
+        done = 0 if checkpoint is None else checkpoint[0]
+        if done > loop.num_steps:
+            raise ValueError(
+                f"num_steps = {loop.num_steps}, but the run in {checkpoints.folder} has already taken {done} steps; it "
+                "must be at least that"
+            )
+        loop.history.load(done, loop.num_steps - 1)
+        if checkpoint is None:
+            return
         notes = checkpoints.notes(done)
         loop.go_to(*checkpoint, notes.get("feed"))
+
+        # checksums of the first batch, whose change has its own warning, and of all batches so far
         old = notes.get("batches")
-        new = loop.feed.sums_at(done) if done < loop.num_steps else None
-        if old and new and old[0] == new[0] and old[1] != new[1]:  # another first batch has its own warning
+        new = loop.feed.checksums_at(done) if done < loop.num_steps else None
+        if old and new and old[0] == new[0] and old[1] != new[1]:
             warnings.warn(
                 f"the data of the {done} steps that the run in {checkpoints.folder.parent} has taken have changed. Its "
                 "results are kept; if the loader now gives other examples, delete that folder or use another one",
@@ -168,16 +172,16 @@ def _stack_states(*states: PyTree) -> PyTree:
     """Return the states of the seeds as one, [S, ...]; large ones are deleted leaf by leaf, to make room for it."""
     if stacked.num_bytes(states) > arrays.SMALL_BYTES:
         return jax.tree.map(_stack_and_delete, *states)
-    if (numbers := arrays.in_memory(states)) is None:
+    if (host_states := arrays.in_memory(states)) is None:
         return _stack_on_device(*states)
-    return jax.tree.map(lambda *leaves: jax.device_put(np.stack(leaves)), *numbers)
+    return jax.tree.map(lambda *leaves: jax.device_put(np.stack(leaves)), *host_states)
 
 
 def _stack_and_delete(*leaves: Array) -> Array:
-    whole: Array = jax.block_until_ready(_stack_on_device(*leaves))
+    stack: Array = jax.block_until_ready(_stack_on_device(*leaves))
     for leaf in leaves:
         leaf.delete()
-    return whole
+    return stack
 
 
 @jax.jit  # one program for all leaves
@@ -185,17 +189,13 @@ def _stack_on_device(*states: PyTree) -> PyTree:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)
 
 
-def _final(loop: Loop, strategy: str | None) -> tuple[PyTree, Params]:
-    """Return the current state and parameters, of one run or of all seeds."""
-    states = [core.state for core in loop.cores()]
-    state = _stack_states(*states) if strategy == "loop" else states[0]
-    read = loop.program.algorithm.global_params
-    return state, read(state) if strategy is None else jax.vmap(read)(state)
-
-
 def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
     final = loop.final_values()  # before the states of the seeds are stacked, which may delete them
-    state, params = _final(loop, strategy)
+    states = [core.state for core in loop.cores()]
+    state = _stack_states(*states) if strategy == "loop" else states[0]
+    global_params = loop.program.algorithm.global_params
+    params = global_params(state) if strategy is None else jax.vmap(global_params)(state)
+
     mesh = loop.program.mesh
     # if no devices share a worker, each has held a whole set of parameters anyway
     has_room = layouts.devices_per_worker(mesh) == 1 or stacked.num_bytes(params) <= GATHERED_BYTES

@@ -38,16 +38,17 @@ class Feed:
         """
         self._mesh = mesh
         self.is_by_seed = is_function(data) and not is_host_fed(data)
-        self.of_seeds: tuple[PyTree, ...] = ()
+        self.seed_batches: tuple[PyTree, ...] = ()
         """The next batch of each seed, if `is_by_seed`."""
         if self.is_by_seed:
             loaders = [data(seed) for seed in range(num_seeds)]
             if not all(map(is_host_fed, loaders)):
                 raise arguments.wrong_type("data(seed)", loaders[0], "an iterator of batches")
             data = zip(*loaders, strict=False)
+
         self.is_host_fed = is_host_fed(data)
         self.batches: Iterator[PyTree] = iter(data) if self.is_host_fed else iter(())
-        self._num_given = 0
+        self._num_fetched = 0
         has_state = all(callable(getattr(self.batches, name, None)) for name in ("get_state", "set_state"))
         self._stateful: Any = self.batches if has_state else None
         self.has_rows = type(self.batches) is Batches
@@ -57,6 +58,7 @@ class Feed:
         self._is_summed = is_saved and not has_state and processes.num_in(mesh) == 1
         self._sums = dict.fromkeys(("first", "before", "all"), 0)
         """CRC-32 of the first batch, of those before that in `data`, and of all."""
+
         self.data: PyTree = None
         self._shapes: PyTree = None
         if self.is_host_fed:
@@ -79,48 +81,51 @@ class Feed:
                 batch = next(self.batches)
             except StopIteration:
                 raise ValueError(
-                    f"data ended after {self._num_given} batches; it must have one for each step"
+                    f"data ended after {self._num_fetched} batches; it must have one for each step"
                 ) from None
-            self._num_given += 1
+            self._num_fetched += 1
             if self._is_summed:
-                self._add_to_sums(arguments.arrays(f"data, batch {self._num_given - 1}", batch))
-        name = f"data, batch {self._num_given - 1}"
+                self._add_to_sums(arguments.arrays(f"data, batch {self._num_fetched - 1}", batch))
+
+        name = f"data, batch {self._num_fetched - 1}"
         # copy it at once: a loader may reuse the memory while the transfer or the step is running
         batch = jax.tree.map(np.array, arguments.arrays(name, batch))
         if self._shapes is None:
             self._shapes = pytrees.shapes(batch)
         arguments.like(name, batch, self._shapes, "batch 0")
+
         if self._mesh is None:
             self.data = jax.device_put(batch)
         else:
             place = devices.place_data if processes.num_in(self._mesh) == 1 else devices.place_own
             self.data = place(batch, self._mesh)
-            if self._num_given == 1 and layouts.devices_per_worker(self._mesh) > 1:
+            if self._num_fetched == 1 and layouts.devices_per_worker(self._mesh) > 1:
                 _check_shared_rows(name, self.data)
         if self.is_by_seed:
-            self.of_seeds, self.data = self.data, self.data[0]
+            self.seed_batches = self.data
+            self.data = self.seed_batches[0]
 
     def _add_to_sums(self, batch: PyTree) -> None:
         total = before = self._sums["all"]
         for leaf in jax.tree.leaves(batch):
             total = zlib.crc32(np.ascontiguousarray(leaf).view(np.uint8).data, total)
-        self._sums = {"first": total if self._num_given == 1 else self._sums["first"], "before": before, "all": total}
+        self._sums = {"first": total if self._num_fetched == 1 else self._sums["first"], "before": before, "all": total}
 
-    def sums_at(self, num_steps: int) -> list[int] | None:
+    def checksums_at(self, num_steps: int) -> list[int] | None:
         """Return the checksums of the first batch, and of the first `num_steps`, which are as for `state_at`."""
-        taken = self._sums["before" if self._num_given > num_steps else "all"]
+        taken = self._sums["before" if self._num_fetched > num_steps else "all"]
         return [self._sums["first"], taken] if self._is_summed else None
 
     def rows(self, step: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
         """Read `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""
         batches: Batches = self._stateful
-        batches.rows(batches.get_state()["next_index"] - self._num_given + step, workers, out)
+        batches.rows(batches.get_state()["next_index"] - self._num_fetched + step, workers, out)
 
-    def pass_to(self, step: int) -> None:
+    def skip_to(self, step: int) -> None:
         """Move the iterator as if it had given the batches up to that of `step`; only if the feed `has_rows`."""
-        index = self._stateful.get_state()["next_index"] - self._num_given + step
+        index = self._stateful.get_state()["next_index"] - self._num_fetched + step
         self._state_before = {"next_index": index}
-        self._num_given = step + 1
+        self._num_fetched = step + 1
         self._stateful.set_state({"next_index": index + 1})
 
     def state_at(self, num_steps: int) -> Any:
@@ -130,7 +135,7 @@ class Feed:
         """
         if self._stateful is None or processes.num_in(self._mesh) > 1:  # each process has its own, but only one writes
             return None
-        state = self._state_before if self._num_given > num_steps else self._stateful.get_state()
+        state = self._state_before if self._num_fetched > num_steps else self._stateful.get_state()
         record = {"bytes": state.decode("latin-1")} if isinstance(state, bytes) else {"plain": state}
         try:
             return json.loads(json.dumps(record))
@@ -145,10 +150,10 @@ class Feed:
             state: from `state_at`; None if the checkpoint has none.
         """
         if self._stateful is not None and state is not None and self._restore_state(state):
-            self._num_given = num_steps
+            self._num_fetched = num_steps
             self.proceed()
         elif isinstance(self._state_before, dict) and self._state_before.get("next_index") == num_steps:
-            self._num_given = num_steps + 1  # the caller has already moved the iterator to this batch
+            self._num_fetched = num_steps + 1  # the caller has already moved the iterator to this batch
         else:
             self.proceed(num_steps)
 

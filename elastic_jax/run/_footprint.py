@@ -143,11 +143,11 @@ def footprint(
         return of_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
 
 
-def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **given: Any) -> Footprint:
+def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **loop_options: Any) -> Footprint:
     """Return `footprint` for checked arguments of `compile_loop`; in a dry run, by the GPU's compiler if it has one."""
     state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
     recorder = dry_run.recorder()
-    compile_with = partial(compile_loop, algorithm, params, data, mesh=mesh, **given)
+    compile_with = partial(compile_loop, algorithm, params, data, mesh=mesh, **loop_options)
     loop = None
     if recorder is not None and recorder.chip:
         try:
@@ -157,15 +157,16 @@ def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | 
             reason = str(error).partition("\n")[0]
             warnings.warn(f"the dry run continues without the GPU's compiler: {reason}", RuntimeWarning, stacklevel=1)
     loop = loop or compile_with(options=for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state))))
+
     text = loop.as_text()
     buffers = loop.memory_analysis()
     if text is None or buffers is None:
         raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
-    results = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
+    output_bytes = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
     return Footprint(
         state=share([state], mesh),
-        memory=buffers.argument_size_in_bytes + results + buffers.temp_size_in_bytes,
+        memory=buffers.argument_size_in_bytes + output_bytes + buffers.temp_size_in_bytes,
         between_workers=between.most,
         between_workers_always=between.least,
         within_worker=within.most,
@@ -202,16 +203,18 @@ def compile_loop(
             is_batched=True, shared=_seeds.plan(algorithm, key, params, data, seeds=seeds).shared
         )
         key, state = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((seeds, *leaf.shape), leaf.dtype), (key, state))
+
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, key, state, data)), state)
     if mesh is not None:
         core = jax.tree.map(_on, core, devices.shardings(core, mesh))
         rows, key = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
         data = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
-    others = key, data, *[np.int32(0)] * 3, np.True_
+
+    not_donated = key, data, *[np.int32(0)] * 3, np.True_  # the last four are `begin`, `end`, `last` and `may_stop`
     if chip is not None:
         loop = partial(_program.advance, program)
-        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), others, mesh, options or {})
-    lowered = _program.compiled(program).lower(core, rows, *others)
+        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), not_donated, mesh, options or {})
+    lowered = _program.compiled(program).lower(core, rows, *not_donated)
     return lowered.compile(dict(options) if options else None)
 
 
@@ -223,6 +226,8 @@ def share(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
     """Return the bytes that one device holds of these trees."""
     if mesh is None:
         return stacked.num_bytes(trees)
-    placed = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
-    pairs = zip(jax.tree.leaves(trees), placed, strict=True)
-    return stacked.num_bytes([jax.ShapeDtypeStruct(each.shard_shape(leaf.shape), leaf.dtype) for leaf, each in pairs])
+    shardings = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
+    pairs = zip(jax.tree.leaves(trees), shardings, strict=True)
+    return stacked.num_bytes(
+        [jax.ShapeDtypeStruct(sharding.shard_shape(leaf.shape), leaf.dtype) for leaf, sharding in pairs]
+    )

@@ -25,6 +25,7 @@ def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
     size = layouts.devices_per_worker(mesh)
     if mesh is None or size == 1:
         return
+
     specs = zip(jax.tree.leaves(params), jax.tree.leaves(layouts.specs(params, mesh)), strict=True)
     leaves = sorted((leaf for leaf, spec in specs if layouts.MODEL_AXIS in spec), key=stacked.num_bytes)
     for name, part in base.hyper_parameters(algorithm).items():
@@ -32,11 +33,11 @@ def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
             continue
         gathered, what = (leaves[-1:], "every leaf of") if part.gathers == "leaves" else (leaves, "the whole of")
         if stacked.num_elements(gathered) > LARGE:
-            need = 2 * stacked.num_bytes(gathered) * (algorithm.num_workers // layouts.num_groups(mesh))
+            num_bytes = 2 * stacked.num_bytes(gathered) * (algorithm.num_workers // layouts.num_groups(mesh))
             warnings.warn(
                 f"{name} = {_call(part)} cannot work on leaves that are split over the {size} devices of a worker, so "
-                f"each device gathers {what} a message. With the result, that takes at least {units.as_bytes(need)} of "
-                f"its memory, however many devices share a worker. {REMEDY}",
+                f"each device gathers {what} a message. With the result, that takes at least "
+                f"{units.as_bytes(num_bytes)} of its memory, however many devices share a worker. {REMEDY}",
                 UserWarning,
                 stacklevel=4,
             )
@@ -44,8 +45,12 @@ def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
 
 def _call(compressor: compressors.Compressor) -> str:
     """Return the call that made a compressor; or its `encode`, if it was put together by hand."""
-    name, given = getattr(compressor, "made_by", None) or ("", {})
+    name, arguments = getattr(compressor, "made_by", None) or ("", {})
     if not name:
         return descriptions.as_text(compressor)
-    shown = {argument: value for argument, value in given.items() if argument == "compress" or not callable(value)}
-    return f"{name}({', '.join(f'{argument}={descriptions.as_text(value)}' for argument, value in shown.items())})"
+    keywords = [
+        f"{argument}={descriptions.as_text(value)}"
+        for argument, value in arguments.items()
+        if argument == "compress" or not callable(value)
+    ]
+    return f"{name}({', '.join(keywords)})"

@@ -100,7 +100,7 @@ class Layout(NamedTuple):
     """The program of one lane."""
     feed: Feed
     key: Array
-    """The user's, in the form that steps get."""
+    """The user's key, in the form that steps get."""
     state: PyTree
     """Shapes of the state of one lane."""
     shapes: Shapes
@@ -117,17 +117,6 @@ class Layout(NamedTuple):
     """The values that are equal in all lanes, under "vmap"."""
 
 
-def _optimal_value(measured: Mapping[str, Any], data: Any) -> float | None:
-    """Return f* if the run measures the objective of one problem, on that problem's data, and its minimum is known."""
-    problems = [getattr(each.measure, "keywords", {}).get("problem") for each in measured.values()]
-    known = {
-        each.constants.optimal_value if each.data is data and each.constants.optimum is not None else None
-        for each in problems
-        if isinstance(each, Problem)
-    }
-    return None if len(known) != 1 or (value := known.pop()) is None else float(value)
-
-
 def launch(
     algorithm: Algorithm,
     params: Params,
@@ -142,97 +131,64 @@ def launch(
     With points, `algorithm.init` gets (point, params) instead of `params`. Lanes are the seeds of the first point, then
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
-    if isinstance(scratch := keywords.get("run_dir"), Scratch):
-        keywords |= {"run_dir": scratch.folder, "scratch": scratch}
-    options = _checked(Options(**keywords), described or algorithm)
+    # 1. check
+    options = _checked(keywords, described or algorithm)
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
     starts = starts_of(params, options.key, options.seeds, options.share_schedule)
-    params = starts[0]
+    param_shapes = pytrees.shapes(starts[0])
+
+    # 2. lay out, by the rules that a stored run began with; a sweep has applied them to its `build`
     rules = old_rules.of_folder(None if options.scratch else options.run_dir, described or algorithm)
-    ruled = algorithm if described else old_rules.applied(algorithm, rules)  # a sweep has applied them to its `build`
-    check_memory = partial(_check_memory, described or ruled, params, options.seeds, len(points))
-    layout = _lay_out(ruled, pytrees.shapes(params), data, points, options, check_memory)
+    executed = algorithm if described else old_rules.applied(algorithm, rules)
+    variant = described or executed
+    layout = _lay_out(executed, variant, param_shapes, data, points, options)
+
+    # 3. warn
     if described is None:
-        old_rules.announce(options.run_dir, algorithm, rules, params, layout.feed.data)
-    _gathering.announce(described or ruled, params, layout.program.mesh)
-    is_short = _warn(_outcome.shortfalls(described or ruled, pytrees.shapes(params), options.num_steps))
-    if (recorder := dry_run.recorder()) is not None:
-        program, feed, key, state, given, num_lanes, strategy, *_ = layout
-        sizes: dict[str, Any] = {"num_steps": options.num_steps, "num_lanes": num_lanes, "strategy": strategy}
-        sizes |= {"described": described, "point": points[0] if points else None}
-        sizes["keeps_params"] = not options.donate_params
-        return _dry_runs.plan(recorder, program, given, key, state, params, feed.data, **sizes)
-    with _opened(layout, described or ruled, starts, points, options, rules) as checkpoints:
-        loop = _begin(layout, starts, points, options, is_resumed=checkpoints is not None and bool(checkpoints.steps()))
-        if checkpoints is not None:
-            resume(loop, checkpoints, progress=options.progress)
-            if layout.shared is not None and loop.done and not _seeds.holds(layout.shared, loop.cores()[0].state):
-                loop.program = loop.program._replace(shared=None)
+        old_rules.announce(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
+    _gathering.announce(variant, starts[0], layout.program.mesh)
+    is_too_short = _warn(_outcome.shortfalls(variant, param_shapes, options.num_steps))
+    if recorder := dry_run.recorder():
+        return _record_dry_run(recorder, layout, variant, starts[0], points, options)
+
+    # 4. open the folder, 5. create the loop, 6. train
+    with _opened(layout, variant, starts, points, options, rules) as checkpoints:
+        loop = _begin(layout, starts, points, options, is_resumed=bool(checkpoints and checkpoints.steps()))
+        if checkpoints:
+            _restore_checkpoint(loop, checkpoints, options)
         if donated:
-            jax.block_until_ready(loop.cores())
-        for leaf in donated:
-            leaf.delete()
-        every = options.checkpoint_every
-        progress = options.progress
-        written = layout.folder if processes.writes(layout.program.mesh) else None
-        record_divergence(written, None)  # that of an earlier start, which may have had more steps
-        if written is not None and loop.done < loop.num_steps:
-            (written / model.FILE).unlink(missing_ok=True)
-        try:
-            result = execute(
-                loop,
-                checkpoints,
-                every,
-                options.on_divergence,
-                progress,
-                layout.strategy,
-                options.watch,
-                options.scratch,
-            )
-        finally:
-            record_divergence(written, loop.divergence)
-        if written is not None and result.final:
-            record_final(written, result, _optimal_value(keywords.get("metrics") or {}, data))
-        if layout.folder is not None and not (points or options.scratch) and result.divergence is None:
-            model.save(written, result.model_params)
-    may_diverge = options.on_divergence == "continue"
-    _warn(_outcome.doubts(described or ruled, [] if donated or is_short else starts, result, may_diverge=may_diverge))
-    _warn(_updates.schedule_warnings(described or ruled, result.state, result.num_steps))
+            _delete_donated(loop, donated)
+        result = _train_and_save(loop, checkpoints, layout, data, points, options)
+
+    compared_starts = [] if donated or is_too_short else starts
+    _warn(_outcome.doubts(variant, compared_starts, result, may_diverge=options.on_divergence == "continue"))
+    _warn(_updates.schedule_warnings(variant, result.state, result.num_steps))
     return result
 
 
-def starts_of(params: Params, key: Array, seeds: int | None = None, share_schedule: bool = False) -> list[Params]:
-    """Return the one starting point [...] of all seeds; or, of a function `init(key)`, that of each seed."""
-    starts = [params]
-    if is_function(params) and dry_run.recorder():
-        starts = [dry_run.ones(jax.eval_shape(partial(params), jax.random.key(0)))]
-    elif is_function(params):
-        own = [seed_key(key, seed, share_schedule) for seed in range(seeds or 0)] or [key]
-        starts = [params(base.step_key(init_key(each.ravel()[-1]), INIT)) for each in own]
-    return [arguments.float_params("params", dry_run.for_shapes(start), is_copied=False) for start in starts]
+# 1. Check the options, and find the starting points.
 
 
-def _warn(reasons: Iterable[str]) -> bool:
-    """Warn of the first reason; return whether there is one."""
-    if reason := next(iter(reasons), None):
-        warnings.warn(reason, UserWarning, stacklevel=4)
-    return bool(reason)
-
-
-def _checked(given: Options, algorithm: Algorithm) -> Options:
+def _checked(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
     """Return the options as plain integers, paths and mappings; raise an error that names one that is wrong."""
+    run_dir = keywords.get("run_dir")
+    if isinstance(run_dir, Scratch):
+        keywords |= {"run_dir": run_dir.folder, "scratch": run_dir}
+    raw = Options(**keywords)
+
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
-    every = given.checkpoint_every
-    options = given._replace(
-        num_steps=arguments.integer("num_steps", given.num_steps, low=1, high=INIT - 1),
-        seeds=None if given.seeds is None else arguments.integer("seeds", given.seeds, low=1, high=INIT),
-        chunk=None if given.chunk is None else arguments.positive_integer("chunk", given.chunk),
-        run_dir=None if given.run_dir is None else arguments.folder("run_dir", given.run_dir),
+    every = raw.checkpoint_every
+    options = raw._replace(
+        num_steps=arguments.integer("num_steps", raw.num_steps, low=1, high=INIT - 1),
+        seeds=None if raw.seeds is None else arguments.integer("seeds", raw.seeds, low=1, high=INIT),
+        chunk=None if raw.chunk is None else arguments.positive_integer("chunk", raw.chunk),
+        run_dir=None if raw.run_dir is None else arguments.folder("run_dir", raw.run_dir),
         checkpoint_every=None if every is None else arguments.positive_integer("checkpoint_every", every),
-        metrics=check_metrics(arguments.mapping("metrics", given.metrics, "{name: metric}")),
-        config=arguments.mapping("config", given.config, "of plain data"),
-        config_defaults=arguments.mapping("config_defaults", given.config_defaults, "of plain data"),
+        metrics=check_metrics(arguments.mapping("metrics", raw.metrics, "{name: metric}")),
+        config=arguments.mapping("config", raw.config, "of plain data"),
+        config_defaults=arguments.mapping("config_defaults", raw.config_defaults, "of plain data"),
     )
+
     for name, part in base.hyper_parameters(algorithm).items():
         if isinstance(part, tuple):
             arguments.within_record("num_steps", options.num_steps, name, getattr(part, "num_recorded_rounds", None))
@@ -247,6 +203,7 @@ def _checked(given: Options, algorithm: Algorithm) -> Options:
     arguments.one_of("check", options.check, ("auto", "every_step", "chunks"))
     arguments.one_of("on_divergence", options.on_divergence, ("raise", "stop", "continue"))
     arguments.keys("key", options.key)
+
     if options.mesh is not None:
         devices.check_mesh("mesh", options.mesh)
         devices.check_divisible("num_workers", algorithm.num_workers, options.mesh)
@@ -256,256 +213,15 @@ def _checked(given: Options, algorithm: Algorithm) -> Options:
     return options
 
 
-def _lay_out(
-    algorithm: Algorithm,
-    params: Params,
-    data: Any,
-    points: Sequence[PyTree],
-    options: Options,
-    check_memory: Callable[..., None],
-) -> Layout:
-    """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
-    mesh = options.mesh
-    folder = options.run_dir
-    check = options.check
-    start = (points[0], params) if points else params
-    key, state = _first_state(algorithm, options.key, start)
-    is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
-    if mesh is None and options.seed_strategy != "vmap" and not is_small:  # small steps cost less than communication
-        mesh = processes.get_default_mesh(algorithm.num_workers)
-        if mesh is not None and platforms.is_cpu() and mesh.devices.flat[0].platform != "cpu":
-            mesh = None  # the caller has chosen the CPU, for example for float64
-    if mesh is None and not processes.writes(processes.get_default_mesh()):
-        folder = None  # every process computes the whole run, and only the first one saves it
-    is_plain = not _engine.is_on()
-    if is_plain:
-        data = packing.padded(data)
-    elif mesh is None:
-        data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
-    # a dry run needs no copy on each device
-    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=folder is not None, num_seeds=options.seeds or 1)
-    if feed.is_by_seed and options.seed_strategy == "vmap":
-        raise ValueError("seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop'")
-    if feed.is_host_fed and not feed.is_by_seed and (options.seeds or 1) > 1:
-        warnings.warn(
-            "all seeds get the same batches, so intervals over them are too narrow; pass a function that makes a "
-            "loader for each, such as lambda seed: data.batches(..., seed=seed)",
-            stacklevel=4,
-        )
-    if check == "chunks" and feed.is_host_fed:
-        raise ValueError(
-            "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"
-        )
-    oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
-    oracles.check_loss(base.oracle_of(algorithm), params, feed.data)
-
-    lanes = (len(points) or 1) * (options.seeds or 1)
-    num_lanes = lanes if options.seeds or (points and options.has_point_axis) else None
-    state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
-    check_memory(state_bytes, "the state")  # before the step is traced, which takes long for many workers
-    is_cheap = check == "chunks" or (check == "auto" and is_small and not feed.is_host_fed)
-    measured = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
-    may_stop = options.on_divergence != "continue"
-    program = Program(algorithm, measured, False, may_stop and (is_plain or not is_cheap), mesh, is_plain=is_plain)
-    key, state, given = _first_step(program, options.key, start, feed.data)
-
-    strategy = None if num_lanes is None else options.seed_strategy
-    shared = None
-    if strategy == "auto":  # checkpoints of the two strategies differ
-        is_looped = mesh is not None or feed.is_by_seed
-        strategy = "loop" if is_looped else _stored_strategy(folder) or ("loop" if is_plain else "auto")
-    if strategy in ("auto", "vmap") and not is_plain:
-        sizes: dict[str, Any] = {"seeds": options.seeds, "share_schedule": options.share_schedule}
-        best, shared = _seeds.plan(algorithm, key, start, feed.data, num_points=len(points), **sizes)
-        if strategy == "auto":
-            is_batched = best == "vmap" and _batch_fits(program, key, state, feed.data, lanes, state_bytes)
-            strategy = "vmap" if is_batched else "loop"
-    gradient_bytes = (lanes if strategy == "vmap" else 1) * given.workers.size * stacked.num_bytes(params)
-    num_devices = 1 if mesh is None else mesh.size
-    check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
-    if strategy == "loop":  # each lane has buffers of the size that a batch has for all
-        buffers = jax.eval_shape(partial(_program.make, program.metrics, given.values))
-        check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
-    shared = shared if strategy == "vmap" else None
-    is_checked = may_stop and not is_cheap
-    return Layout(program, feed, key, state, given, num_lanes, strategy, folder, is_checked, shared)
-
-
-def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_lanes: int, state_bytes: int) -> bool:
-    """Return whether the device, or the accelerator of a dry run, has room for a step of all lanes at once."""
-    step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
-    recorder = dry_run.recorder()
-    limit = recorder.accelerator.usable_memory if recorder else limits.of_device().num_bytes
-    return state_bytes + stacked.num_bytes(data) + num_lanes * step.memory <= BATCH_SHARE * limit
-
-
-@or_usual_keys
-def _first_state(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array, PyTree]:
-    """Return the key in the fastest form that `init` takes, and the shapes of the state."""
-    key = keys.unrolled(key)
-    return key, jax.eval_shape(algorithm.init, init_key(key), start)
-
-
-@or_usual_keys
-def _first_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
-    """Return the same for `init`, the step and all metrics, and the shapes of what the step gives."""
-    key = keys.unrolled(key)
-    state = jax.eval_shape(program.algorithm.init, init_key(key), start)
-    given = _dry_runs.shapes(program, key, state, data)
-    if selects_among_kinds(traced_once(program.algorithm).trace(key, state, data).jaxpr.jaxpr):
-        raise TypeError("the step selects between keys of different generators; they must be of one")
-    for _, metric in program.metrics:
-        if isinstance(metric.measure, Running) and not descriptions.is_plain_call(metric):
-            _program.traced_value(program, metric, key, state, data)
-    return key, state, given
-
-
-def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
-    """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
-    params = jax.eval_shape(partial(init), key := jax.random.key(0))
-    if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
-        need = share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
-        _check_memory(algorithm, params, None, 0, need, "the parameters and the state")
-
-
-def _carried(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> list[PyTree]:
-    """Return the shapes of what the metrics of one lane carry from step to step."""
-    start = partial(_program.start_of, algorithm=algorithm, params=params)
-    return [jax.eval_shape(partial(start, metric)) for metric in metrics.values() if _program.is_carried(metric)]
-
-
-def _check_memory(
-    described: Algorithm, params: Params, seeds: int | None, num_points: int, per_device: int, what: str
-) -> None:
-    """Raise a `ValueError` that names the sizes of a run if a device cannot have so many bytes."""
-    if per_device < limits.ALWAYS_FITS or dry_run.recorder() is not None:  # a dry run plans for another machine
-        return
-    sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
-    named = _large_arguments(described) | {name: size for name, size in sizes.items() if size}
-    limits.check_memory(per_device, what, named, limits.of_device)
-
-
-def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
-    """Return the number of workers, and the larger integers among the arguments of `build`, its parts and problem."""
-    given = {**algorithm.asked, **base.hyper_parameters(algorithm)}
-    given.pop("oracle", None)
-    of_problem: dict[str, Any] = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
-    given |= {name: value for name, value in of_problem.items() if name not in (*given, "seed")}
-    names: dict[int, str] = {}  # a value is passed on under several names, of which the first is the user's
-    for name, value in given.items():
-        for path, leaf in jax.tree_util.tree_leaves_with_path({name: descriptions.as_record(value)}):
-            if type(leaf) is int and leaf > algorithm.num_workers:
-                names.setdefault(leaf, jax.tree_util.keystr(path, simple=True, separator="."))
-    return {names[value]: value for value in sorted(names, reverse=True)[:3]} | {"num_workers": algorithm.num_workers}
-
-
-@contextmanager
-def _opened(
-    layout: Layout,
-    described: Algorithm,
-    starts: Sequence[Params],
-    points: Sequence[PyTree],
-    options: Options,
-    rules: Mapping[str, Any],
-) -> Iterator[Checkpoints | None]:
-    """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
-    folder = layout.folder
-    program = layout.program
-    feed = layout.feed
-    mesh = layout.program.mesh
-    if folder is None:
-        with together(mesh, None):
-            yield None
-        return
-    params = starts[0]
-    settings = {
-        "params": run_folder.fingerprint(params),
-        "data": "host-fed" if feed.is_host_fed else run_folder.fingerprint(feed.data),
-        "key": f"{options.key.dtype} {jax.random.key_data(options.key).tolist()}",
-        "seeds": layout.num_lanes,
-        "share_schedule": options.share_schedule,
-        "seed_strategy": layout.strategy,
-        "is_checked": layout.is_checked,
-        "num_devices": None if mesh is None else mesh.size,
-        "devices_per_worker": None if mesh is None else layouts.devices_per_worker(mesh),
-        **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
-        "backend": jax.default_backend(),
-        "num_steps": options.num_steps,
-        **({"own_starts": True} if starts[1:] else {}),
-        **({"own_loaders": True} if feed.is_by_seed else {}),
-        **({run_records.OLD_RULES: rules} if rules else {}),
-    }
-    sums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
-    if processes.writes(mesh) and not options.scratch:
-        start = (points[0], params) if points else params
-        try:
-            with _engine.switched(True):  # the checksums must not depend on the switch
-                sums |= changes.of_functions(program, described, options.key, start, params, feed.data)
-        except Exception as error:
-            if not program.is_plain:  # else this failure may be why the user has turned the engine off
-                raise
-            warnings.warn(
-                f"the engine cannot trace this run ({error}), so resuming {folder} does not notice a change inside "
-                "the loss, the step or a metric",
-                stacklevel=1,
-            )
-    records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, sums)
-    # describing the functions can take longer than a short run, and the owner of a scratch folder knows them
-    short_record = {"config": options.config, "variant": described.name, **settings}
-    with (
-        together(mesh, folder),
-        run_folder.opened(folder, short_record if options.scratch else records, mesh),
-        Checkpoints(folder / run_folder.CHECKPOINTS, mesh=mesh) as checkpoints,
-    ):
-        yield checkpoints
-
-
-def _begin(
-    layout: Layout, of_seeds: list[Params], points: Sequence[PyTree], options: Options, *, is_resumed: bool
-) -> Loop:
-    """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
-    single = layout.program
-    key = layout.key
-    feed = layout.feed
-    is_batched = layout.strategy == "vmap"
-    is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
-    apart = () if single.is_plain else separately_evaluated(single, key, layout.state, feed.data, is_small=is_small)
-    program = single._replace(is_batched=is_batched, apart=apart, shared=layout.shared)
-
-    lane_shapes = layout.shapes
-    num_seeds = options.seeds or 1
-    if is_batched and num_seeds > MOST_STACKED:
-        numbers = np.tile(np.arange(num_seeds, dtype=np.int32), len(points) or 1)
-        lane_keys, init_keys = ([each] for each in _keys_of_seeds(key, numbers, options.share_schedule))
-    else:
-        seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
-        lane_keys = seed_keys * (len(points) or 1)
-        init_keys = [init_key(lane_key) for lane_key in lane_keys]
-        if is_batched:
-            lane_keys = [jnp.stack(lane_keys)]
-            init_keys = [jnp.stack(init_keys)]
-    params = of_seeds[0]
-    axis = 0 if of_seeds[1:] else None
-    of_seeds = of_seeds * (num_seeds // len(of_seeds))
-    starts = [(point, start) for point in points for start in of_seeds] or of_seeds
-    if is_batched:
-        rows = params if axis is None else _points_stacked(of_seeds * (len(points) or 1), 1)
-        starts = [(_points_stacked(points, num_seeds), rows)] if points else [rows]
-        lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
-    held = stacked.num_bytes((layout.state, _carried(single.algorithm, options.metrics, params)))
-    is_quick = held * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
-    if points and not is_batched:  # `init` must see traced numbers, like the step: a known 0 can give another state
-        is_quick = False
-    start = partial(start_lane, axes=(0, axis) if points else axis, is_small=is_quick, is_resumed=is_resumed)
-    lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
-    path = layout.folder and layout.folder / run_folder.METRICS
-    writes = processes.writes(program.mesh)
-    binary = [name for name, metric in program.metrics if options.scratch or isinstance(metric, Binary)]
-    history = History(
-        program.metrics, layout.shapes.values, num_seeds=layout.num_lanes, path=path, writes=writes, binary=binary
-    )
-    may_stop = options.on_divergence != "continue"
-    return Loop(program, lanes, feed, history, options.num_steps, 0, options.chunk, may_stop=may_stop)
+def starts_of(params: Params, key: Array, seeds: int | None = None, share_schedule: bool = False) -> list[Params]:
+    """Return the one starting point [...] of all seeds; or, of a function `init(key)`, that of each seed."""
+    starts = [params]
+    if is_function(params) and dry_run.recorder():
+        starts = [dry_run.ones(jax.eval_shape(partial(params), jax.random.key(0)))]
+    elif is_function(params):
+        seed_keys = [seed_key(key, seed, share_schedule) for seed in range(seeds or 0)] or [key]
+        starts = [params(base.step_key(init_key(lane_key.ravel()[-1]), INIT)) for lane_key in seed_keys]
+    return [arguments.float_params("params", dry_run.for_shapes(start), is_copied=False) for start in starts]
 
 
 def seed_key(key: Array, seed: int, share_schedule: bool = False) -> Array:
@@ -531,16 +247,154 @@ def _seed_key(key: Array, seed: int | Array, share_schedule: bool) -> Array:
     return jnp.stack([schedule, jax.random.fold_in(samples, seed)])
 
 
-@partial(jax.jit, static_argnums=2)
-def _keys_of_seeds(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
-    """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
-    own = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
-    return own, jax.lax.map(init_key, own)
+# 2. Lay out the run: devices, data, program and memory.
 
 
-def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
-    """Return the points of all lanes, stacked."""
-    return jax.tree.map(lambda *leaves: jax.device_put(np.repeat(np.stack(leaves), num_seeds, axis=0)), *points)
+def _lay_out(
+    algorithm: Algorithm, variant: Algorithm, params: Params, data: Any, points: Sequence[PyTree], options: Options
+) -> Layout:
+    """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
+    start = (points[0], params) if points else params
+    key, state = _first_state(algorithm, options.key, start)
+    is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
+
+    # devices
+    mesh = options.mesh
+    if mesh is None and options.seed_strategy != "vmap" and not is_small:  # small steps cost less than communication
+        mesh = processes.get_default_mesh(algorithm.num_workers)
+        if mesh is not None and platforms.is_cpu() and mesh.devices.flat[0].platform != "cpu":
+            mesh = None  # the caller has chosen the CPU, for example for float64
+    folder = options.run_dir
+    if mesh is None and not processes.writes(processes.get_default_mesh()):
+        folder = None  # every process computes the whole run, and only the first one saves it
+
+    # data
+    is_plain = not _engine.is_on()
+    if is_plain:
+        data = packing.padded(data)
+    elif mesh is None:
+        data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
+    feed = _open_feed(data, mesh, options, is_saved=folder is not None)
+    oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
+    oracles.check_loss(base.oracle_of(algorithm), params, feed.data)
+
+    # memory for the state, checked before the step is traced, which takes long for many workers
+    check_memory = partial(_check_memory, variant, params, options.seeds, len(points))
+    lanes = (len(points) or 1) * (options.seeds or 1)
+    num_lanes = lanes if options.seeds or (points and options.has_point_axis) else None
+    state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
+    check_memory(state_bytes, "the state")
+
+    # the program of one lane
+    checks_per_chunk = options.check == "chunks" or (options.check == "auto" and is_small and not feed.is_host_fed)
+    metrics = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
+    may_stop = options.on_divergence != "continue"
+    computes_losses = may_stop and (is_plain or not checks_per_chunk)
+    program = Program(algorithm, metrics, False, computes_losses, mesh, is_plain=is_plain)
+    key, state, step_shapes = _first_step(program, options.key, start, feed.data)
+
+    # lanes in one batch, or in a loop
+    strategy = None if num_lanes is None else options.seed_strategy
+    shared = None
+    if strategy == "auto" and (mesh is not None or feed.is_by_seed):
+        strategy = "loop"
+    elif strategy == "auto":  # a stored run keeps its strategy, since the checkpoints of the two differ
+        strategy = _stored_strategy(folder) or ("loop" if is_plain else "auto")
+    if strategy in ("auto", "vmap") and not is_plain:
+        fastest, shared = _seeds.plan(
+            algorithm,
+            key,
+            start,
+            feed.data,
+            num_points=len(points),
+            seeds=options.seeds,
+            share_schedule=options.share_schedule,
+        )
+        if strategy == "auto":
+            is_batched = fastest == "vmap" and _batch_fits(program, key, state, feed.data, lanes, state_bytes)
+            strategy = "vmap" if is_batched else "loop"
+
+    # memory for a step
+    gradient_bytes = (lanes if strategy == "vmap" else 1) * step_shapes.workers.size * stacked.num_bytes(params)
+    num_devices = 1 if mesh is None else mesh.size
+    check_memory(state_bytes + gradient_bytes // num_devices, "the state and the gradients of a step")
+    if strategy == "loop":  # each lane has buffers of the size that a batch has for all
+        buffers = jax.eval_shape(partial(_program.make, program.metrics, step_shapes.values))
+        check_memory(state_bytes + lanes * stacked.num_bytes(buffers), "the state and the measurements")
+
+    shared = shared if strategy == "vmap" else None
+    is_checked = may_stop and not checks_per_chunk
+    return Layout(program, feed, key, state, step_shapes, num_lanes, strategy, folder, is_checked, shared)
+
+
+@or_usual_keys
+def _first_state(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array, PyTree]:
+    """Return the key in the fastest form that `init` takes, and the shapes of the state."""
+    key = keys.unrolled(key)
+    return key, jax.eval_shape(algorithm.init, init_key(key), start)
+
+
+def _open_feed(data: Any, mesh: Mesh | None, options: Options, *, is_saved: bool) -> Feed:
+    """Return the source of the steps' data, after checking that it suits the options."""
+    num_seeds = options.seeds or 1
+    # a dry run needs no copy on each device
+    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=is_saved, num_seeds=num_seeds)
+    if feed.is_by_seed and options.seed_strategy == "vmap":
+        raise ValueError("seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop'")
+    if feed.is_host_fed and not feed.is_by_seed and num_seeds > 1:
+        warnings.warn(
+            "all seeds get the same batches, so intervals over them are too narrow; pass a function that makes a "
+            "loader for each, such as lambda seed: data.batches(..., seed=seed)",
+            stacklevel=5,
+        )
+    if options.check == "chunks" and feed.is_host_fed:
+        raise ValueError(
+            "check = 'chunks' reads the data twice, which batches from the host do not allow; it must be 'every_step'"
+        )
+    return feed
+
+
+def _carried(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> list[PyTree]:
+    """Return the shapes of what the metrics of one lane carry from step to step."""
+    start = partial(_program.start_of, algorithm=algorithm, params=params)
+    return [jax.eval_shape(partial(start, metric)) for metric in metrics.values() if _program.is_carried(metric)]
+
+
+def _check_memory(
+    described: Algorithm, params: Params, seeds: int | None, num_points: int, per_device: int, what: str
+) -> None:
+    """Raise a `ValueError` that names the sizes of a run if a device cannot have so many bytes."""
+    if per_device < limits.ALWAYS_FITS or dry_run.recorder() is not None:  # a dry run plans for another machine
+        return
+    sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
+    reported_sizes = _large_arguments(described) | {name: size for name, size in sizes.items() if size}
+    limits.check_memory(per_device, what, reported_sizes, limits.of_device)
+
+
+def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
+    """Return the number of workers, and the larger integers among the arguments of `build`, its parts and problem."""
+    build_arguments = {**algorithm.asked, **base.hyper_parameters(algorithm)}
+    build_arguments.pop("oracle", None)
+    problem_arguments: dict[str, Any] = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
+    build_arguments |= {
+        name: value for name, value in problem_arguments.items() if name not in (*build_arguments, "seed")
+    }
+
+    names: dict[int, str] = {}  # a value is passed on under several names, of which the first is the user's
+    for name, value in build_arguments.items():
+        for path, leaf in jax.tree_util.tree_leaves_with_path({name: descriptions.as_record(value)}):
+            if type(leaf) is int and leaf > algorithm.num_workers:
+                names.setdefault(leaf, jax.tree_util.keystr(path, simple=True, separator="."))
+    return {names[value]: value for value in sorted(names, reverse=True)[:3]} | {"num_workers": algorithm.num_workers}
+
+
+def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
+    """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
+    key = jax.random.key(0)
+    params = jax.eval_shape(partial(init), key)
+    if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
+        num_bytes = share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
+        _check_memory(algorithm, params, None, 0, num_bytes, "the parameters and the state")
 
 
 def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
@@ -548,13 +402,272 @@ def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
     resumed = getattr(metric, "resumed", None)
     if not (resumed and folder):
         return metric
-    earlier = run_folder.read_config(folder / run_folder.CONFIG) or {}
-    recorded = earlier.get("run", {}).get("measures", {}).get(name)
+    record = run_folder.read_run_record(folder) or {}
+    recorded = record.get("measures", {}).get(name)
     return resumed(stored_labels(folder / run_folder.METRICS, name), recorded) or metric
+
+
+@or_usual_keys
+def _first_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
+    """Return the fastest key that `init`, the step and all metrics take, and the shapes of the state and results."""
+    key = keys.unrolled(key)
+    state = jax.eval_shape(program.algorithm.init, init_key(key), start)
+    step_shapes = _dry_runs.shapes(program, key, state, data)
+    if selects_among_kinds(traced_once(program.algorithm).trace(key, state, data).jaxpr.jaxpr):
+        raise TypeError("the step selects between keys of different generators; they must be of one")
+    for _, metric in program.metrics:
+        if isinstance(metric.measure, Running) and not descriptions.is_plain_call(metric):
+            _program.traced_value(program, metric, key, state, data)
+    return key, state, step_shapes
 
 
 def _stored_strategy(folder: Path | None) -> str | None:
     """Return how the seeds of the run in a folder were computed; None without a run with seeds."""
-    earlier = None if folder is None else run_folder.read_config(folder / run_folder.CONFIG)
-    strategy = None if earlier is None else earlier.get("run", {}).get("seed_strategy")
+    record = run_folder.read_run_record(folder) or {}
+    strategy = record.get("seed_strategy")
     return strategy if strategy in ("vmap", "loop") else None
+
+
+def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_lanes: int, state_bytes: int) -> bool:
+    """Return whether the device, or the accelerator of a dry run, has room for a step of all lanes at once."""
+    step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
+    recorder = dry_run.recorder()
+    limit = recorder.accelerator.usable_memory if recorder else limits.of_device().num_bytes
+    return state_bytes + stacked.num_bytes(data) + num_lanes * step.memory <= BATCH_SHARE * limit
+
+
+# 3. Warn before the first step. A dry run ends here.
+
+
+def _warn(reasons: Iterable[str]) -> bool:
+    """Warn of the first reason; return whether there is one."""
+    if reason := next(iter(reasons), None):
+        warnings.warn(reason, UserWarning, stacklevel=4)
+    return bool(reason)
+
+
+def _record_dry_run(
+    recorder: dry_run.Recorder,
+    layout: Layout,
+    variant: Algorithm,
+    params: Params,
+    points: Sequence[PyTree],
+    options: Options,
+) -> Result:
+    """Record what the run would cost, and return a placeholder for its result."""
+    return _dry_runs.plan(
+        recorder,
+        layout.program,
+        layout.shapes,
+        layout.key,
+        layout.state,
+        params,
+        layout.feed.data,
+        num_steps=options.num_steps,
+        num_lanes=layout.num_lanes,
+        strategy=layout.strategy,
+        described=variant,
+        point=points[0] if points else None,
+        keeps_params=not options.donate_params,
+    )
+
+
+# 4. Open the run folder.
+
+
+@contextmanager
+def _opened(
+    layout: Layout,
+    described: Algorithm,
+    starts: Sequence[Params],
+    points: Sequence[PyTree],
+    options: Options,
+    rules: Mapping[str, Any],
+) -> Iterator[Checkpoints | None]:
+    """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
+    folder = layout.folder
+    program = layout.program
+    feed = layout.feed
+    mesh = program.mesh
+    if folder is None:
+        with together(mesh, None):
+            yield None
+        return
+
+    params = starts[0]
+    settings = {
+        "params": run_folder.fingerprint(params),
+        "data": "host-fed" if feed.is_host_fed else run_folder.fingerprint(feed.data),
+        "key": f"{options.key.dtype} {jax.random.key_data(options.key).tolist()}",
+        "seeds": layout.num_lanes,
+        "share_schedule": options.share_schedule,
+        "seed_strategy": layout.strategy,
+        "is_checked": layout.is_checked,
+        "num_devices": None if mesh is None else mesh.size,
+        "devices_per_worker": None if mesh is None else layouts.devices_per_worker(mesh),
+        **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
+        "backend": jax.default_backend(),
+        "num_steps": options.num_steps,
+        **({"own_starts": True} if starts[1:] else {}),
+        **({"own_loaders": True} if feed.is_by_seed else {}),
+        **({run_records.OLD_RULES: rules} if rules else {}),
+    }
+
+    checksums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
+    if processes.writes(mesh) and not options.scratch:
+        start = (points[0], params) if points else params
+        try:
+            with _engine.switched(True):  # the checksums must not depend on the switch
+                checksums |= changes.of_functions(program, described, options.key, start, params, feed.data)
+        except Exception as error:
+            if not program.is_plain:  # else this failure may be why the user has turned the engine off
+                raise
+            warnings.warn(
+                f"the engine cannot trace this run ({error}), so resuming {folder} does not notice a change inside "
+                "the loss, the step or a metric",
+                stacklevel=1,
+            )
+
+    records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, checksums)
+    # describing the functions can take longer than a short run, and the owner of a scratch folder knows them
+    short_record = {"config": options.config, "variant": described.name, **settings}
+    with (
+        together(mesh, folder),
+        run_folder.opened(folder, short_record if options.scratch else records, mesh),
+        Checkpoints(folder / run_folder.CHECKPOINTS, mesh=mesh) as checkpoints,
+    ):
+        yield checkpoints
+
+
+# 5. Create the loop, from scratch or from a checkpoint.
+
+
+def _begin(
+    layout: Layout, seed_params: list[Params], points: Sequence[PyTree], options: Options, *, is_resumed: bool
+) -> Loop:
+    """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
+    program = layout.program
+    key = layout.key
+    feed = layout.feed
+    is_batched = layout.strategy == "vmap"
+    is_small = stacked.num_bytes(layout.state) <= SMALL_STATE_BYTES
+    apart = () if program.is_plain else separately_evaluated(program, key, layout.state, feed.data, is_small=is_small)
+    program = program._replace(is_batched=is_batched, apart=apart, shared=layout.shared)
+
+    # keys of the lanes; a batch counts as one lane
+    num_seeds = options.seeds or 1
+    if is_batched and num_seeds > MOST_STACKED:
+        seed_indices = np.tile(np.arange(num_seeds, dtype=np.int32), len(points) or 1)
+        lane_keys, init_keys = ([batch] for batch in _keys_of_seeds(key, seed_indices, options.share_schedule))
+    else:
+        seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
+        lane_keys = seed_keys * (len(points) or 1)
+        init_keys = [init_key(lane_key) for lane_key in lane_keys]
+        if is_batched:
+            lane_keys = [jnp.stack(lane_keys)]
+            init_keys = [jnp.stack(init_keys)]
+
+    # arguments of `init`
+    lane_shapes = layout.shapes
+    params = seed_params[0]
+    params_axis = 0 if seed_params[1:] else None
+    seed_params = seed_params * (num_seeds // len(seed_params))
+    starts = [(point, start) for point in points for start in seed_params] or seed_params
+    if is_batched:
+        batch_params = params if params_axis is None else _points_stacked(seed_params * (len(points) or 1), 1)
+        starts = [(_points_stacked(points, num_seeds), batch_params)] if points else [batch_params]
+        lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
+
+    # first states
+    lane_bytes = stacked.num_bytes((layout.state, _carried(program.algorithm, options.metrics, params)))
+    is_cheap_to_copy = lane_bytes * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
+    if points and not is_batched:  # `init` must see traced numbers, like the step: a known 0 can give another state
+        is_cheap_to_copy = False
+    start = partial(
+        start_lane, axes=(0, params_axis) if points else params_axis, is_small=is_cheap_to_copy, is_resumed=is_resumed
+    )
+    lanes = [start(program, lane_shapes, *lane) for lane in zip(lane_keys, init_keys, starts, strict=True)]
+
+    binary = [name for name, metric in program.metrics if options.scratch or isinstance(metric, Binary)]
+    history = History(
+        program.metrics,
+        layout.shapes.values,
+        num_seeds=layout.num_lanes,
+        path=layout.folder and layout.folder / run_folder.METRICS,
+        writes=processes.writes(program.mesh),
+        binary=binary,
+    )
+    may_stop = options.on_divergence != "continue"
+    return Loop(program, lanes, feed, history, options.num_steps, 0, options.chunk, may_stop=may_stop)
+
+
+@partial(jax.jit, static_argnums=2)
+def _keys_of_seeds(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
+    """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
+    seed_keys = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
+    return seed_keys, jax.lax.map(init_key, seed_keys)
+
+
+def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
+    """Stack trees along a new first axis, with each repeated for its seeds."""
+    return jax.tree.map(lambda *leaves: jax.device_put(np.repeat(np.stack(leaves), num_seeds, axis=0)), *points)
+
+
+def _restore_checkpoint(loop: Loop, checkpoints: Checkpoints, options: Options) -> None:
+    """Move the loop to the newest checkpoint, if there is one."""
+    resume(loop, checkpoints, progress=options.progress)
+    shared = loop.program.shared
+    if shared is not None and loop.done and not _seeds.holds(shared, loop.cores()[0].state):
+        loop.program = loop.program._replace(shared=None)  # the stored seeds differ where they were expected to agree
+
+
+def _delete_donated(loop: Loop, donated: Sequence[Array]) -> None:
+    """Delete the user's parameters, once the first states have been computed from them."""
+    jax.block_until_ready(loop.cores())
+    for leaf in donated:
+        leaf.delete()
+
+
+# 6. Train, and save the results.
+
+
+def _train_and_save(
+    loop: Loop, checkpoints: Checkpoints | None, layout: Layout, data: Any, points: Sequence[PyTree], options: Options
+) -> Result:
+    """Take the remaining steps, then write the divergence, or the final values and the model."""
+    output_folder = layout.folder if processes.writes(layout.program.mesh) else None
+    record_divergence(output_folder, None)  # clear that of an earlier start, which may have had more steps
+    if output_folder and loop.done < loop.num_steps:
+        (output_folder / model.FILE).unlink(missing_ok=True)
+
+    try:
+        result = execute(
+            loop,
+            checkpoints,
+            options.checkpoint_every,
+            options.on_divergence,
+            options.progress,
+            layout.strategy,
+            options.watch,
+            options.scratch,
+        )
+    finally:
+        record_divergence(output_folder, loop.divergence)
+
+    if output_folder and result.final:
+        record_final(output_folder, result, _optimal_value(options.metrics, data))
+    if layout.folder and not (points or options.scratch) and result.divergence is None:
+        model.save(output_folder, result.model_params)  # in all processes, since they gather the leaves together
+    return result
+
+
+def _optimal_value(metrics: Mapping[str, Any], data: Any) -> float | None:
+    """Return f* if the run measures the objective of one problem, on that problem's data, and its minimum is known."""
+    problems = [getattr(metric.measure, "keywords", {}).get("problem") for metric in metrics.values()]
+    optimal_values = {
+        problem.constants.optimal_value if problem.data is data and problem.constants.optimum is not None else None
+        for problem in problems
+        if isinstance(problem, Problem)
+    }
+    value = optimal_values.pop() if len(optimal_values) == 1 else None
+    return None if value is None else float(value)

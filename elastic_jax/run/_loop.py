@@ -84,8 +84,8 @@ class Loop:
     def _prepare_windows(self) -> None:
         """Find out whether steps read only some rows of the host's batches."""
         if self.feed.has_rows and not self.program.is_plain:
-            given = _reading.Given(*self._arguments(self.lanes[0], self.done))
-            self._windows = _reading.window_memory(self.program, given)
+            inputs = _reading.Given(*self._arguments(self.lanes[0], self.done))
+            self._windows = _reading.window_memory(self.program, inputs)
         if self._windows is not None:
             self.feed.data = jax.tree.map(arrays.copied, self.feed.data)  # NumPy's memory cannot be written in place
 
@@ -101,12 +101,14 @@ class Loop:
             if self._run is None and self._windows is None:  # JAX caches the result
                 _program.compiled(self.program).lower(*self._arguments(self.lanes[0], self.done))
             meanwhile()
+
         with ThreadPoolExecutor(1) as thread:
             if self.program.mesh is None and _outcome.final_metrics(self.program):  # JAX caches this result, too
                 final = _outcome.final_values.lower(self.program, self.lanes[0].core.state, self.feed.data)
                 thread.submit(final.compile)
             for lane in self.lanes:
                 jax.block_until_ready(self._advance(lane, self.done))
+
         is_on_cpu = self.program.mesh is None and platforms.is_default_cpu()
         if len(self.lanes) > 1 and is_on_cpu and not self.feed.is_host_fed and not self.program.is_plain:
             self._start_threads_if_small()
@@ -132,16 +134,18 @@ class Loop:
         end = int(processes.exchange(self.program.mesh, (end,))[0, 0])  # timings, and so lengths, differ by process
         start = time.perf_counter()
         begin = self.done
-        self.last_length = end - self.done
+        self.last_length = end - begin
+
         if self._windows is not None:
             self._advance_all(end)
-            self.feed.pass_to(min(end, self.num_steps - 1))
+            self.feed.skip_to(min(end, self.num_steps - 1))
         elif self.feed.is_host_fed:
             self._feed_to(end)
         elif self.program.is_checked or not self.may_stop:
             self._advance_all(end)
         else:
             self._advance_and_check(end)
+
         if self.program.is_checked and self.may_stop:
             self._find_divergence()
         self.done = end if self.divergence is None else self.divergence.step + 1
@@ -158,7 +162,7 @@ class Loop:
             if begin <= last < end and last % metric.every:
                 steps = np.append(steps, last)
             rows = [jax.tree.map(partial(_rows, num=len(steps)), lane.buffers[name]) for lane in self.lanes]
-            self.history.append(name, steps, self._joined(rows, axis=1))
+            self.history.append(name, steps, self._stack_lanes(rows, axis=1))
         self.drained = end
 
     def carried(self) -> dict[str, PyTree]:
@@ -168,7 +172,7 @@ class Loop:
             if isinstance(metric.measure, Running):
                 read = partial(_program.read, self.program, metric)
                 lanes = [devices.gather(read(lane.core.totals[name])) for lane in self.lanes]
-                values[name] = self._joined(lanes)
+                values[name] = self._stack_lanes(lanes)
         return values
 
     def final_values(self) -> dict[str, PyTree]:
@@ -177,9 +181,9 @@ class Loop:
             return {}
         measure = partial(_outcome.final_values, self.program)
         lanes = [devices.gather(measure(core.state, self.feed.data)) for core in self.cores()]
-        return self._joined(lanes)
+        return self._stack_lanes(lanes)
 
-    def _joined(self, lanes: list[PyTree], axis: int = 0) -> PyTree:
+    def _stack_lanes(self, lanes: list[PyTree], axis: int = 0) -> PyTree:
         """Return the values of all lanes as one; if each lane is one seed, they are stacked along `axis`."""
         is_looped = self.history.num_seeds is not None and not self.program.is_batched
         return pytrees.stack_on_host(lanes, axis) if is_looped else lanes[0]
@@ -212,6 +216,7 @@ class Loop:
         if self._num_threads == 1:
             jax.block_until_ready([self._advance(lane, end) for lane in self.lanes])
             return
+
         # Three lanes on two cores: split each lane into two pieces, so that both cores get three of the six pieces.
         pieces = 1 if len(self.lanes) % self._num_threads == 0 else self._num_threads
         ends = np.linspace(self.done, end, pieces + 1).astype(int)[1:]
@@ -235,9 +240,9 @@ class Loop:
     def _advance(self, lane: Lane, end: int) -> Array:
         """Start the steps of one lane up to `end`; return an array to wait for."""
         if self._windows is not None:
-            given = _reading.Given(*self._arguments(lane, end))
+            inputs = _reading.Given(*self._arguments(lane, end))
             lane.core, lane.buffers, _, self.feed.data, *_ = _reading.advance(
-                self.program, given, self.feed.rows, self._windows
+                self.program, inputs, self.feed.rows, self._windows
             )
             return lane.core.num_steps
         run = self._run or _program.compiled(self.program)
@@ -264,7 +269,7 @@ class Loop:
             in_flight.append([])
             for seed, lane in enumerate(self.lanes):
                 if self.feed.is_by_seed:
-                    self.feed.data = self.feed.of_seeds[seed]
+                    self.feed.data = self.feed.seed_batches[seed]
                 in_flight[-1].append(self._advance(lane, step + 1))
             if step + 1 < self.num_steps:
                 try:
@@ -278,10 +283,10 @@ class Loop:
 
     def _find_divergence(self) -> None:
         """Find the lane that stopped first at a non-finite loss."""
-        for number, lane in enumerate(self.lanes):
-            bad = _first_non_finite(lane.core.losses, lane.core.workers)
-            if bad is not None:
-                self._record_divergence(int(lane.core.num_steps) - 1, bad, number)
+        for lane_index, lane in enumerate(self.lanes):
+            seed_and_worker = _first_non_finite(lane.core.losses, lane.core.workers)
+            if seed_and_worker is not None:
+                self._record_divergence(int(lane.core.num_steps) - 1, seed_and_worker, lane_index)
 
     def _advance_and_check(self, end: int) -> None:
         """Run a chunk without computing losses, then check those of the next step, and bisect if one is not finite.
@@ -290,46 +295,48 @@ class Loop:
         """
         starts = [_copy(lane.core) for lane in self.lanes]
         self._advance_all(end)
-        for number, (lane, start) in enumerate(zip(self.lanes, starts, strict=True)):
+        for lane_index, (lane, start) in enumerate(zip(self.lanes, starts, strict=True)):
             if self._next_non_finite(lane) is not None:
-                self._bisect(number, start, end)
+                self._bisect(lane_index, start, end)
         if self.divergence is not None:
             for lane, start in zip(self.lanes, starts, strict=True):
                 lane.core = start
                 jax.block_until_ready(self._advance(lane, self.divergence.step + 1))
 
-    def _bisect(self, number: int, start: LoopCarry, end: int) -> None:
+    def _bisect(self, lane_index: int, start: LoopCarry, end: int) -> None:
         """Find the first step with a non-finite loss, from `start` to `end`."""
-        lane = Lane(self.lanes[number].keys, _copy(start), self.lanes[number].buffers)
-        good = start
+        lane = Lane(self.lanes[lane_index].keys, _copy(start), self.lanes[lane_index].buffers)
+        last_finite = start
         low = self.done
         high = end
-        bad = self._next_non_finite(lane)
-        if bad is not None:
+        if self._next_non_finite(lane) is not None:
             high = low
+
         while high - low > 1:
             middle = (low + high) // 2
-            lane.core = _copy(good)
+            lane.core = _copy(last_finite)
             self._advance(lane, middle)
             if self._next_non_finite(lane) is None:
-                good = lane.core
+                last_finite = lane.core
                 low = middle
             else:
                 high = middle
-        lane.core = _copy(good)
+
+        lane.core = _copy(last_finite)
         self._advance(lane, high)
-        bad = self._next_non_finite(lane)
-        self.lanes[number].buffers = lane.buffers
-        if bad is not None and high < self.num_steps:
-            self._record_divergence(high, bad, number)
+        seed_and_worker = self._next_non_finite(lane)
+        self.lanes[lane_index].buffers = lane.buffers
+        if seed_and_worker is not None and high < self.num_steps:
+            self._record_divergence(high, seed_and_worker, lane_index)
 
     def _next_non_finite(self, lane: Lane) -> tuple[int, int] | None:
         return _first_non_finite(*_program.compiled_probe(self.program)(lane.keys, lane.core, self.feed.data))
 
-    def _record_divergence(self, step: int, bad: tuple[int, int], lane: int) -> None:
-        seed = None if self.history.num_seeds is None else bad[0] if self.program.is_batched else lane
+    def _record_divergence(self, step: int, seed_and_worker: tuple[int, int], lane: int) -> None:
+        seed_in_batch, worker = seed_and_worker
+        seed = seed_in_batch if self.program.is_batched else lane
         if self.divergence is None or step < self.divergence.step:
-            self.divergence = Divergence(step, bad[1], seed)
+            self.divergence = Divergence(step, worker, None if self.history.num_seeds is None else seed)
 
 
 def _num_cores() -> int:

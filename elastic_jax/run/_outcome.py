@@ -32,13 +32,13 @@ def final_metrics(program: Program) -> dict[str, Any]:
 def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyTree]:
     """Return these metrics at the model of one lane."""
 
-    def of_one(state: PyTree) -> dict[str, PyTree]:
+    def measure_seed(state: PyTree) -> dict[str, PyTree]:
         params = stored.model(state, program.algorithm.global_params(state))
         unknown: Any = None
         moment = metrics.Moment(unknown, params, unknown, unknown, state, unknown, data)
         return {name: measure(moment) for name, measure in final_metrics(program).items()}
 
-    values = (jax.vmap(of_one) if program.is_batched else of_one)(state)
+    values = (jax.vmap(measure_seed) if program.is_batched else measure_seed)(state)
     if program.mesh is None:
         return values
     return jax.lax.with_sharding_constraint(values, NamedSharding(program.mesh, PartitionSpec()))
@@ -46,41 +46,46 @@ def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyT
 
 def shortfalls(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
     """Yield what the arguments of a method keep it from doing in a run of this length."""
-    given = base.hyper_parameters(algorithm)
-    period = _integer(given, "period")
-    warmup = _integer(given, "warmup_steps")
-    usual = period * (_integer(given, "global_period") or 1) // (_integer(given, "num_fragments") or 1)
-    first = _integer(given, "first_exchange") or _integer(given, "first_averaging") or usual
+    arguments = base.hyper_parameters(algorithm)
+    period = _integer(arguments, "period")
+    warmup = _integer(arguments, "warmup_steps")
+    regular_length = period * (_integer(arguments, "global_period") or 1) // (_integer(arguments, "num_fragments") or 1)
+    first_end = _integer(arguments, "first_exchange") or _integer(arguments, "first_averaging") or regular_length
     if num_steps <= warmup:
         yield f"the run never leaves its warm-up: num_steps = {num_steps}, and warmup_steps = {warmup}"
-    elif num_steps < first:
-        yield f"the run never completes a period: num_steps = {num_steps}, and the first one ends with step {first}"
+    elif num_steps < first_end:
+        yield f"the run never completes a period: num_steps = {num_steps}, and the first one ends with step {first_end}"
 
     lifetime = num_steps
     cause = f"num_steps = {num_steps}"
-    if "reset" in (given.get("opt_states_at_joining"), given.get("opt_states_at_averaging")) and period:
-        longest = max(_integer(given, "period", max), first)
+    if "reset" in (arguments.get("opt_states_at_joining"), arguments.get("opt_states_at_averaging")) and period:
+        longest = max(_integer(arguments, "period", max), first_end)
         lifetime, cause = min((lifetime, cause), (longest, f"it is reset after each period of {longest} steps"))
-    elif "schedule" in given and "local_steps" in given:  # each job has a new optimiser
-        lifetime = _integer(given, "local_steps", max)
+    elif "schedule" in arguments and "local_steps" in arguments:  # each job has a new optimiser
+        lifetime = _integer(arguments, "local_steps", max)
         cause = f"it is reset after local_steps = {lifetime}"
-    if isinstance(optimizer := given.get("optimizer"), optax.GradientTransformation) and given.get("step_size") is None:
+
+    optimizer = arguments.get("optimizer")
+    if isinstance(optimizer, optax.GradientTransformation) and arguments.get("step_size") is None:
         needed = opt_states.num_accumulated(optimizer, start)
         if lifetime < needed:
             yield f"the run never applies an update: optax.MultiSteps needs {needed} gradients, but {cause}"
 
 
-def _integer(given: Mapping[str, Any], name: str, choose: Any = min) -> int:
-    """Return an argument that is an integer, or one for each worker; 0 if it is anything else."""
-    values = value if type(value := given.get(name)) is tuple else (value,)
-    return int(choose(values)) if {type(each) for each in values} == {int} else 0
+def _integer(arguments: Mapping[str, Any], name: str, choose: Any = min) -> int:
+    """Return an integer argument, or `choose` among those of the workers; 0 if it is anything else."""
+    value = arguments.get(name)
+    values = value if type(value) is tuple else (value,)
+    return int(choose(values)) if {type(item) for item in values} == {int} else 0
 
 
 def doubts(algorithm: Algorithm, starts: Sequence[Params], result: Result, *, may_diverge: bool) -> Iterator[str]:
     """Yield what is wrong with the last parameters; without `starts`, only that they are not finite."""
-    if result.divergence is None and not may_diverge and not _is_finite(result):
+    if result.divergence is not None:
+        return
+    if not may_diverge and not _is_finite(result):
         yield f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"
-    elif result.divergence is None and starts:
+    elif starts:
         yield from _standstills(algorithm, starts, result)
 
 
@@ -89,26 +94,29 @@ def _standstills(algorithm: Algorithm, starts: Sequence[Params], result: Result)
     model = stored.model(result.state, result.params)
     optimizer = base.hyper_parameters(algorithm).get("optimizer")
     start = starts[0]
-    axis = int(result.seed_strategy is not None)
-    if jax.tree.map(lambda leaf: leaf.shape[axis:], model) != jax.tree.map(jnp.shape, start):
+    num_seed_axes = int(result.seed_strategy is not None)
+    if jax.tree.map(lambda leaf: leaf.shape[num_seed_axes:], model) != jax.tree.map(jnp.shape, start):
         return  # a user's `init` may take anything
     pairs = list(zip(jax.tree.leaves(start), jax.tree.leaves(model), strict=True))
     if any(getattr(old, "committed", False) and old.devices() != new.devices() for old, new in pairs):
         return  # one program cannot read both
     if starts[1:]:
         pairs = [(old, new[0]) for old, new in pairs]
-    narrow = [place for place, (_, new) in enumerate(pairs) if new.dtype.itemsize < 4]
-    if narrow and isinstance(optimizer, optax.GradientTransformation):
+
+    half_precision = [index for index, (_, new) in enumerate(pairs) if new.dtype.itemsize < 4]
+    if half_precision and isinstance(optimizer, optax.GradientTransformation):
         are_frozen = opt_states.fixed(optimizer, start).updates
-        narrow = [place for place in narrow if not are_frozen[place]]
-    whose = "the model" if model is result.params else "the server's model"
-    if narrow and (share := 1 - _share(_has_moved, [pairs[place] for place in narrow])) > MOSTLY:
+        half_precision = [index for index in half_precision if not are_frozen[index]]
+
+    subject = "the model" if model is result.params else "the server's model"
+    unmoved = 1 - _share(_has_moved, [pairs[index] for index in half_precision]) if half_precision else 0
+    if unmoved > MOSTLY:
         yield (
-            f"the run never moved most of {whose}: {share:.0%} of its {pairs[narrow[0]][1].dtype} entries are "
-            "unchanged, as when small steps round away; keep the parameters in float32"
+            f"the run never moved most of {subject}: {unmoved:.0%} of its {pairs[half_precision[0]][1].dtype} entries "
+            "are unchanged, as when small steps round away; keep the parameters in float32"
         )
     elif model is not result.params and not _share(_has_moved, pairs):
-        yield f"the run never changed {whose}, so the final values are those of the start"
+        yield f"the run never changed {subject}, so the final values are those of the start"
 
 
 def _is_finite(result: Result) -> bool:
@@ -127,11 +135,14 @@ def _is_lost(xp: Any, leaf: Any) -> Any:
 
 def _share(test: Callable[..., Any], leaves: Sequence[tuple[Any, ...]]) -> float:
     """Return the share of entries that pass `test(numpy, *leaves)`; small arrays on a CPU do not need a program."""
-    numbers = arrays.in_memory(leaves)
-    count = _count_on_device(test, leaves) if numbers is None else sum(test(np, *each).sum() for each in numbers)
-    return float(count) / max(1, sum(each[-1].size for each in leaves))
+    host_leaves = arrays.in_memory(leaves)
+    if host_leaves is None:
+        count = _count_on_device(test, leaves)
+    else:
+        count = sum(test(np, *operands).sum() for operands in host_leaves)
+    return float(count) / max(1, sum(operands[-1].size for operands in leaves))
 
 
 @partial(jax.jit, static_argnums=0)
 def _count_on_device(test: Callable[..., Any], leaves: Sequence[tuple[Any, ...]]) -> Any:
-    return sum(jnp.sum(test(jnp, *each), dtype=jnp.float32) for each in leaves)
+    return sum(jnp.sum(test(jnp, *operands), dtype=jnp.float32) for operands in leaves)

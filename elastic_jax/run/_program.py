@@ -83,13 +83,15 @@ def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: P
         return one_step(keys, state, data)
     if (shared := program.shared) is None:
         return jax.vmap(one_step, (0, 0, None))(keys, state, data)
-    given = [keys]
+
+    key_arguments = [keys]
     is_shared = [shared.key]
     if shared.schedule:
         one_step = _engine.batching.with_schedule_apart(one_step)
-        given = [keys, keys]
+        key_arguments = [keys, keys]
         is_shared = [True, False]
-    return _engine.batching.vmap(lambda *own: one_step(*own, data), [*is_shared, *shared.state])(*given, state)
+    batched_step = _engine.batching.vmap(lambda *inputs: one_step(*inputs, data), [*is_shared, *shared.state])
+    return batched_step(*key_arguments, state)
 
 
 def _of_all_seeds(program: Program, measure: Callable[..., PyTree], carried: PyTree = ()) -> Callable[..., PyTree]:
@@ -97,8 +99,8 @@ def _of_all_seeds(program: Program, measure: Callable[..., PyTree], carried: PyT
     shared = program.shared
     if not program.is_batched or shared is None:
         return jax.vmap(measure) if program.is_batched else measure
-    own = [False] * len(jax.tree.leaves(carried))
-    return _engine.batching.vmap(measure, [*own, shared.key, *shared.state, *shared.state, *shared.info])
+    is_carry_shared = [False] * len(jax.tree.leaves(carried))
+    return _engine.batching.vmap(measure, [*is_carry_shared, shared.key, *shared.state, *shared.state, *shared.info])
 
 
 class Shapes(NamedTuple):
@@ -150,12 +152,12 @@ def separately_evaluated(
 
 
 def _reads_states(
-    value: Callable[..., PyTree], given: tuple[PyTree, Array], state: PyTree, new_state: PyTree, info: Info
+    value: Callable[..., PyTree], data_and_key: tuple[PyTree, Array], state: PyTree, new_state: PyTree, info: Info
 ) -> bool:
     """Return whether a measurement depends on the state before or after the step, and not only on `info`."""
-    marked = [(given, False), ((state, new_state), True), (info, False)]
+    marked = [(data_and_key, False), ((state, new_state), True), (info, False)]
     is_marked = [is_state for tree, is_state in marked for _ in jax.tree.leaves(tree)]
-    return _engine.jaxprs.depends(jax.make_jaxpr(value)(*given, state, new_state, info), is_marked)
+    return _engine.jaxprs.depends(jax.make_jaxpr(value)(*data_and_key, state, new_state, info), is_marked)
 
 
 def is_due(metric: Metric, num_steps: Array, last: Array) -> Array:
@@ -292,13 +294,14 @@ def _value_of_one(
     info: Info,
 ) -> PyTree:
     moment = moment_of(algorithm, num_steps, data, key, state, new_state, info)
-    if isinstance(metric.measure, Running):  # this function is only called for the shapes of the result
-        return metric.measure.update(start_of(metric, algorithm, moment.params), moment)
-    if isinstance(metric.measure, Total) and metric.measure.start is not None:
-        return _carried_and_added(metric.measure, start_of(metric, algorithm), moment)[1]
-    if isinstance(metric.measure, Total):
-        return jnp.sum(arguments.one_array("measure.per_step(moment)", metric.measure.per_step(moment)))
-    return jax.tree.map(jnp.asarray, arguments.arrays("measure(moment)", metric.measure(moment)))
+    measure = metric.measure
+    if isinstance(measure, Running):  # this function is only called for the shapes of the result
+        return measure.update(start_of(metric, algorithm, moment.params), moment)
+    if isinstance(measure, Total) and measure.start is not None:
+        return _carried_and_added(measure, start_of(metric, algorithm), moment)[1]
+    if isinstance(measure, Total):
+        return jnp.sum(arguments.one_array("measure.per_step(moment)", measure.per_step(moment)))
+    return jax.tree.map(jnp.asarray, arguments.arrays("measure(moment)", measure(moment)))
 
 
 # Device buffers of fixed size for measurements; the host empties them between chunks.
@@ -401,7 +404,8 @@ def start(
             carried = jax.tree.map(partial(_repeated, seeds=seeds), value)
             if begun := getattr(metric, "begun", None):  # the live checks note what the first state holds
                 carried = (jax.vmap(begun) if program.is_batched else begun)(carried, state)
-            totals[name] = (*totals.get(name, ()), carried) if isinstance(metric.measure, Total) else carried
+            totals[name] = (*totals[name], carried) if isinstance(metric.measure, Total) else carried
+
     core = LoopCarry(
         num_steps=arrays.zeros((), jnp.int32),
         state=state if is_owned else jax.tree.map(arrays.copied, state),
@@ -432,12 +436,12 @@ def probe(program: Program, keys: Array, core: LoopCarry, data: PyTree) -> tuple
     info = step(program, keys, core.num_steps, core.state, data)[1]
     if program.mesh is None:
         return _losses(info), info.workers
-    everywhere = NamedSharding(program.mesh, PartitionSpec())  # because every process reads them
-    return lax.with_sharding_constraint((_losses(info), info.workers), everywhere)
+    replicated = NamedSharding(program.mesh, PartitionSpec())  # because every process reads them
+    return lax.with_sharding_constraint((_losses(info), info.workers), replicated)
 
 
 def _losses(info: Info) -> Array:
-    """Return the losses that tell whether a run has diverged: those of empty slots do not."""
+    """Return the losses with 0 in empty slots, which say nothing about divergence."""
     return jnp.where(info.workers >= 0, info.losses, jnp.zeros_like(info.losses))
 
 
@@ -496,19 +500,23 @@ def _measure_and_step(
 ) -> Carry:
     """Measure the separate metrics if any is due, then step until one is due again; without any, step once."""
     core, rows = carry
-    apart = [(name, metric) for name, metric in program.metrics if name in program.apart]
+    separate_metrics = [(name, metric) for name, metric in program.metrics if name in program.apart]
     one_step: Callable[..., Any] = partial(_step, program, keys, data, begin, last)
     measure: Callable[..., Any] = partial(_measure_apart, program, keys, data, begin, last)
     if program.mesh is not None and not program.is_plain and _engine.is_available("pruning"):
-        one_step, measure = pruned(one_step), pruned(measure)  # an unused field of `Info` could cost an all-reduce
-    if not apart:
+        # an unused field of `Info` could cost an all-reduce
+        one_step = pruned(one_step)
+        measure = pruned(measure)
+    if not separate_metrics:
         return one_step(carry)
+
     t = core.num_steps
-    is_any_due = jnp.any(jnp.stack([is_due(metric, t, last) for _, metric in apart]))
+    is_any_due = jnp.any(jnp.stack([is_due(metric, t, last) for _, metric in separate_metrics]))
     # a loop of at most one pass, because XLA would copy the state for a condition
     _, core, rows = lax.while_loop(lambda pending: pending[0], measure, (is_any_due, core, rows))
+
     next_due = jnp.minimum(end, jnp.where(t < last, last, end))
-    for _, metric in apart:
+    for _, metric in separate_metrics:
         # the step at which this metric is next due, written so that it cannot overflow
         next_due = t + jnp.minimum(next_due - t, metric.every - _remainder(t, metric.every))
     return lax.while_loop(partial(_should_continue, program, next_due, may_stop), one_step, (core, rows))
@@ -521,13 +529,13 @@ def _measure_apart(
     _, core, rows = carry
     t = core.num_steps
     new_state, info = step(program, keys, t, core.state, data)
-    written = {}
+    new_rows = {}
     for name, metric in program.metrics:
         if name in program.apart:
             value = value_if_due(program, metric, t, last, keys, core.state, new_state, info, data)
-            written[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
+            new_rows[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
     # Without the barrier XLA sees the core as a constant of the loop, and copies it twice.
-    return jnp.zeros((), bool), lax.optimization_barrier(core), {**rows, **written}
+    return jnp.zeros((), bool), lax.optimization_barrier(core), {**rows, **new_rows}
 
 
 def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array, carry: Carry) -> Carry:
@@ -540,13 +548,15 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         for name, metric in metrics.items()
         if is_carried(metric)
     }
+
     take_step = partial(_measured_together, program, metrics, t, last)
     if program.is_plain:
         plain = partial(_reference.step, program.algorithm, metrics, t, last)
         take_step = partial(jax.vmap(plain, (0, 0, None)) if program.is_batched else plain)
     (new_state, carried), values, info = take_step(keys, (core.state, carried), data)
+
     totals = dict(carried)
-    written = {}
+    new_rows = {}
     for name, metric in metrics.items():
         value = values[name]
         if isinstance(metric.measure, Total):
@@ -554,7 +564,8 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
             high, low = (jnp.where(_remainder(t, metric.every) == 0, jnp.zeros_like(part), part) for part in value)
             totals[name] = (high, low, carried[name]) if name in carried else (high, low)
         # written at every step: a condition would keep XLA from updating the buffer in place
-        written[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
+        new_rows[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
+
     new_core = LoopCarry(
         num_steps=t + 1,
         state=new_state,
@@ -563,7 +574,7 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         workers=info.workers if program.is_checked else core.workers,
         num_failures=core.num_failures + jnp.sum(info.num_failures, dtype=jnp.int32),
     )
-    return _kept_in_place(program, new_core, {**rows, **written})
+    return _kept_in_place(program, new_core, {**rows, **new_rows})
 
 
 def _measured_together(
@@ -580,15 +591,15 @@ def _measured_together(
     values = {}
     new_state, info = step(program, keys, t, state, data)
     carried = dict(carried)
-    taken = (keys, state, new_state, info, data)
+    transition = (keys, state, new_state, info, data)
     for name, metric in metrics.items():
         if isinstance(metric.measure, Running):
-            carried[name] = update_running(program, metric, t, carried[name], *taken, t == last)
+            carried[name] = update_running(program, metric, t, carried[name], *transition, t == last)
             values[name] = read(program, metric, carried[name])
         elif name in carried:
-            carried[name], values[name] = update_running(program, metric, t, carried[name], *taken, t == last)
+            carried[name], values[name] = update_running(program, metric, t, carried[name], *transition, t == last)
         else:
-            values[name] = value_if_due(program, metric, t, last, *taken)
+            values[name] = value_if_due(program, metric, t, last, *transition)
     return (new_state, carried), values, info
 
 
@@ -596,8 +607,8 @@ def _written(program: Program, buffer: PyTree, row: Array, value: PyTree) -> PyT
     """Write a row. On a mesh, first replicate the value, or XLA splits the buffer and gathers it at every step."""
     if program.mesh is None:
         return stacked.put_row(buffer, row, value)
-    everywhere = partial(lax.with_sharding_constraint, shardings=NamedSharding(program.mesh, PartitionSpec()))
-    return everywhere(stacked.put_row(everywhere(buffer), row, everywhere(value)))
+    replicate = partial(lax.with_sharding_constraint, shardings=NamedSharding(program.mesh, PartitionSpec()))
+    return replicate(stacked.put_row(replicate(buffer), row, replicate(value)))
 
 
 def _zeros_like(shapes: PyTree) -> PyTree:
@@ -613,8 +624,8 @@ def _kept_in_place(program: Program, core: LoopCarry, rows: dict[str, PyTree]) -
     """Keep core and buffers sharded as `devices.place` does, so that the next chunk can use the same program."""
     if program.mesh is None:
         return core, rows
-    placed = devices.shardings(core, program.mesh), NamedSharding(program.mesh, PartitionSpec())
-    return lax.with_sharding_constraint((core, rows), placed)
+    shardings = devices.shardings(core, program.mesh), NamedSharding(program.mesh, PartitionSpec())
+    return lax.with_sharding_constraint((core, rows), shardings)
 
 
 def _add(total: tuple[Array, Array], value: Array) -> tuple[Array, Array]:

@@ -75,56 +75,58 @@ class Given(NamedTuple):
     may_stop: Any
 
 
-def window_memory(program: Program, given: Given) -> Memory | None:
+def window_memory(program: Program, inputs: Given) -> Memory | None:
     """Return memory for the rows of the windows in flight and the next one; None if steps need whole batches."""
     n = program.algorithm.num_workers
     if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1 or not _engine.is_available("prefetching of rows"):
         return None
     try:
-        predicted = _prefetch.eval_shape(program, given)
+        predicted = _prefetch.eval_shape(program, inputs)
     except _engine.rows_read.UnknownRowsError:
         return None
     if not 0 < max(workers.shape[1] for workers in predicted) <= n // 2:
         return None
-    pairs = zip(predicted, jax.tree.leaves(given.data), strict=True)
-    of_step = [jax.ShapeDtypeStruct((workers.shape[1], *leaf.shape[1:]), leaf.dtype) for workers, leaf in pairs]
-    length = max(1, min(WINDOW_BYTES // max(1, stacked.num_bytes(of_step)), LONGEST_WINDOW, predicted[0].shape[0]))
-    return [[_aligned((length, *rows.shape), rows.dtype) for rows in of_step] for _ in range(NUM_AHEAD + 1)]
+
+    pairs = zip(predicted, jax.tree.leaves(inputs.data), strict=True)
+    row_shapes = [jax.ShapeDtypeStruct((workers.shape[1], *leaf.shape[1:]), leaf.dtype) for workers, leaf in pairs]
+    length = max(1, min(WINDOW_BYTES // max(1, stacked.num_bytes(row_shapes)), LONGEST_WINDOW, predicted[0].shape[0]))
+    return [[_aligned((length, *rows.shape), rows.dtype) for rows in row_shapes] for _ in range(NUM_AHEAD + 1)]
 
 
 def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
     """Return zeros that begin at a multiple of 64 bytes, which a CPU device reads without a copy."""
     size = math.prod(shape) * dtype.itemsize
     memory = np.zeros(size + 64, np.uint8)
-    return memory[-memory.ctypes.data % 64 :][:size].view(dtype).reshape(shape)
+    offset = -memory.ctypes.data % 64
+    return memory[offset : offset + size].view(dtype).reshape(shape)
 
 
-def advance(program: Program, given: Given, draw: Draw, memory: Memory) -> Given:
+def advance(program: Program, inputs: Given, draw: Draw, memory: Memory) -> Given:
     """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
-    done = int(given.core.num_steps)
-    end = int(given.end)
+    done = int(inputs.core.num_steps)
+    end = int(inputs.end)
     length = len(memory[0][0])
     while True:
-        predicted = jax.device_get(_prefetch(program, given))
+        predicted = jax.device_get(_prefetch(program, inputs))
         start = done
         stop = min(end, done + len(predicted[0]))
         in_flight: deque[tuple[Array, int]] = deque()
         # a window without steps compiles the program
         for first, rows in zip(range(start, max(stop, start + 1), length), itertools.cycle(memory)):
             until = min(stop, first + length)
-            workers = [each[first - start : until - start] for each in predicted]
+            workers = [indices[first - start : until - start] for indices in predicted]
             draw(first, workers, rows)
-            workers = [np.resize(each, (length, each.shape[1])) for each in workers]
+            workers = [np.resize(indices, (length, indices.shape[1])) for indices in workers]
             window = _Window(np.int32(first), np.int32(start), workers, rows)
-            core, buffers, table, reached = _compiled(program)(*given._replace(end=np.int32(until)), window)
-            given = given._replace(core=core, buffers=buffers, data=table)
+            core, buffers, table, reached = _compiled(program)(*inputs._replace(end=np.int32(until)), window)
+            inputs = inputs._replace(core=core, buffers=buffers, data=table)
             in_flight.append((reached, until))
             # the memory of the oldest window is used next
             if len(in_flight) > NUM_AHEAD and np.less(*jax.block_until_ready(in_flight.popleft())):
                 break
         done = int(jax.block_until_ready(reached))
         if done in (start, end):  # no step is taken after a non-finite loss
-            return given
+            return inputs
 
 
 class _Window(NamedTuple):
@@ -140,48 +142,52 @@ class _Window(NamedTuple):
     """[length, k, b, ...]."""
 
 
-def _next_core(program: Program, given: Given) -> tuple[LoopCarry, dict[str, PyTree]]:
+def _next_core(program: Program, inputs: Given) -> tuple[LoopCarry, dict[str, PyTree]]:
     """Take one step with all measurements, and no loop around it."""
-    core, buffers, keys, data, begin, _, last, _ = given
+    core, buffers, keys, data, begin, _, last, _ = inputs
     return _program._step(program._replace(apart=()), keys, data, begin, last, (core, buffers))
 
 
 @partial(jax.jit, static_argnums=0, inline=True)
-def _workers(program: Program, given: Given) -> list[Array]:
+def _workers(program: Program, inputs: Given) -> list[Array]:
     """Return the rows that the next step and its measurements read, int32[k] for each leaf of the data."""
-    traced = _engine.jaxprs.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(given))
+    traced = _engine.jaxprs.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(inputs))
     if traced.effects:  # they would happen twice
         raise _engine.rows_read.UnknownRowsError("effects")
-    tables = [_engine.rows_read.Table([]) for _ in jax.tree.leaves(given.data)]
-    before = jax.tree.leaves(given[:3])
-    after = jax.tree.leaves(given[4:])
-    if any(
-        isinstance(each, _engine.rows_read.Table)
-        for each in _engine.rows_read.follow(traced, [*before, *tables, *after])
-    ):
+
+    tables = [_engine.rows_read.Table([]) for _ in jax.tree.leaves(inputs.data)]
+    before = jax.tree.leaves(inputs[:3])
+    after = jax.tree.leaves(inputs[4:])
+    results = _engine.rows_read.follow(traced, [*before, *tables, *after])
+    if _engine.rows_read.has_table(results):
         raise _engine.rows_read.UnknownRowsError("the state keeps the batch")
     return [jnp.concatenate([np.zeros(0, np.int32), *map(jnp.ravel, table.rows)]) for table in tables]
 
 
 @partial(jax.jit, static_argnums=0)
-def _prefetch(program: Program, given: Given) -> list[Array]:
+def _prefetch(program: Program, inputs: Given) -> list[Array]:
     """Return `_workers` of the steps up to `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
-    first = given.core.num_steps
-    now = _workers(program, given)
+    first = inputs.core.num_steps
+    next_workers = _workers(program, inputs)
 
-    def take_step(found: list[Array], core: LoopCarry, data: PyTree) -> tuple[list[Array], LoopCarry]:
-        own = given._replace(core=core, data=data)
+    def take_step(predicted: list[Array], core: LoopCarry, data: PyTree) -> tuple[list[Array], LoopCarry]:
+        step_inputs = inputs._replace(core=core, data=data)
         write = partial(lax.dynamic_update_index_in_dim, index=core.num_steps - first, axis=0)
-        return jax.tree.map(write, found, _workers(program, own)), _next_core(program, own)[0]
+        return jax.tree.map(write, predicted, _workers(program, step_inputs)), _next_core(program, step_inputs)[0]
 
-    carry = [jnp.zeros((HORIZON, len(workers)), jnp.int32) for workers in now], given.core
-    step, is_needed, is_read = _engine.jaxprs.needed_part(jax.make_jaxpr(take_step)(*carry, given.data), len(now))
+    carry = [jnp.zeros((HORIZON, len(workers)), jnp.int32) for workers in next_workers], inputs.core
+    step, is_needed, is_read = _engine.jaxprs.needed_part(
+        jax.make_jaxpr(take_step)(*carry, inputs.data), len(next_workers)
+    )
     if any(is_read):
-        return [workers[None] for workers in now]
-    needed = [leaf for leaf, is_in in zip(jax.tree.leaves(carry), is_needed, strict=True) if is_in]
+        return [workers[None] for workers in next_workers]
+
+    needed = list(itertools.compress(jax.tree.leaves(carry), is_needed))
     one_pass = partial(jax_internals.eval_jaxpr, step.jaxpr, step.consts)
-    found: list[Array] = lax.fori_loop(0, jnp.minimum(given.end - first, HORIZON), lambda _, x: one_pass(*x), needed)
-    return found[: len(now)]
+    predicted: list[Array] = lax.fori_loop(
+        0, jnp.minimum(inputs.end - first, HORIZON), lambda _, x: one_pass(*x), needed
+    )
+    return predicted[: len(next_workers)]
 
 
 @lru_cache(maxsize=32)
@@ -191,30 +197,30 @@ def _compiled(program: Program) -> Callable[..., Any]:
 
 def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, PyTree], PyTree, Array]:
     """Take the steps of a window while they read the predicted rows; return core, buffers, table and steps taken."""
-    given = Given(*arguments[:-1])
+    inputs = Given(*arguments[:-1])
     window = arguments[-1]
 
-    def of_step(core: LoopCarry, tree: PyTree) -> PyTree:
-        place = core.num_steps - window.first
-        return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, place, keepdims=False), tree)
+    def current_row(core: LoopCarry, tree: PyTree) -> PyTree:
+        index = core.num_steps - window.first
+        return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, index, keepdims=False), tree)
 
     def should_continue(carry: tuple[LoopCarry, PyTree, PyTree]) -> Array:
         core = carry[0]
-        t = carry[0].num_steps
-        found = _workers(program, given._replace(core=core))
-        is_predicted = jnp.all(jnp.concatenate(found) == jnp.concatenate(of_step(core, window.workers)))
+        t = core.num_steps
+        actual = _workers(program, inputs._replace(core=core))
+        is_predicted = jnp.all(jnp.concatenate(actual) == jnp.concatenate(current_row(core, window.workers)))
         has_rows = (t >= window.first) & (is_predicted | (t == window.certain))
-        return has_rows & _program._should_continue(program, given.end, given.may_stop, carry[:2])
+        return has_rows & _program._should_continue(program, inputs.end, inputs.may_stop, carry[:2])
 
     def take_step(carry: tuple[LoopCarry, PyTree, PyTree]) -> tuple[LoopCarry, PyTree, PyTree]:
         core, buffers, table = carry
         leaves, treedef = jax.tree.flatten(table)
-        workers, rows = of_step(core, (window.workers, window.rows))
+        workers, rows = current_row(core, (window.workers, window.rows))
         written = jax.tree.map(lambda leaf, at, new: leaf.at[at].set(new, mode="clip"), leaves, workers, rows)
         table = jax.tree.unflatten(treedef, written)
-        own = given._replace(core=core, buffers=buffers, data=table, end=core.num_steps + 1)
-        return *_program.advance(program, *own)[:2], table
+        step_inputs = inputs._replace(core=core, buffers=buffers, data=table, end=core.num_steps + 1)
+        return *_program.advance(program, *step_inputs)[:2], table
 
-    start = given.core, given.buffers, given.data
+    start = inputs.core, inputs.buffers, inputs.data
     core, buffers, table = lax.while_loop(_engine.jaxprs.pruned(should_continue), take_step, start)
     return core, buffers, table, jnp.copy(core.num_steps)

@@ -33,8 +33,11 @@ def run(
 
     with _engine.switched(False):
         state = first_state(algorithm, key, init_key(key), params)
-        carried = {name: first_carried(each, algorithm, state) for name, each in metrics.items() if is_carried(each)}
+        carried = {
+            name: first_carried(metric, algorithm, state) for name, metric in metrics.items() if is_carried(metric)
+        }
         (state, _), values = lax.scan(advance, (state, carried), jnp.arange(num_steps, dtype=jnp.int32))
+
     history = {}
     for name, (measure, every) in metrics.items():
         steps = np.union1d(np.arange(0, num_steps, every), [num_steps - 1])
@@ -51,6 +54,7 @@ def step(
     key = base.step_key(key, t)
     new_state, info = algorithm.step(key, state, data)
     moment = moment_of(algorithm, t, data, key, state, new_state, info)
+
     carried = dict(carried)
     values = {}
     for name, (measure, every) in metrics.items():

@@ -118,8 +118,8 @@ def _find(metric: str, names: Collection[str]) -> str | None:
     if metric in names:
         return metric
     short = str(metric).removeprefix("test.")
-    found = [name for name in names if short.startswith("test_") and name.rpartition(".")[2] == short]
-    return found[0] if len(found) == 1 else None
+    matches = [name for name in names if short.startswith("test_") and name.rpartition(".")[2] == short]
+    return matches[0] if len(matches) == 1 else None
 
 
 def _leaves(trees: Mapping[str, PyTree]) -> dict[str, Any]:
@@ -194,7 +194,8 @@ class Sweep(NamedTuple):
             metric: as in `curves`.
         """
         values = self.curves(metric)[1][:, :, -1]
-        if name := _find(metric, final := _leaves(self.final)):
+        final = _leaves(self.final)
+        if name := _find(metric, final):
             values = np.asarray(final[name], np.float64).reshape(*values.shape, -1).mean(axis=2)
         leaves = [leaf.reshape(*values.shape, -1) for leaf in (values, *jax.tree.leaves(self.params))]
         return np.where(np.all([np.isfinite(leaf).all(axis=2) for leaf in leaves], axis=0), values, np.inf)
@@ -226,25 +227,31 @@ class Sweep(NamedTuple):
         Raises:
             ValueError: every run has diverged, or there is no such metric.
         """
-        last = self._costs(metric, maximize)
-        means = last.mean(axis=1)
-        place = int(np.argmin(means))
-        if not np.isfinite(means[place]):
+        costs = self._costs(metric, maximize)
+        means = costs.mean(axis=1)
+        best_index = int(np.argmin(means))
+        if not np.isfinite(means[best_index]):
             raise ValueError(
                 f"every run has diverged: metric = {metric!r} is not finite at any point; try smaller step sizes"
             )
+
         edges = []
-        for name, value in self.points[place].items():
+        for name, value in self.points[best_index].items():
             tried = [point[name] for point in self.points]
             kinds = set(map(type, tried))  # two integers are usually alternatives, rather than the ends of a range
             has_range = kinds <= {int, float} and len(set(tried)) > (1 if float in kinds else 2)
             if has_range and value in (min(tried), max(tried)) and value not in self.limits.get(name, ()):
                 edges.append(name)
-        value, low, high = map(float, bands.of_metric(metric, self.last(metric)[place]))
-        others = [other for other in np.argsort(means, kind="stable") if other != place and np.isfinite(means[other])]
-        excess = bands.of_mean((last[others] - last[place]).T)
+
+        value, low, high = map(float, bands.of_metric(metric, self.last(metric)[best_index]))
+        others = [
+            other for other in np.argsort(means, kind="stable") if other != best_index and np.isfinite(means[other])
+        ]
+        excess = bands.of_mean((costs[others] - costs[best_index]).T)
         ties = [other for other, least in zip(others, np.fmin(excess.low, excess.middle), strict=True) if least <= 0]
-        return Best(self.points[place], value, low, high, tuple(edges), tuple(self.points[other] for other in ties))
+        return Best(
+            self.points[best_index], value, low, high, tuple(edges), tuple(self.points[other] for other in ties)
+        )
 
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame like `Result.to_frame`, with one more column for each swept name."""
@@ -301,8 +308,8 @@ class StoredRun(NamedTuple):
 
     def name_of(self, metric: str) -> str | None:
         """Return the name under which the run has measured a metric of `elastic_jax.metrics`; None if it has not."""
-        if found := _find(metric, self.history):
-            return found
+        if match := _find(metric, self.history):
+            return match
         for name, measure in self.config.get("measures", {}).items():
             if measure.get("part") == f"metrics.{metric}" and name in self.history:
                 return str(name)
@@ -334,17 +341,20 @@ class StoredRun(NamedTuple):
 
 def record_divergence(folder: Path | None, divergence: Divergence | None) -> None:
     """Write what `StoredRun.divergence` returns: the measurements alone may end before the loss is infinite."""
-    if folder is not None and divergence is None:
-        (folder / run_folder.DIVERGENCE).unlink(missing_ok=True)
-    elif folder is not None and divergence is not None:
-        run_folder.write_atomically(folder / run_folder.DIVERGENCE, json.dumps(divergence._asdict()) + "\n")
+    if folder is None:
+        return
+    path = folder / run_folder.DIVERGENCE
+    if divergence is None:
+        path.unlink(missing_ok=True)
+    else:
+        run_folder.write_atomically(path, json.dumps(divergence._asdict()) + "\n")
 
 
 def record_final(folder: Path, result: Result, optimal_value: float | None = None) -> None:
     """Write what `StoredRun.final` and `StoredRun.optimal_value` hold."""
     rows = {name: (np.zeros(1), tree) for name, tree in result.final.items()}
     curves = measurements.of_history(rows, has_seeds=result.seed_strategy is not None)
-    values = {name: each[:, 0].astype(float).tolist() for name, (_, each) in curves.items()}
+    values = {name: curve[:, 0].astype(float).tolist() for name, (_, curve) in curves.items()}
     record = {"num_steps": result.num_steps, "values": values, "optimal_value": optimal_value}
     run_folder.write_atomically(folder / FINAL, texts.as_json(record))
 
@@ -352,8 +362,8 @@ def record_final(folder: Path, result: Result, optimal_value: float | None = Non
 def add_final(folder: Path, values: Mapping[str, np.ndarray]) -> None:
     """Add {name: [S, ...]} to the final values of a finished run."""
     record = json.loads((folder / FINAL).read_bytes())
-    added = {name: each.reshape(len(each), -1).astype(float).tolist() for name, each in values.items()}
-    record["values"] |= {name: rows for name, rows in added.items() if name not in record["values"]}
+    for name, array in values.items():
+        record["values"].setdefault(name, array.reshape(len(array), -1).astype(float).tolist())
     run_folder.write_atomically(folder / FINAL, texts.as_json(record))
 
 
@@ -377,12 +387,13 @@ def read(folder: Path | str) -> StoredRun:
         ValueError: it is not a run folder, or its files were changed.
         NewerFormat: the folder was written by a later version.
     """
-    place = arguments.folder("folder", folder)
-    record = run_folder.read_config(place / run_folder.CONFIG)
-    if record is None or not (place / run_folder.METRICS).exists():
+    path = arguments.folder("folder", folder)
+    record = run_folder.read_run_record(path)
+    table = path / run_folder.METRICS
+    if record is None or not table.exists():
         missing = run_folder.CONFIG if record is None else run_folder.METRICS
-        raise ValueError(f"{place} is not a run folder: {missing} is missing")
-    table = place / run_folder.METRICS
+        raise ValueError(f"{path} is not a run folder: {missing} is missing")
+
     curves = measurements.curves(table)
     curves = measurements.of_file(table) if curves is None else curves
-    return StoredRun(place, record["run"], curves, _read_final(place, curves))
+    return StoredRun(path, record, curves, _read_final(path, curves))

@@ -84,39 +84,41 @@ def plan(
         num_points: of a sweep; 0 for a run.
     """
     is_batchable = jax.random.key_impl(key) not in NOT_BATCHED
-    one_key = (seeds or 1) == 1 and is_batchable
-    one_schedule = share_schedule and seeds is not None
-    keys = jax.ShapeDtypeStruct((2,) if one_schedule else key.shape, key.dtype)
-    one_schedule = one_schedule and is_batchable and not one_key
+    shares_key = (seeds or 1) == 1 and is_batchable
+    shares_schedule = share_schedule and seeds is not None
+    keys = jax.ShapeDtypeStruct((2,) if shares_schedule else key.shape, key.dtype)
+    shares_schedule = shares_schedule and is_batchable and not shares_key
 
     def init(init_key: Array, keys: Array, start: PyTree) -> PyTree:
         return first_state(algorithm, keys, init_key, start)
 
     # Parameters count as different, and so do large leaves: a shared leaf is copied to all lanes in every step.
-    begun, state = jax.make_jaxpr(init, return_shape=True)(jax.ShapeDtypeStruct((), key.dtype), keys, start)
-    given = [not (one_key or one_schedule), not one_key, *[True] * len(jax.tree.leaves(start))]
-    leaves = zip(_engine.batching.follow(begun.jaxpr, given).differs, jax.tree.leaves(state), strict=True)
-    at_first = [differs or stacked.num_bytes(leaf) > SMALL_STATE_BYTES for differs, leaf in leaves]
+    traced_init, state = jax.make_jaxpr(init, return_shape=True)(jax.ShapeDtypeStruct((), key.dtype), keys, start)
+    inputs_differ = [not (shares_key or shares_schedule), not shares_key, *[True] * len(jax.tree.leaves(start))]
+    leaves = zip(_engine.batching.follow(traced_init.jaxpr, inputs_differ).differs, jax.tree.leaves(state), strict=True)
+    state_differs = [differs or stacked.num_bytes(leaf) > SMALL_STATE_BYTES for differs, leaf in leaves]
 
     step = traced_once(algorithm)
-    of_keys = [not one_key]
-    if one_schedule:
+    keys_differ = [not shares_key]
+    if shares_schedule:
         step = _engine.batching.with_schedule_apart(step)
-        of_keys = [False, True]
-    program = jax.make_jaxpr(step)(*[keys] * len(of_keys), state, data).jaxpr
-    given = [*of_keys, *at_first, *[False] * len(jax.tree.leaves(data))]
-    flow = _engine.batching.follow_loop(program, given, slice(len(of_keys), len(of_keys) + len(at_first)))
+        keys_differ = [False, True]
+    program = jax.make_jaxpr(step)(*[keys] * len(keys_differ), state, data).jaxpr
+    inputs_differ = [*keys_differ, *state_differs, *[False] * len(jax.tree.leaves(data))]
+    flow = _engine.batching.follow_loop(
+        program, inputs_differ, slice(len(keys_differ), len(keys_differ) + len(state_differs))
+    )
     is_equal = tuple(not differs for differs in flow.differs)
-    shared = Shared(one_key, one_schedule, is_equal[: len(at_first)], is_equal[len(at_first) :])
+    shared = Shared(shares_key, shares_schedule, is_equal[: len(state_differs)], is_equal[len(state_differs) :])
 
-    wasted = sum(map(_bytes_of_all_ways, flow.choices))
+    wasted_bytes = sum(map(_bytes_of_all_ways, flow.choices))
     if platforms.is_cpu():
         # Batches save only the overhead of small operations, and make convolutions grouped ones, which are slow.
-        most = max(SMALL_STATE_BYTES, LOOP_BYTES * (seeds or 1) * (num_points or 1))
+        max_bytes = max(SMALL_STATE_BYTES, LOOP_BYTES * (seeds or 1) * (num_points or 1))
         convolves = _engine.jaxprs.count(program, "conv_general_dilated") > 0
-        is_slow = convolves or max(wasted, stacked.num_bytes(state)) > most
+        is_slow = convolves or max(wasted_bytes, stacked.num_bytes(state)) > max_bytes
     else:
-        is_slow = wasted > ACCELERATOR_BYTES
+        is_slow = wasted_bytes > ACCELERATOR_BYTES
     return Plan("loop" if is_slow or not is_batchable else "vmap", shared)
 
 
@@ -128,7 +130,7 @@ def _bytes_of_all_ways(choice: JaxprEqn) -> float:
 
 def holds(shared: Shared, state: PyTree) -> bool:
     """Return whether the shared leaves of a state [S, ...] are equal; other code may have stored it."""
-    leaves = (leaf for leaf, is_one in zip(jax.tree.leaves(state), shared.state, strict=True) if is_one)
+    leaves = (leaf for leaf, is_shared in zip(jax.tree.leaves(state), shared.state, strict=True) if is_shared)
     return all(len({row.tobytes() for row in _numbers(leaf)}) == 1 for leaf in leaves)
 
 

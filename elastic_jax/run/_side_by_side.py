@@ -35,7 +35,7 @@ def side_by_side(function: Callable[[Item], Value], items: Iterable[Item], *, pr
     arguments.function("function", function, "of one item")
     arguments.flag("progress", progress)
     errors: list[BaseException] = []
-    is_on = _engine.is_on()
+    is_engine_on = _engine.is_on()
     with console.interrupts() as shared, ThreadPoolExecutor(NUM_THREADS) as threads:
         # outside the main thread, all runs of the process share the request to stop
         interruption = shared if threading.current_thread() is threading.main_thread() else console.Interrupts()
@@ -44,7 +44,7 @@ def side_by_side(function: Callable[[Item], Value], items: Iterable[Item], *, pr
             try:
                 if interruption.name is not None:
                     raise KeyboardInterrupt(interruption.name)
-                with _engine.switched(is_on):
+                with _engine.switched(is_engine_on):
                     return function(item)
             except BaseException as error:
                 errors.append(error)
@@ -52,7 +52,7 @@ def side_by_side(function: Callable[[Item], Value], items: Iterable[Item], *, pr
                 raise
 
         # each in a copy of this context, in which a dry run records programs instead of running them
-        calls = [threads.submit(contextvars.copy_context().run, call, item) for item in items]
+        futures = [threads.submit(contextvars.copy_context().run, call, item) for item in items]
     if errors:
         raise errors[0]
-    return [each.result() for each in calls]
+    return [future.result() for future in futures]

@@ -25,9 +25,9 @@ def init_key(key: Array) -> Array:
     return base.step_key(key[0] if key.ndim else key, INIT)
 
 
-def is_function(given: object) -> bool:
+def is_function(value: object) -> bool:
     """Return whether something is a function, and not a tree that can be called, as a model of Equinox can."""
-    return callable(given) and jax.tree_util.all_leaves([given])
+    return callable(value) and jax.tree_util.all_leaves([value])
 
 
 def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Params) -> PyTree:
@@ -70,9 +70,9 @@ def start_of(metric: Metric, algorithm: Algorithm | None = None, params: Params 
     """
     start: Callable[..., PyTree] | None = cast(Running | Total, metric.measure).start
     assert start is not None
-    number = 1 if isinstance(metric.measure, Total) else arguments.num_positional(start)
-    given = (algorithm, pytrees.zeros(params))[:number]
-    return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*given)))
+    num_arguments = 1 if isinstance(metric.measure, Total) else arguments.num_positional(start)
+    start_arguments = (algorithm, pytrees.zeros(params))[:num_arguments]
+    return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*start_arguments)))
 
 
 def first_carried(metric: Metric, algorithm: Algorithm, state: PyTree) -> PyTree:

@@ -142,6 +142,7 @@ def sweep(
         if not can_widen(over):
             raise ValueError(f"widen = {widen!r} needs a name with two or more real numbers in over, e.g. [0.01, 0.1]")
     run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
+
     points = _points(build, grid)
     arguments.keys("key", key)
     init = params
@@ -151,26 +152,31 @@ def sweep(
         old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
         build = partial(_by_old_rules, build, rules)
         points = _points(build, grid)
+
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
-    numbers = [name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1]
+    real_names = [
+        name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1
+    ]
     dtype = min(dtypes, key=str)
-    traced = _traceable(build, points[0].values, pytrees.shapes(params), data, numbers)
+    traced = _traceable(build, points[0].values, pytrees.shapes(params), data, real_names)
 
-    swept: dict[tuple[Kind, bool], Algorithm] = {}
+    algorithms: dict[tuple[Kind, bool], Algorithm] = {}
     compiled: set[tuple[Kind, int]] = set()
 
-    def start(places: Sequence[Point], folder: str, recorded: Mapping[str, Any]) -> Result:
+    def run_program(group: Sequence[Point], folder: str, recorded: Mapping[str, Any]) -> Result:
         """Run these points, which differ only in traced numbers, in one program."""
-        ((kind, _),) = _by_program(places, traced).items()
-        first = places[0]
+        (kind,) = _by_program(group, traced)
+        first = group[0]
         fixed = {name: value for name, value in first.values.items() if name not in traced}
-        # points that are added later use the same object, and with it the compiled program
-        compiled.add((kind, len(places)))
-        earlier = None if run_dir is None else run_folder.read_config(run_dir / folder / run_folder.CONFIG)
-        is_told = earlier is None or TOLD in (earlier["run"].get("config") or {})
+        compiled.add((kind, len(group)))
+        program_dir = None if run_dir is None else run_dir / folder
+        stored = run_folder.read_run_record(program_dir)
+        is_told = stored is None or TOLD in (stored.get("config") or {})
         algorithm = _with_points(partial(build, **fixed), first.algorithm, is_told=is_told)
-        algorithm = swept.setdefault((kind, is_told), algorithm)
+        # points that are added later use the same object, and with it the compiled program
+        algorithm = algorithms.setdefault((kind, is_told), algorithm)
+
         with _engine.switched(engine), platforms.of_mesh(mesh):
             result = launch(
                 algorithm,
@@ -185,17 +191,17 @@ def sweep(
                 chunk=chunk,
                 on_divergence="continue",
                 mesh=mesh,
-                run_dir=None if run_dir is None else run_dir / folder,
+                run_dir=program_dir,
                 checkpoint_every=checkpoint_every,
                 config={
                     **(config or {}),
                     **recorded,
                     **({TOLD: True} if is_told else {}),
-                    "points": [{name: point.values[name] for name in traced} for point in places],
+                    "points": [{name: point.values[name] for name in traced} for point in group],
                 },
                 config_defaults=config_defaults,
                 progress=progress,
-                points=[{name: jnp.asarray(point.values[name], dtype) for name in traced} for point in places],
+                points=[{name: jnp.asarray(point.values[name], dtype) for name in traced} for point in group],
                 described=first.algorithm,
             )
         return result._replace(state=None, params=devices.gather(result.params))  # the next program needs the room
@@ -203,22 +209,23 @@ def sweep(
     groups: list[Sequence[Point]] = []
     results: list[Result] = []
 
-    def start_all(added: Sequence[Point], what: str, *, is_first: bool) -> None:
-        place = run_dir if processes.writes(processes.get_default_mesh() if mesh is None else mesh) else None
+    def run_points(added: Sequence[Point], heading: str, *, is_first: bool) -> None:
+        output_folder = run_dir if processes.writes(processes.get_default_mesh() if mesh is None else mesh) else None
         programs = _programs(run_dir, added, traced, is_first=is_first)
         for number, program in enumerate(programs, 1):
             if announce is not None:
-                announce(f"{what} {number} of {len(programs)}: {_summary(program.points)}")
+                announce(f"{heading} {number} of {len(programs)}: {_summary(program.points)}")
             # a folder of an earlier version may hold other points, which `launch` refuses
-            is_new = place is not None and not (place / program.folder / run_folder.CONFIG).exists()
-            if place is not None and is_new:
-                _add_program(place, program)
-            results.append(start(program.points, program.folder, program.recorded))
+            is_new = output_folder is not None and not (output_folder / program.folder / run_folder.CONFIG).exists()
+            if output_folder is not None and is_new:
+                _add_program(output_folder, program)
+            results.append(run_program(program.points, program.folder, program.recorded))
             groups.append(program.points)
-            if place is not None and not is_new:
-                _add_program(place, program)
+            if output_folder is not None and not is_new:
+                _add_program(output_folder, program)
 
-    start_all(points, "program", is_first=True)
+    run_points(points, "program", is_first=True)
+
     readers = _readers(over)
     for widening in range(1, 1 + (0 if widen is None else MAX_WIDENINGS)):
         means = _merge_results(points, groups, results, seeds)._costs(str(widen)).mean(axis=1)
@@ -230,7 +237,8 @@ def sweep(
         grid = wider
         points = _points(build, wider)
         added = [point for point in points if point.texts not in tried]
-        start_all(added, f"widening {widening}, program", is_first=False)
+        run_points(added, f"widening {widening}, program", is_first=False)
+
     ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _has_ends(pairs)}
     ends = {name: _limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
     return _merge_results(points, groups, results, seeds)._replace(num_programs=len(compiled), limits=ends)
@@ -253,7 +261,8 @@ def _points(build: Build, grid: Grid) -> list[Point]:
     """Return every combination; the last name changes fastest."""
     points = []
     for choice in itertools.product(*grid.values()):
-        labels, values = ({name: pair[side] for name, pair in zip(grid, choice, strict=True)} for side in (0, 1))
+        labels = {name: label for name, (label, _) in zip(grid, choice, strict=True)}
+        values = {name: value for name, (_, value) in zip(grid, choice, strict=True)}
         points.append(Point(labels, values, build(**values)))
     return points
 
@@ -271,16 +280,14 @@ def _by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, li
     return groups
 
 
-def _summary(places: Sequence[Point]) -> str:
+def _summary(group: Sequence[Point]) -> str:
     """Return the values of some points as short text, such as "step_size=0.01,0.1 period=8"."""
-    shown = {
-        name: dict.fromkeys(
-            label if isinstance(label, str) else descriptions.as_text(label)
-            for label in (point.labels[name] for point in places)
-        )
-        for name in places[0].labels
-    }
-    return " ".join(f"{name}={','.join(values)}" for name, values in shown.items())
+    assignments = []
+    for name in group[0].labels:
+        labels = [point.labels[name] for point in group]
+        texts = dict.fromkeys(label if isinstance(label, str) else descriptions.as_text(label) for label in labels)
+        assignments.append(f"{name}={','.join(texts)}")
+    return " ".join(assignments)
 
 
 # Folders of the programs.
@@ -297,23 +304,24 @@ class Program(NamedTuple):
 
 def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[str], *, is_first: bool) -> list[Program]:
     """Divide points into programs. Those that were started before, with some of these points, are resumed."""
-    left = {point.texts: point for point in points}
+    remaining = {point.texts: point for point in points}
     stored = {} if run_dir is None else read_points(run_dir)
     programs = []
     for folder, texts in stored.items():
-        config = run_folder.read_config(Path(str(run_dir)) / folder / run_folder.CONFIG)
-        if config is not None and all(each in left for each in texts):
-            recorded = config["run"].get("config") or {}
-            same = {"over": recorded["over"]} if "over" in recorded else {}
-            programs.append(Program(folder, [left.pop(each) for each in texts], same))
+        record = run_folder.read_run_record(Path(str(run_dir)) / folder)
+        if record is not None and all(point_texts in remaining for point_texts in texts):
+            recorded = record.get("config") or {}
+            recorded_grid = {"over": recorded["over"]} if "over" in recorded else {}
+            programs.append(Program(folder, [remaining.pop(point_texts) for point_texts in texts], recorded_grid))
+
     for number, group in enumerate(_by_program(points, traced).values()):
-        if places := [point for point in group if point.texts in left]:
+        if new_points := [point for point in group if point.texts in remaining]:
             folder = str(number)
-            texts = [each.texts for each in places]
+            texts = [point.texts for point in new_points]
             if not is_first or stored.get(folder, texts) != texts:  # process 0 may have listed these points already
                 # the same points have the same folder, whichever others were added before
                 folder = f"added-{zlib.crc32(repr(texts).encode()):08x}"
-            programs.append(Program(folder, places, {}))
+            programs.append(Program(folder, new_points, {}))
     return programs
 
 
@@ -321,7 +329,7 @@ def read_points(run_dir: Path) -> dict[str, list[tuple[str, ...]]]:
     """Return {folder of a program: the values of each point, as text}; empty for sweeps of earlier versions."""
     file = run_dir / POINTS
     stored = json.loads(file.read_text(encoding="utf-8")) if files.is_visible(file) else {}
-    return {folder: [tuple(each) for each in texts] for folder, texts in stored.items()}
+    return {folder: list(map(tuple, texts)) for folder, texts in stored.items()}
 
 
 def write_points(run_dir: Path, points: Mapping[str, Sequence[tuple[str, ...]]]) -> None:
@@ -343,10 +351,11 @@ def add_earlier_points(run_dir: Path, read: Callable[[Sequence[str]], Mapping[st
         run_dir: of the sweep.
         read: returns `over` of these flags.
     """
-    first = run_folder.read_config(run_dir / "0" / run_folder.CONFIG)
-    recorded = {} if first is None else first["run"].get("config") or {}
+    first_record = run_folder.read_run_record(run_dir / "0") or {}
+    recorded = first_record.get("config") or {}
     if (run_dir / POINTS).exists() or not recorded.get("over") or not recorded.get("points"):
         return
+
     grid = labelled_values(read(recorded["over"]))
     groups: dict[Kind, list[tuple[str, ...]]] = {}
     for choice in itertools.product(*grid.values()):
@@ -382,21 +391,21 @@ def numbers_in(texts: Sequence[Any]) -> tuple[list[float], Callable[[float], str
     """
     if len(texts) < 2 or not all(isinstance(text, str) for text in texts):
         return None
-    between = [_NUMBER.split(text) for text in texts]
-    found = [_NUMBER.findall(text) for text in texts]
-    if any(each != between[0] for each in between):
+    surroundings = [_NUMBER.split(text) for text in texts]
+    numerals = [_NUMBER.findall(text) for text in texts]
+    if any(pieces != surroundings[0] for pieces in surroundings):
         return None
-    places = [place for place, column in enumerate(zip(*found, strict=True)) if len(set(column)) > 1]
-    if len(places) != 1:
+    varying = [index for index, column in enumerate(zip(*numerals, strict=True)) if len(set(column)) > 1]
+    if len(varying) != 1:
         return None
-    (place,) = places
-    numbers = [ast.literal_eval(each[place]) for each in found]
+    (index,) = varying
+    numbers = [ast.literal_eval(row[index]) for row in numerals]
     if not _are_numbers(numbers) or len(set(numbers)) < len(numbers):
         return None
 
     def with_number(number: float) -> str:
-        filled = [*found[0][:place], f"{number:g}", *found[0][place + 1 :], ""]
-        return "".join(itertools.chain(*zip(between[0], filled, strict=True)))
+        filled = [*numerals[0][:index], f"{number:g}", *numerals[0][index + 1 :], ""]
+        return "".join(itertools.chain(*zip(surroundings[0], filled, strict=True)))
 
     return list(map(float, numbers)), with_number
 
@@ -428,25 +437,28 @@ def _widened(
     """
     wider = dict(grid)
     for name, pairs in grid.items():
-        parts = numbers_in([label for label, _ in pairs]) if name in readers else None
+        labels = [label for label, _ in pairs]
+        parts = numbers_in(labels) if name in readers else None
         if parts is None and not _is_range(pairs):
             continue
         numbers = [value for _, value in pairs] if parts is None else parts[0]
+
         tried = sorted(numbers)
-        at_best = numbers[[label for label, _ in pairs].index(best.labels[name])]
-        if has_diverged or at_best == tried[0]:
+        best_number = numbers[labels.index(best.labels[name])]
+        if has_diverged or best_number == tried[0]:
             number = _next_number(tried[::-1])
-        elif at_best == tried[-1]:
+        elif best_number == tried[-1]:
             number = _next_number(tried)
         else:
             continue
+
         try:
             label = number if parts is None else parts[1](number)
             value = number if parts is None else readers[name](str(label))
             build(**{**best.values, name: value})
         except (TypeError, ValueError):
             continue
-        ordered = sorted(zip([*numbers, number], [*pairs, (label, value)], strict=True), key=lambda each: each[0])
+        ordered = sorted(zip([*numbers, number], [*pairs, (label, value)], strict=True), key=lambda entry: entry[0])
         wider[name] = [pair for _, pair in ordered]
     return wider
 
@@ -481,15 +493,15 @@ def _next_number(numbers: Sequence[float]) -> float:
 
 def labelled_values(over: Any) -> Grid:
     """Return {name: [(label, value), ...]}; a value without a label is its own label, and scalars become Python's."""
-    given = arguments.mapping("over", over, "{name: values}")
-    if not given:
+    values_by_name = arguments.mapping("over", over, "{name: values}")
+    if not values_by_name:
         raise ValueError("over = {} is empty; it must be e.g. {'step_size': [0.01, 0.1]}")
-    for name, values in given.items():
+    for name, values in values_by_name.items():
         is_list = isinstance(values, Sequence | np.ndarray | Array | Mapping) and not isinstance(values, str)
         if not is_list or not _length(values):
             raise ValueError(f"over[{name!r}] = {values!r}; it must be a list of at least one value")
-    _check_num_points({name: _length(values) for name, values in given.items()})
-    for name, values in given.items():
+    _check_num_points({name: _length(values) for name, values in values_by_name.items()})
+    for name, values in values_by_name.items():
         for text, count in Counter(map(descriptions.as_text, values)).items():
             if count > 1:
                 raise ValueError(
@@ -497,15 +509,15 @@ def labelled_values(over: Any) -> Grid:
                 )
     return {
         name: list(values.items()) if isinstance(values, Mapping) else [(_plain(value),) * 2 for value in values]
-        for name, values in given.items()
+        for name, values in values_by_name.items()
     }
 
 
 def _check_num_points(lengths: Mapping[str, int]) -> None:
     """Raise a `ValueError` if a grid with these numbers of values has too many points."""
     if math.prod(lengths.values()) > limits.MOST_POINTS:
-        given = " times ".join(f"{length} values of {name}" for name, length in lengths.items())
-        raise ValueError(f"over has {given}; a sweep can have at most {limits.MOST_POINTS} points")
+        sizes = " times ".join(f"{length} values of {name}" for name, length in lengths.items())
+        raise ValueError(f"over has {sizes}; a sweep can have at most {limits.MOST_POINTS} points")
 
 
 def _length(values: Any) -> int:
@@ -556,15 +568,15 @@ def _traceable(build: Build, point: Mapping[str, Any], params: Params, data: PyT
     traceable: list[str] = []
     dtype = jax.tree.leaves(params)[0].dtype
     for name in names:
-        fixed = {other: value for other, value in point.items() if other not in (*traceable, name)}
-        traced = {traced_name: jax.ShapeDtypeStruct((), dtype) for traced_name in (*traceable, name)}
+        traced = dict.fromkeys((*traceable, name), jax.ShapeDtypeStruct((), dtype))
+        fixed = {other: value for other, value in point.items() if other not in traced}
 
-        def start(given: dict[str, Array], params: Params, fixed: dict[str, Any] = fixed) -> Any:
-            algorithm = build(**fixed, **given)
+        def first_step(numbers: dict[str, Array], params: Params, fixed: dict[str, Any] = fixed) -> Any:
+            algorithm = build(**fixed, **numbers)
             return algorithm.step(jax.random.key(0), algorithm.init(jax.random.key(0), params), data)
 
         try:
-            jax.eval_shape(start, traced, params)
+            jax.eval_shape(first_step, traced, params)
         except (TypeError, ValueError, AttributeError, jax.errors.JAXTypeError):
             continue
         traceable.append(name)
@@ -575,10 +587,10 @@ def _merge_results(
     points: Sequence[Point], groups: Sequence[Sequence[Point]], results: Sequence[Result], seeds: int | None
 ) -> Sweep:
     """Combine the results of all programs, with a leading axis for the points in the order of `points`."""
-    places = {point.texts: place for place, point in enumerate(points)}
-    order = np.argsort([places[point.texts] for group in groups for point in group])
+    indices = {point.texts: index for index, point in enumerate(points)}
+    order = np.argsort([indices[point.texts] for group in groups for point in group])
 
-    def by_point(*leaves: Any) -> np.ndarray:
+    def stack_points(*leaves: Any) -> np.ndarray:
         parts = [
             np.asarray(leaf).reshape(len(group), *([] if seeds is None else [seeds]), *np.shape(leaf)[1:])
             for leaf, group in zip(leaves, groups, strict=True)
@@ -591,14 +603,14 @@ def _merge_results(
     return Sweep(
         points=tuple(point.labels for point in points),
         history={
-            name: (steps, jax.tree.map(by_point, *(result.history[name][1] for result in results)))
+            name: (steps, jax.tree.map(stack_points, *(result.history[name][1] for result in results)))
             for name, (steps, _) in first.history.items()
         },
-        params=jax.tree.map(by_point, *(result.params for result in results)),
+        params=jax.tree.map(stack_points, *(result.params for result in results)),
         num_steps=min(result.num_steps for result in results),
         num_seeds=seeds,
         num_programs=len(results),
         seconds=sum(result.seconds for result in results),
         compile_seconds=sum(result.compile_seconds for result in results),
-        final=jax.tree.map(by_point, *(dict(result.final) for result in results)),
+        final=jax.tree.map(stack_points, *(dict(result.final) for result in results)),
     )

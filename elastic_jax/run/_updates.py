@@ -81,24 +81,27 @@ def _typical_count(counts: list[Any], num_steps: int) -> int:
 
 def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
     """Yield a warning for each schedule that has restarted, or has ended before the run with this last state."""
-    given = base.hyper_parameters(algorithm)
+    build_arguments = base.hyper_parameters(algorithm)
     state = stored.of_variant(state)
-    names = [name for name, value in given.items() if isinstance(value, optax.GradientTransformation)]
+    names = [name for name, value in build_arguments.items() if isinstance(value, optax.GradientTransformation)]
     fields = state._asdict() if hasattr(state, "_asdict") else {"": state}
     # `outer_opt_state` belongs to `outer_optimizer`, and a field without such a prefix to `optimizer`
     owners = {field: field.partition("_")[0] + "_optimizer" for field in fields}
+
     for name in names:
-        own = [fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")]
-        counts = _counts(own, "ScaleByScheduleState", "WrappedScheduleState")
-        for schedule in closures.schedules(given[name]) if own else ():
+        opt_states = [
+            fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")
+        ]
+        counts = _counts(opt_states, "ScaleByScheduleState", "WrappedScheduleState")
+        for schedule in closures.schedules(build_arguments[name]) if opt_states else ():
             length = _typical_count(devices.gather(counts), num_steps) if counts else num_steps
-            tried = np.unique(np.linspace(0, max(0, length - 1), 200).astype(np.int32))
+            sampled_counts = np.unique(np.linspace(0, max(0, length - 1), 200).astype(np.int32))
             with jax.numpy_dtype_promotion("standard"):
-                sizes = np.abs(jit_fast_compile(partial(lax.map, schedule))(tried))
-            has_ended = np.logical_and.accumulate(sizes[::-1] == sizes[-1])
+                step_sizes = np.abs(jit_fast_compile(partial(lax.map, schedule))(sampled_counts))
+            has_ended = np.logical_and.accumulate(step_sizes[::-1] == step_sizes[-1])
             if not counts and not has_ended.all():
                 yield RESTARTS.format(algorithm.name, name)
-            elif has_ended.sum() > 1 and sizes[-1].max() < NEGLIGIBLE * sizes.max():
+            elif has_ended.sum() > 1 and step_sizes[-1].max() < NEGLIGIBLE * step_sizes.max():
                 yield (
                     f"{algorithm.name} stood still in the last {has_ended.mean():.0%} of its {length} updates, since "
                     f"the schedule of its {name} had ended. Give that the length num_updates in --set and --over, or "

@@ -76,7 +76,7 @@ def of_functions(
     """
     algorithm = program.algorithm
     data = packing.shapes(data)
-    of_jax = f"jax {jax.__version__}"
+    jax_version = f"jax {jax.__version__}"
     with jax.disable_jit(False):
         key = keys.unrolled(key)  # as the run has traced its functions
         traced, state = jax.make_jaxpr(algorithm.init, return_shape=True)(init_key(key), start)
@@ -89,11 +89,12 @@ def of_functions(
             if not descriptions.is_plain_call(metric):
                 programs[f"the metric {name!r}"] = _program.traced_value(program, metric, key, state, data)
         loss = oracles._users_loss(base.hyper_parameters(described).get("oracle"), params, data)
+
     sums = {
-        what: _summed(_engine.jaxprs.lines(each), f"{of_jax}, {_devices(program.mesh)}")
-        for what, each in programs.items()
+        what: _summed(_engine.jaxprs.lines(jaxpr), f"{jax_version}, {_devices(program.mesh)}")
+        for what, jaxpr in programs.items()
     }
-    return sums if loss is None else {"the loss": _summed(_engine.jaxprs.lines(loss), of_jax), **sums}
+    return sums if loss is None else {"the loss": _summed(_engine.jaxprs.lines(loss), jax_version), **sums}
 
 
 def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
@@ -104,12 +105,13 @@ def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> di
         first: that batch, on the devices.
         mesh: of the run.
     """
-    position = get_state() if callable(get_state := getattr(batches, "get_state", None)) else {"next_index": 1}
+    get_state = getattr(batches, "get_state", None)
+    position = get_state() if callable(get_state) else {"next_index": 1}
     position = position.get("next_index", position) if isinstance(position, dict) else position
     leaves = [text for leaf in jax.tree.leaves(first) for text in checksums.of_copies(leaf)[:1]]
     sums = {"the first batch of the data": _summed(leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}")}
     if isinstance(batches, Batches):
-        is_alone = mesh is None or processes.num_in(mesh) == 1  # else the layout decides whose examples these are
+        is_alone = processes.num_in(mesh) == 1  # else the layout decides whose examples these are
         layout = "one process" if is_alone else f"{processes.num_in(mesh)} processes, {_devices(mesh)}"
         sums[BATCHES] = _summed(map(_of_examples, jax.tree.leaves(batches.source())), layout)
     return sums

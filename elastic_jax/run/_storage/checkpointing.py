@@ -86,9 +86,9 @@ class Checkpoints:
         """
         folder = self.folder = files.expanded(folder, "folder").resolve()
         self._mesh = mesh
-        self._is_apart = processes.num_in(mesh) == 1 < jax.process_count()
+        self._saves_alone = processes.num_in(mesh) == 1 < jax.process_count()
         self._num_kept = num_kept
-        self._in_flight = FEW_BYTES
+        self._bytes_in_flight = FEW_BYTES
         self._unreadable_steps: list[int] = []
         if processes.writes(mesh):
             _check_writable(folder)
@@ -104,7 +104,7 @@ class Checkpoints:
             threading.Thread(target=importlib.import_module, args=("orbax.checkpoint",)).start()
 
     @functools.cached_property
-    def _for_orbax(self) -> Path:
+    def _orbax_path(self) -> Path:
         """Return the folder, or a temporary link to it if orbax would not take its path literally."""
         if not any(map(_NOT_LITERAL.search, self.folder.parts[1:])):
             return self.folder
@@ -119,14 +119,14 @@ class Checkpoints:
 
         self._is_new = False
         return ocp.CheckpointManager(
-            self._for_orbax,
-            item_handlers=self._handler(self._in_flight, is_raw=self._is_apart),
+            self._orbax_path,
+            item_handlers=self._handler(self._bytes_in_flight, is_raw=self._saves_alone),
             options=ocp.CheckpointManagerOptions(
                 max_to_keep=self._num_kept,
                 # to announce a folder made in the background, orbax numbers its saves, and these numbers differ between
                 # processes that have had separate runs
                 async_options=ocp.AsyncOptions(create_directories_asynchronously=jax.process_count() == 1),
-                **({"multiprocessing_options": alone(), "create": False} if self._is_apart else {}),
+                **({"multiprocessing_options": alone(), "create": False} if self._saves_alone else {}),
             ),
         )
 
@@ -152,13 +152,16 @@ class Checkpoints:
                 return  # closing would wait for the other processes, which may have ended
             if self._is_new:
                 return
-            with contextlib.nullcontext() if error is None else contextlib.suppress(OSError), self._writing():
+            with (
+                contextlib.nullcontext() if error is None else contextlib.suppress(OSError),
+                self._explain_write_errors(),
+            ):
                 self._manager.close()
         finally:
             logging.getLogger("absl").removeFilter(is_news)
 
     @contextlib.contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _explain_write_errors(self) -> Iterator[None]:
         """Turn errors of the storage into an `OSError` that names the folder."""
         try:
             yield
@@ -192,20 +195,23 @@ class Checkpoints:
             return
         if steps and steps[-1] > num_steps:
             raise ValueError(f"num_steps = {num_steps}, but {self.folder} has a checkpoint of step {steps[-1]}")
+
         # orbax does not accept empty leaves
-        leaves = {name: leaf for name, leaf in by_path(tree).items() if leaf.size}
-        leaves = {name: _with_usual_keys(leaf) for name, leaf in leaves.items()}
+        leaves = {name: _with_usual_keys(leaf) for name, leaf in by_path(tree).items() if leaf.size}
         sums = {name: checksums.of_copies(leaf)[0] for name, leaf in leaves.items()}
         metadata = {"format": WHOLE, "checksums": sums, "notes": dict(notes or {})}
-        # a process that is apart may have to put a whole leaf on one device
-        sizes = list(map(stacked.num_bytes if self._is_apart else _bytes_of_piece, leaves.values()))
-        if (in_flight := _in_flight(sizes)) > self._in_flight:  # a manager keeps the limit that it was made with
-            self._in_flight = in_flight
+
+        # a process that saves alone may have to put a whole leaf on one device
+        sizes = list(map(stacked.num_bytes if self._saves_alone else _bytes_of_piece, leaves.values()))
+        in_flight = _in_flight(sizes)
+        if in_flight > self._bytes_in_flight:  # a manager keeps the limit that it was made with
+            self._bytes_in_flight = in_flight
             if "_manager" in vars(self):
-                with self._writing():
+                with self._explain_write_errors():
                     vars(self).pop("_manager").close()
-        args = save_args(leaves) if self._is_apart else ocp.args.StandardSave(leaves)
-        with self._writing(), _SAVING:
+
+        args = save_args(leaves) if self._saves_alone else ocp.args.StandardSave(leaves)
+        with self._explain_write_errors(), _SAVING:
             is_saved = self._manager.save(num_steps, args=args, custom_metadata=metadata)
         if not is_saved:
             raise OSError(f"orbax did not save the checkpoint of step {num_steps} to {self.folder}")
@@ -216,9 +222,9 @@ class Checkpoints:
         """Rename unreadable checkpoints instead of deleting them: they may be intact, and only the storage failed."""
         if processes.writes(self._mesh):
             for num_steps in self._unreadable_steps:
-                aside = self.folder / f"{num_steps}{_UNREADABLE}"
-                shutil.rmtree(aside, ignore_errors=True)
-                (self.folder / str(num_steps)).rename(aside)
+                new_path = self.folder / f"{num_steps}{_UNREADABLE}"
+                shutil.rmtree(new_path, ignore_errors=True)
+                (self.folder / str(num_steps)).rename(new_path)
         processes.exchange(self._mesh, (0,))
         self._unreadable_steps = []
         self._manager.reload()
@@ -231,7 +237,7 @@ class Checkpoints:
         """Wait until every checkpoint is complete; raise an `OSError` if one cannot be written."""
         if self._is_new:
             return
-        with self._writing():
+        with self._explain_write_errors():
             self._manager.wait_until_finished()
 
     def restore(self, template: PyTree) -> tuple[int, PyTree] | None:
@@ -253,22 +259,24 @@ class Checkpoints:
         failure: Exception | None = None
         self._unreadable_steps = []
         for num_steps in reversed(steps):
-            found = None
+            contents = None
             reason = "another process cannot"
             try:
                 with told_once():
-                    found = self._read(num_steps, template)
+                    contents = self._read(num_steps, template)
             except NewerFormat:
                 raise
             except Exception as error:  # orbax passes on the errors of its storage, which have many types
                 failure = error
                 reason = type(error).__name__
+
             # processes compute checksums together, so all must have read their pieces
-            if processes.exchange(self._mesh, (found is not None,)).all() and found is not None:
-                damaged = _damaged(found.leaves, found.metadata)
+            if processes.exchange(self._mesh, (contents is not None,)).all() and contents is not None:
+                damaged = _damaged(contents.leaves, contents.metadata)
                 if not processes.exchange(self._mesh, (len(damaged),)).any():
-                    return num_steps, found.tree()
+                    return num_steps, contents.tree()
                 reason = f"{damaged[0]} is not what was saved" if damaged else reason
+
             failure = failure or ValueError(reason)
             self._unreadable_steps.append(num_steps)
             warnings.warn(
@@ -286,14 +294,15 @@ class Checkpoints:
 
         files.is_visible(self.folder / str(num_steps), wait=not processes.writes(self._mesh))
         metadata = self._manager.metadata(num_steps).custom_metadata or {}
-        if metadata.get("format", 1) > FORMAT:
-            raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", metadata["format"], FORMAT)
+        saved_format = metadata.get("format", 1)
+        if saved_format > FORMAT:
+            raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", saved_format, FORMAT)
         saved = self._manager.item_metadata(num_steps).tree
         template, create = template if isinstance(template, Deferred) else (template, None)
         wanted = by_path(template)
 
         # find the path in the template for each saved leaf
-        if metadata.get("format", 1) == 1:
+        if saved_format == 1:
             paths = of_format_1(saved, template, wanted)
         else:
             paths = {name: name for name in saved if name in wanted}
@@ -306,7 +315,7 @@ class Checkpoints:
         # read all leaves in their saved dtypes, those with a path to the devices of the template
         like = {name: _in_format_of(leaf, wanted.get(paths.get(name, ""))) for name, leaf in saved.items()}
         # Version 0.2 saved fast keys under a name that orbax cannot look up, so only their data are read.
-        is_raw = self._is_apart or any(_FAST in checksum for checksum in metadata.get("checksums", {}).values())
+        is_raw = self._saves_alone or any(_FAST in checksum for checksum in metadata.get("checksums", {}).values())
         args = restore_args(like) if is_raw else ocp.args.StandardRestore(like)
         # A device may have to unpack a whole leaf for its piece. Unlike the manager, a handler waits for no process.
         reader = self._handler(_in_flight(list(map(stacked.num_bytes, like.values()))), is_raw=is_raw)
@@ -326,14 +335,14 @@ class _Found(NamedTuple):
     def tree(self) -> PyTree:
         """Return the template with the saved values; each leaf is released as soon as it is converted."""
         wanted = by_path(self.template)
-        found = {}
+        restored = {}
         for name, path in self.paths.items():
-            found[path] = _as_wide_as(self.leaves.pop(name), wanted[path])
+            restored[path] = _as_wide_as(self.leaves.pop(name), wanted[path])
             if str(wanted[path].dtype) == _FAST:
-                found[path] = _as_keys(jax.random.key_data(found[path]), wanted[path])
+                restored[path] = _as_keys(jax.random.key_data(restored[path]), wanted[path])
             if _is_unbound(wanted[path]):
-                found[path] = _unbound(found[path])
-        return completed(self.template, found)
+                restored[path] = _unbound(restored[path])
+        return completed(self.template, restored)
 
 
 def _bytes_of_piece(leaf: Any) -> int:
@@ -365,16 +374,12 @@ def _in_format_of(saved: Any, wanted: Any) -> Any:
     """Return the form in which to read a leaf: as `wanted`, but in its saved float dtype, which the checksum is of."""
     if wanted is None:  # it is only checked
         return np.empty(saved.shape, saved.dtype)
-    dtype = saved.dtype if jnp.issubdtype(wanted.dtype, jnp.floating) else wanted.dtype
+    dtype = saved.dtype if arrays.has_float_dtype(wanted) else wanted.dtype
     if _is_unbound(wanted):
         return jax.ShapeDtypeStruct(wanted.shape, dtype, sharding=arrays.zeros((), bool).sharding)
     if dtype == wanted.dtype:
         return wanted
     return jax.ShapeDtypeStruct(wanted.shape, dtype, sharding=getattr(wanted, "sharding", None))
-
-
-def _is_key(leaf: Any) -> bool:
-    return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
 def _with_usual_keys(leaf: Any) -> Any:
@@ -385,7 +390,7 @@ def _with_usual_keys(leaf: Any) -> Any:
 
 def _as_keys(leaf: Any, wanted: Any) -> Any:
     """Return keys if they are wanted, but only their data were read: `handler` does not store their kind."""
-    if _is_key(leaf) or not _is_key(wanted):
+    if arrays.has_key_dtype(leaf) or not arrays.has_key_dtype(wanted):
         return leaf
     return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), wanted.dtype)))
 
@@ -396,7 +401,7 @@ def _is_unbound(leaf: Any) -> bool:
 
 def _unbound(leaf: Any) -> Array:
     """Replace an array by one that is not bound to a device; those read from disk are, which causes recompilation."""
-    if _is_key(leaf):
+    if arrays.has_key_dtype(leaf):
         return _as_keys(_unbound(jax.random.key_data(leaf)), leaf)
     values = np.array(leaf)
     leaf.delete()  # orbax still refers to it
@@ -405,7 +410,7 @@ def _unbound(leaf: Any) -> Array:
 
 def _as_wide_as(leaf: Any, wanted: Any) -> Any:
     """Return `leaf` in the float dtype of the state if that is wider, and unchanged otherwise."""
-    is_wider = jnp.issubdtype(wanted.dtype, jnp.floating) and wanted.dtype.itemsize > leaf.dtype.itemsize
+    is_wider = arrays.has_float_dtype(wanted) and wanted.dtype.itemsize > leaf.dtype.itemsize
     return leaf.astype(wanted.dtype) if is_wider else leaf
 
 
@@ -426,9 +431,11 @@ def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
     names = list(by_path(template))
     found = {name: leaf for name, leaf in zip(names, leaves, strict=True) if not leaf.size} | dict(found)
     tree = jax.tree.unflatten(treedef, [found.get(name, leaf) for name, leaf in zip(names, leaves, strict=True)])
-    if all(name in found for name in names):
+    are_saved = [name in found for name in names]
+    if all(are_saved):
         return tree
-    tree, is_found = _with_added_fields(tree, jax.tree.unflatten(treedef, [name in found for name in names]))
+
+    tree, is_found = _with_added_fields(tree, jax.tree.unflatten(treedef, are_saved))
     missing = [name for name, is_there in zip(names, jax.tree.leaves(is_found), strict=True) if not is_there]
     if missing:
         raise ValueError(
@@ -445,17 +452,19 @@ def _with_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTree]:
         return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
     if not isinstance(tree, (list, tuple)):
         return tree, is_found
-    both = [_with_added_fields(*pair) for pair in zip(tree, is_found, strict=True)]
-    values = [pair[0] for pair in both]
-    flags = [pair[1] for pair in both]
+
+    children = [_with_added_fields(*pair) for pair in zip(tree, is_found, strict=True)]
+    values = [pair[0] for pair in children]
+    flags = [pair[1] for pair in children]
     kind: Any = type(tree)
     if not hasattr(tree, "_fields"):
         return kind(values), kind(flags)
+
     node = kind._make(values)
     is_found = kind._make(flags)
     for field, function in getattr(sys.modules[kind.__module__], "ADDED", {}).items():
-        missing = jax.tree.leaves(getattr(is_found, field, ()))
-        if missing and not any(missing):
+        are_saved = jax.tree.leaves(getattr(is_found, field, ()))
+        if are_saved and not any(are_saved):
             node = node._replace(**{field: function(node)})
             is_found = is_found._replace(**{field: jax.tree.map(lambda _: True, getattr(is_found, field))})
     return node, is_found
@@ -490,7 +499,7 @@ def _remove_old_unreadable(folder: Path) -> None:
 
 def by_path(tree: PyTree) -> dict[str, Any]:
     """Return the leaves by path, e.g. '0.state.local_params.kernel'; special characters are percent-encoded."""
-    leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
+    leaves = jax.tree.leaves_with_path(tree)
     return {
         ".".join(quote(jax.tree_util.keystr((key,), simple=True), safe="").replace(".", "%2E") for key in path): leaf
         for path, leaf in leaves
@@ -507,9 +516,9 @@ def alone() -> Any:
     """Return options with which orbax does not wait for other processes."""
     import orbax.checkpoint as ocp
 
-    this = jax.process_index()
+    process = jax.process_index()
     return ocp.options.MultiprocessingOptions(
-        primary_host=this, active_processes={this}, barrier_sync_key_prefix=f"process_{this}"
+        primary_host=process, active_processes={process}, barrier_sync_key_prefix=f"process_{process}"
     )
 
 
@@ -536,30 +545,33 @@ def save_args(leaves: Mapping[str, jax.Array]) -> Any:
 def _with_copies(leaf: jax.Array) -> jax.Array:
     """Return the leaf on a mesh whose first axis also has devices of other processes."""
     others = [device for device in jax.devices() if device.process_index != jax.process_index()]
-    placed = leaf.sharding
+    sharding = leaf.sharding
     # without enough devices in other processes, put the whole leaf on a single device
-    if not isinstance(placed, NamedSharding) or placed.mesh.size > len(others):
-        alone = Mesh(np.array(jax.local_devices()[:1]), ("workers",))
-        placed = NamedSharding(alone, PartitionSpec())
-        leaf = jax.device_put(leaf, placed)
+    if not isinstance(sharding, NamedSharding) or sharding.mesh.size > len(others):
+        one_device = Mesh(np.array(jax.local_devices()[:1]), ("workers",))
+        sharding = NamedSharding(one_device, PartitionSpec())
+        leaf = jax.device_put(leaf, sharding)
     # the array gets a leading mesh axis of two "copies": our devices, and as many of other processes
-    own = placed.mesh.devices
-    mesh = Mesh(np.stack([own, np.reshape(others[: own.size], own.shape)]), ("copies", *placed.mesh.axis_names))
+    local_devices = sharding.mesh.devices
+    mesh = Mesh(
+        np.stack([local_devices, np.reshape(others[: local_devices.size], local_devices.shape)]),
+        ("copies", *sharding.mesh.axis_names),
+    )
     parts = [shard.data for shard in leaf.addressable_shards]
-    return jax.make_array_from_single_device_arrays(leaf.shape, NamedSharding(mesh, placed.spec), parts)
+    return jax.make_array_from_single_device_arrays(leaf.shape, NamedSharding(mesh, sharding.spec), parts)
 
 
 def restore_args(like: Mapping[str, Any]) -> Any:
     """Return the arguments that read {name: array}, each with the dtype and on the devices of that in `like`."""
     import orbax.checkpoint as ocp
 
-    def of_leaf(leaf: Any) -> Any:
+    def leaf_args(leaf: Any) -> Any:
         if getattr(leaf, "sharding", None) is None:
             return ocp.RestoreArgs(restore_type=np.ndarray, dtype=leaf.dtype)
-        shape, dtype = (None, None) if _is_key(leaf) else (leaf.shape, leaf.dtype)
+        shape, dtype = (None, None) if arrays.has_key_dtype(leaf) else (leaf.shape, leaf.dtype)
         return ocp.ArrayRestoreArgs(sharding=leaf.sharding, global_shape=shape, dtype=dtype)
 
-    return ocp.args.PyTreeRestore(dict(like), restore_args={name: of_leaf(leaf) for name, leaf in like.items()})
+    return ocp.args.PyTreeRestore(dict(like), restore_args={name: leaf_args(leaf) for name, leaf in like.items()})
 
 
 # A read or save by orbax has concurrent parts. After one has failed and the error was raised, the others report theirs,

@@ -55,12 +55,13 @@ def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Ite
             elif name in old or json.dumps(known_defaults.get(name)) != json.dumps(new[name]):
                 yield f"{where}: {_shown(old, name)} -> {_shown(new, name)}"
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        in_items = (
+        item_differences = (
             difference
             for index, (one, other) in enumerate(zip(old, new, strict=True))
             for difference in differences(one, other, f"{path}[{index}]")
         )
-        yield from itertools.islice(in_items, 1 if _TRIAL.search(f"{path}[") else None)  # one trial update is enough
+        # one trial update is enough
+        yield from itertools.islice(item_differences, 1 if _TRIAL.search(f"{path}[") else None)
     elif not _is_same(old, new, path):
         yield f"{path}: {json.dumps(old)} -> {json.dumps(new)}"
 
@@ -69,9 +70,9 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
     if json.dumps(old) == json.dumps(new):
         return True
     if isinstance(old, float) and isinstance(new, float):
-        is_trial = _TRIAL.search(path) is not None
-        tolerance = PROBE_TOLERANCE if is_trial else SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING
-        return math.isclose(old, new, rel_tol=tolerance, abs_tol=1e-12 * is_trial)
+        if _TRIAL.search(path):
+            return math.isclose(old, new, rel_tol=PROBE_TOLERANCE, abs_tol=1e-12)
+        return math.isclose(old, new, rel_tol=SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING)
     if not (isinstance(old, str) and isinstance(new, str)):
         return _is_read_otherwise(old, new)
     if path in ("config.algorithm", "config.problem", "config.data", "config.clock"):  # such as ./p.py and p.py
@@ -102,12 +103,11 @@ def _defaults_of(part: Any) -> dict[str, Any]:
         parameters = inspect.signature(constructor).parameters.values()
     except (KeyError, AttributeError, TypeError, ValueError):
         return {}
-    defaults = {
-        parameter.name: parameter.default
+    return {
+        parameter.name: json.loads(json.dumps(as_record(parameter.default), default=repr))
         for parameter in parameters
-        if parameter.default is not inspect.Parameter.empty
+        if parameter.default is not parameter.empty
     }
-    return {argument: json.loads(json.dumps(as_record(value), default=repr)) for argument, value in defaults.items()}
 
 
 def _shown(values: Mapping[str, Any], name: str) -> str:

@@ -64,6 +64,7 @@ class History:
         self._steps: dict[str, list[np.ndarray]] = {name: [] for name in self._metrics}
         self._values: dict[str, list[list[np.ndarray]]] = {name: [] for name in self._metrics}
         self._unwritten: list[tuple[str, np.ndarray, list[np.ndarray]]] = []
+
         seeds = () if num_seeds is None else (num_seeds,)
         self._binary = binary
         self._all_leaves = {
@@ -92,6 +93,7 @@ class History:
         if self._path is None or not self._writes or (self._binary and not self._leaves):
             self._unwritten.clear()
             return
+
         self._unwritten = [block for block in self._unwritten if block[0] in self._leaves]
         size = self._path.stat().st_size if self._path.exists() else 0
         text = "" if size else _csv_line(COLUMNS)
@@ -105,10 +107,11 @@ class History:
             with contextlib.suppress(OSError):
                 os.truncate(self._path, size)
             raise OSError(error.errno, error.strerror, str(self._path)) from error
-        if text:
+
+        if text:  # keep the binary copy up to date
             if not size:
-                nothing = [np.empty(0, leaf.rows()) for leaf in chain(*self._leaves.values())]
-                self._columns.begin(EMPTY, nothing, 0, {})
+                empty = [np.empty(0, leaf.row_dtype()) for leaf in self._columns.leaves]
+                self._columns.begin(EMPTY, empty, 0, {})
             blocks = [
                 (leaf.label, steps, values)
                 for name, steps, leaves in self._unwritten
@@ -123,7 +126,7 @@ class History:
             arrays: dict[str, Any] = {}
             for name in self._binary:
                 arrays[name] = self._all_steps(name)
-                for number, values in enumerate(self._joined(name, self._values[name])):
+                for number, values in enumerate(self._concatenate_blocks(name, self._values[name])):
                     arrays[f"{name}/{number}"] = values
             files.write_shared(self._path.with_name(BINARY), lambda draft: np.savez(draft, **arrays))
 
@@ -131,7 +134,7 @@ class History:
         files.is_visible(path, wait=not self._writes)
         with np.load(path) as arrays:
             for name in self._binary:
-                is_kept = span.has(arrays[name], self._metrics[name].every)
+                is_kept = span.keeps(arrays[name], self._metrics[name].every)
                 self._steps[name] = [arrays[name][is_kept]]
                 leaves = enumerate(self._all_leaves[name])
                 # the view restores bfloat16, which NumPy stores as raw bytes
@@ -162,15 +165,18 @@ class History:
             self._path.open("ab").close()  # report missing permissions here, not after the first steps
         if self._load_arrays(span):
             return
+
+        columns = self._empty_columns(span)
         try:
-            values, mark = read(self._path, columns := self._empty_columns(span), span, writes=self._writes)
+            values, mark = read(self._path, columns, span, writes=self._writes)
         except OSError:  # on NFS, an open file is lost when the writing process replaces it, which it does once
             if self._writes or not files.is_visible(self._path, wait=True):
                 raise
-            values, mark = read(self._path, columns := self._empty_columns(span), span, writes=False)
+            columns = self._empty_columns(span)
+            values, mark = read(self._path, columns, span, writes=False)
         self._continue_from([column.steps for column in columns.values()], values)
         if self._writes:
-            self._columns.begin(mark, self._packed(), done, {})
+            self._columns.begin(mark, self._binary_rows(), done, {})
 
     def _load_arrays(self, span: Span) -> bool:
         """Do the same as `load` from the binary arrays; return False if these do not match the file."""
@@ -183,17 +189,18 @@ class History:
         columns = self._empty_columns(span)
         if stored is None or len(stored) != len(columns):  # two leaves share a name, which `read` reports
             return False
-        kept = [
-            rows[: np.count_nonzero(span.has(rows["step"], column.every))]
+
+        resumed_rows = [
+            rows[: np.count_nonzero(span.keeps(rows["step"], column.every))]
             for rows, column in zip(stored, columns.values(), strict=True)
         ]
         if self._writes:
             os.truncate(path, mark.size)
-            if any(len(retained) < len(complete) for retained, complete in zip(kept, stored, strict=True)):
+            if any(len(retained) < len(complete) for retained, complete in zip(resumed_rows, stored, strict=True)):
                 mark = cut(path, mark, columns, span)
-            self._columns.begin(mark, kept, span.done, index.saved)
-        values = [leaf.unpacked(rows) for leaf, rows in zip(index.leaves, kept, strict=True)]
-        self._continue_from([rows["step"].copy() for rows in kept], values)
+            self._columns.begin(mark, resumed_rows, span.done, index.saved)
+        values = [leaf.unpack(rows) for leaf, rows in zip(index.leaves, resumed_rows, strict=True)]
+        self._continue_from([rows["step"].copy() for rows in resumed_rows], values)
         return True
 
     def _empty_columns(self, span: Span) -> dict[str, Column]:
@@ -215,16 +222,19 @@ class History:
 
     def read(self) -> dict[str, tuple[np.ndarray, PyTree]]:
         """Return {metric: (steps int64[m], tree of [m, ...])}, with seeds a tree of [S, m, ...]."""
-        return {name: (self._all_steps(name), self._tree(name, self._values[name])) for name in self._metrics}
+        return {name: (self._all_steps(name), self._blocks_to_tree(name, self._values[name])) for name in self._metrics}
 
     def news(self) -> dict[str, tuple[np.ndarray, PyTree]]:
         """Return the measurements since the last `flush` in the form of `read`, only for metrics that have any."""
         unwritten: dict[str, tuple[list[np.ndarray], list[list[np.ndarray]]]] = {}
         for name, steps, leaves in self._unwritten:
-            blocks = unwritten.setdefault(name, ([], []))
-            blocks[0].append(steps)
-            blocks[1].append(leaves)
-        return {name: (np.concatenate(steps), self._tree(name, values)) for name, (steps, values) in unwritten.items()}
+            step_blocks, value_blocks = unwritten.setdefault(name, ([], []))
+            step_blocks.append(steps)
+            value_blocks.append(leaves)
+        return {
+            name: (np.concatenate(steps), self._blocks_to_tree(name, values))
+            for name, (steps, values) in unwritten.items()
+        }
 
     def _running_totals(self, name: str, pairs: Any) -> np.ndarray:
         """Return running totals, float64[m] or [m, S], given what each measurement adds to the one before."""
@@ -233,24 +243,27 @@ class History:
             added[0] += self._values[name][-1][0][-1]
         return np.cumsum(added, axis=0)
 
-    def _packed(self) -> list[np.ndarray]:
+    def _binary_rows(self) -> list[np.ndarray]:
         """Return all measurements of each leaf in the format of the binary arrays."""
         return [
-            leaf.packed(self._all_steps(name), values)
+            leaf.pack(self._all_steps(name), values)
             for name, leaves in self._leaves.items()
-            for leaf, values in zip(leaves, self._joined(name, self._values[name]), strict=True)
+            for leaf, values in zip(leaves, self._concatenate_blocks(name, self._values[name]), strict=True)
         ]
 
     def _all_steps(self, name: str) -> np.ndarray:
         return np.concatenate([np.empty(0, np.int64), *self._steps[name]])
 
-    def _joined(self, name: str, blocks: list[list[np.ndarray]]) -> list[np.ndarray]:
+    def _concatenate_blocks(self, name: str, blocks: list[list[np.ndarray]]) -> list[np.ndarray]:
         """Return each leaf of a metric over all blocks: [m, ...], or [m, S, ...] with seeds."""
-        nothing = [np.empty((0, *leaf.shape), leaf.dtype) for leaf in self._all_leaves[name]]
-        return [np.concatenate(parts) for parts in zip(nothing, *blocks, strict=True)]
+        empty = [np.empty((0, *leaf.shape), leaf.dtype) for leaf in self._all_leaves[name]]
+        return [np.concatenate(parts) for parts in zip(empty, *blocks, strict=True)]
 
-    def _tree(self, name: str, blocks: list[list[np.ndarray]]) -> PyTree:
-        leaves = [leaf if self.num_seeds is None else np.moveaxis(leaf, 1, 0) for leaf in self._joined(name, blocks)]
+    def _blocks_to_tree(self, name: str, blocks: list[list[np.ndarray]]) -> PyTree:
+        leaves = [
+            leaf if self.num_seeds is None else np.moveaxis(leaf, 1, 0)
+            for leaf in self._concatenate_blocks(name, blocks)
+        ]
         return jax.tree.unflatten(jax.tree.structure(self._shapes[name]), leaves)
 
 
@@ -267,8 +280,7 @@ Curves: TypeAlias = dict[str, tuple[np.ndarray, np.ndarray]]
 
 def labels(name: str, tree: PyTree) -> list[str]:
     """Return one name for each leaf of the tree that a metric returns."""
-    paths = [path for path, _ in jax.tree_util.tree_flatten_with_path(tree)[0]]
-    keys = [jax.tree_util.keystr(path, simple=True, separator=".") for path in paths]
+    keys = [jax.tree_util.keystr(path, simple=True, separator=".") for path, _ in jax.tree.leaves_with_path(tree)]
     return [f"{name}.{key}" if key else name for key in keys]
 
 
@@ -284,9 +296,9 @@ def of_history(history: Mapping[str, tuple[np.ndarray, PyTree]], *, has_seeds: b
 
 def stored_labels(path: Path, name: str) -> list[str]:
     """Return the labels of the leaves of a metric in a file, without the metric's name; none if it has no rows."""
-    own = (row for row in rows(path) if row[2].startswith(f"{name}.")) if path.exists() else ()
-    first = takewhile(lambda row: row[:2] == ["0", "0"], own)
-    return list(dict.fromkeys(row[2].removeprefix(f"{name}.") for row in first))
+    metric_rows = (row for row in rows(path) if row[2].startswith(f"{name}.")) if path.exists() else ()
+    first_measurement = takewhile(lambda row: row[:2] == ["0", "0"], metric_rows)
+    return list(dict.fromkeys(row[2].removeprefix(f"{name}.") for row in first_measurement))
 
 
 def rows(path: Path, *, start: int = 0) -> Iterator[list[str]]:
@@ -340,6 +352,7 @@ def of_file(path: Path, *, start: int = 0) -> Curves:
             values.append(float(value))
         except ValueError as error:
             raise changed(path, f"has {value!r} for {label} at step {step}, which is not a number") from error
+
     curves: Curves = {}
     for label, (flat_indices, values) in columns.items():
         indices = np.asarray(flat_indices).reshape(-1, 3)  # step, seed, entry
@@ -348,9 +361,9 @@ def of_file(path: Path, *, start: int = 0) -> Curves:
         is_whole = counts == num_seeds * num_entries
         if not is_whole[:-1].all():
             raise changed(path, f"has {counts[~is_whole][0]} rows of {label} at step {steps[~is_whole][0]}")
-        kept = is_whole[np.searchsorted(steps, indices[:, 0])]
-        indices = indices[kept]
-        numbers = np.asarray(values)[kept]
+        in_whole_step = is_whole[np.searchsorted(steps, indices[:, 0])]
+        indices = indices[in_whole_step]
+        numbers = np.asarray(values)[in_whole_step]
         order = np.lexsort((indices[:, 2], indices[:, 0], indices[:, 1]))
         curves[label] = steps[is_whole], numbers[order].reshape(num_seeds, -1, num_entries)
     return curves
@@ -372,10 +385,10 @@ def frame(curves: Curves, points: Sequence[Mapping[str, Any]] = ({},)) -> pd.Dat
         raise ImportError("to_frame() needs pandas: pip install pandas") from error
     parts = []
     for label, (steps, values) in curves.items():
-        lanes, at, entries = (index.reshape(-1) for index in np.indices(values.shape))
+        lanes, step_indices, entries = (index.reshape(-1) for index in np.indices(values.shape))
         num_seeds = len(values) // len(points)
         columns = {name: pd.Series([point[name] for point in points]).array[lanes // num_seeds] for name in points[0]}
-        columns |= {"step": steps[at], "seed": lanes % num_seeds, "metric": label, "entry": entries}
+        columns |= {"step": steps[step_indices], "seed": lanes % num_seeds, "metric": label, "entry": entries}
         parts.append(pd.DataFrame({**columns, "value": values.reshape(-1)}))
     return pd.concat(parts, ignore_index=True) if parts else pd.DataFrame(columns=[*points[0], *COLUMNS])
 
@@ -406,22 +419,21 @@ class Leaf(NamedTuple):
     """Shape of one measurement, with the seed axis first if the run has seeds."""
     num_seeds: int | None
 
-    def rows(self) -> np.dtype[Any]:
+    def row_dtype(self) -> np.dtype[Any]:
         """Return the dtype of a row in the binary file: a step and the bytes of its values."""
         size = np.dtype(self.dtype).itemsize * int(np.prod(self.shape))
         return np.dtype([("step", np.int64), ("bytes", np.uint8, (size,))])
 
-    def packed(self, steps: np.ndarray, values: np.ndarray) -> np.ndarray:
+    def pack(self, steps: np.ndarray, values: np.ndarray) -> np.ndarray:
         """Convert steps [m] and values [m, ...] to rows [m] of the binary file."""
-        rows = np.empty(len(steps), self.rows())
+        rows = np.empty(len(steps), self.row_dtype())
         rows["step"] = steps
-        rows["bytes"] = np.frombuffer(values.astype(self.dtype, copy=False).tobytes(), np.uint8).reshape(
-            rows["bytes"].shape
-        )
+        content = values.astype(self.dtype, copy=False).tobytes()
+        rows["bytes"] = np.frombuffer(content, np.uint8).reshape(rows["bytes"].shape)
         return rows
 
-    def unpacked(self, rows: np.ndarray) -> np.ndarray:
-        """Return the values that `packed` was called with."""
+    def unpack(self, rows: np.ndarray) -> np.ndarray:
+        """Return the values that `pack` was called with."""
         values: np.ndarray = np.frombuffer(rows["bytes"].tobytes(), np.dtype(self.dtype))
         return values.reshape(len(rows), *self.shape).copy()
 
@@ -497,13 +509,14 @@ class Columns:
         if mark is None or mark.size != size:
             self._remove_index()
             return
+
         counts = list(mark.counts)
         checksums = list(mark.checksums)
         step = mark.step
         try:
             for label, steps, values in blocks:
                 number = self._labels.index(label)
-                rows = self.leaves[number].packed(steps, values).tobytes()
+                rows = self.leaves[number].pack(steps, values).tobytes()
                 with (self._folder / str(number)).open("ab") as file:
                     file.write(rows)
                 counts[number] += len(steps)
@@ -512,17 +525,20 @@ class Columns:
         except OSError:  # a full disk
             self._remove_index()
             return
-        whole = zlib.crc32(text, mark.checksum)
-        self._newest = Mark(size + len(text), whole, size, mark.checksum, step, tuple(counts), tuple(checksums))
-        self._write()
+
+        table_checksum = zlib.crc32(text, mark.checksum)
+        self._newest = Mark(
+            size + len(text), table_checksum, size, mark.checksum, step, tuple(counts), tuple(checksums)
+        )
+        self._write_index()
 
     def save(self, done: int) -> None:
         """Record the current end of the table as the mark of a checkpoint after `done` steps."""
         if self._newest is not None:
             self._saved = dict(sorted({**self._saved, done: self._newest}.items())[-NUM_KEPT:])
-            self._write()
+            self._write_index()
 
-    def _write(self) -> None:
+    def _write_index(self) -> None:
         record = {
             "format": FORMAT,
             "leaves": [leaf._asdict() for leaf in self.leaves],
@@ -570,9 +586,10 @@ def curves(table: Path) -> Curves | None:
         return None
     curves_by_label: Curves = {}
     for leaf, rows in zip(index.leaves, stored, strict=True):
-        values = leaf.unpacked(rows).astype(np.float64).reshape(len(rows), leaf.num_seeds or 1, -1)
+        values = leaf.unpack(rows).astype(np.float64).reshape(len(rows), leaf.num_seeds or 1, -1)
         if values.size:
             curves_by_label[leaf.label] = rows["step"].copy(), np.moveaxis(values, 1, 0)
+
     # rows that are not in the arrays: another process is writing them, or an earlier version has, which has no arrays
     for label, (steps, values) in of_file(table, start=index.newest.size).items():
         before = curves_by_label.get(label)
@@ -586,7 +603,7 @@ def rows_of(table: Path, index: Index, mark: Mark) -> list[np.ndarray] | None:
     leaf_rows = []
     for number, (leaf, count, checksum) in enumerate(zip(index.leaves, mark.counts, mark.checksums, strict=True)):
         try:
-            rows = np.fromfile(table.parent / FOLDER / str(number), leaf.rows(), count)
+            rows = np.fromfile(table.parent / FOLDER / str(number), leaf.row_dtype(), count)
         except (OSError, ValueError):
             return None
         if len(rows) != count or zlib.crc32(rows.tobytes()) != checksum:
@@ -638,23 +655,22 @@ def _csv_line(row: Sequence[str]) -> str:
 
 def _csv_rows(leaves: Sequence[Leaf], steps: np.ndarray, values: Sequence[np.ndarray]) -> str:
     """Return measurements of one metric as text, ordered by step, then seed, then leaf and entry."""
-    num_seeds = leaves[0].num_seeds or 1 if leaves else 1
+    num_seeds = (leaves[0].num_seeds or 1) if leaves else 1
     plain = [leaf.astype(np.int8) if leaf.dtype == bool else leaf for leaf in values]
     tables = [leaf.reshape(len(steps), num_seeds, -1) for leaf in plain]
-    places = [
+    prefixes = [
         _csv_line([str(seed), leaf.label, str(entry), ""]).removesuffix(END)
         for seed in range(num_seeds)
         for leaf, table in zip(leaves, tables, strict=True)
         for entry in range(table.shape[2])
     ]
     numbers = [table.tolist() for table in tables]
-    return "".join(
-        f"{step},{place}{number!r}{END}"
-        for row, step in enumerate(steps.tolist())
-        for place, number in zip(
-            places, chain.from_iterable(table[row][seed] for seed in range(num_seeds) for table in numbers), strict=True
-        )
-    )
+
+    lines = []
+    for row, step in enumerate(steps.tolist()):
+        entries = chain.from_iterable(table[row][seed] for seed in range(num_seeds) for table in numbers)
+        lines += [f"{step},{prefix}{number!r}{END}" for prefix, number in zip(prefixes, entries, strict=True)]
+    return "".join(lines)
 
 
 class Span(NamedTuple):
@@ -665,7 +681,7 @@ class Span(NamedTuple):
     last: int
     """The last step of the resumed run, at which every metric is measured."""
 
-    def has(self, step: Any, every: int) -> Any:
+    def keeps(self, step: Any, every: int) -> Any:
         """Return whether to keep a measurement: it was due by its cadence, or is at the last step of the run."""
         return (step < self.done) & ((step % every == 0) | (step == self.last))
 
@@ -692,17 +708,18 @@ class Column:
         """Store the number of a row."""
         seed = int(row[1])
         entry = int(row[3])
-        place = self._num_due if step % self.every else step // self.every
+        step_index = self._num_due if step % self.every else step // self.every
         try:
             if seed >= self._num_seeds or entry >= self._num_entries:
                 raise IndexError
-            index = (place * self._num_seeds + seed) * self._num_entries + entry
+            index = (step_index * self._num_seeds + seed) * self._num_entries + entry
             self._values[index] = self._parse(row[4])
         except (IndexError, ValueError) as error:
             raise changed(path, f"has {','.join(row)!r}, which is not a measurement of this run") from error
-        self._counts[index] += self._counts[index] < 2
+        if self._counts[index] < 2:  # more could overflow int8
+            self._counts[index] += 1
 
-    def whole(self, path: Path) -> np.ndarray:
+    def complete_values(self, path: Path) -> np.ndarray:
         """Return all values, [m, ...]; raise a `ValueError` unless each was stored exactly once."""
         counts = self._counts.reshape(len(self.steps), -1)
         if len(self.steps) > self._num_due and not counts[-1].any():
@@ -726,11 +743,13 @@ def read(path: Path, columns: Mapping[str, Column], span: Span, *, writes: bool)
     draft = path.with_suffix(".tmp")
     try:
         with (draft if writes else Path(os.devnull)).open("w", newline="", encoding="utf-8") as file:
-            write, tail = csv.writer(file).writerow, -1
+            tail = -1
+            write = csv.writer(file).writerow
             write(COLUMNS)
             for row in rows(path):
-                column, step = columns.get(row[2]), int(row[0])
-                if column is None or not span.has(step, column.every):
+                column = columns.get(row[2])
+                step = int(row[0])
+                if column is None or not span.keeps(step, column.every):
                     continue
                 if step == span.done - 1 and tail < 0:
                     file.flush()
@@ -740,7 +759,7 @@ def read(path: Path, columns: Mapping[str, Column], span: Span, *, writes: bool)
             file.flush()
             if writes:
                 os.fsync(file.fileno())
-        values = [column.whole(path) for column in columns.values()]
+        values = [column.complete_values(path) for column in columns.values()]
         if writes:
             draft.replace(path)
     finally:
@@ -751,12 +770,12 @@ def read(path: Path, columns: Mapping[str, Column], span: Span, *, writes: bool)
 
 def cut(path: Path, mark: Mark, columns: Mapping[str, Column], span: Span) -> Mark:
     """Drop the rows after a mark, and those of the last steps that are not kept; return the new end of the table."""
-    kept = [row for row in rows(path, start=mark.tail) if span.has(int(row[0]), columns[row[2]].every)]
+    tail_rows = [row for row in rows(path, start=mark.tail) if span.keeps(int(row[0]), columns[row[2]].every)]
     draft = path.with_suffix(".tmp")
     with draft.open("wb") as file:
-        for piece in pieces(path, mark.tail):
-            file.write(piece)
-        file.write("".join(map(_csv_line, [*([] if mark.tail else [COLUMNS]), *kept])).encode())
+        file.writelines(pieces(path, mark.tail))
+        header = [] if mark.tail else [COLUMNS]
+        file.write("".join(map(_csv_line, header + tail_rows)).encode())
         file.flush()
         os.fsync(file.fileno())
     draft.replace(path)

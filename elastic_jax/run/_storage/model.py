@@ -25,12 +25,15 @@ def save(folder: Path | None, params: Params) -> None:
     """Write the parameters, one leaf at a time; processes that do not write call this with None."""
     leaves = ((name, np.asarray(devices.gather(leaf))) for name, leaf in by_path({"params": params}).items())
     if folder is None:
-        for _ in leaves:
+        for _ in leaves:  # all processes take part in gathering
             pass
         return
-    with zipfile.ZipFile(draft := folder / f"{FILE}.tmp", "w") as archive:
+
+    draft = folder / f"{FILE}.tmp"
+    with zipfile.ZipFile(draft, "w") as archive:
         for name, leaf in leaves:
-            np.save(file := io.BytesIO(), leaf.astype(np.float32) if leaf.itemsize < 4 else leaf)  # no bfloat16 in .npy
+            file = io.BytesIO()
+            np.save(file, leaf.astype(np.float32) if leaf.itemsize < 4 else leaf)  # no bfloat16 in .npy
             archive.writestr(f"{name}.npy", file.getbuffer())
     draft.replace(folder / FILE)
 
@@ -46,25 +49,29 @@ def load_params(folder: Path | str, like: Params = None, *, seed: int = 0) -> Pa
     Raises:
         ValueError: the folder has no trained model, or `like` does not fit it.
     """
-    place = arguments.folder("folder", folder)
-    record = run_folder.read_config(place / run_folder.CONFIG)
-    if record is None or not zipfile.is_zipfile(place / FILE):
+    path = arguments.folder("folder", folder)
+    record = run_folder.read_run_record(path)
+    if record is None or not zipfile.is_zipfile(path / FILE):
         raise ValueError(
-            f"{place} has no intact {FILE}; a run writes it at its end, or if it is started again after that"
+            f"{path} has no intact {FILE}; a run writes it at its end, or if it is started again after that"
         )
-    num_seeds = record["run"].get("seeds")
+
+    num_seeds = record.get("seeds")
     seed = arguments.integer("seed", seed, low=0, high=(num_seeds or 1) - 1)
-    with np.load(place / FILE) as file:
+    with np.load(path / FILE) as file:
         leaves = {name: np.array(leaf[seed]) if num_seeds else leaf for name, leaf in file.items()}
     if like is None:
         from flax.traverse_util import unflatten_dict  # slow to import
 
         return unflatten_dict({tuple(map(unquote, name.split("."))): leaf for name, leaf in leaves.items()})["params"]
+
     like = jax.eval_shape(partial(like), jax.random.key(0)) if is_function(like) else like
     wanted = by_path({"params": like})
     for name in leaves | wanted:
-        found, needed = (np.shape(each[name]) if name in each else "missing" for each in (leaves, wanted))
-        if found != needed:
-            raise ValueError(f"like is another model: {name} is {needed} in it, and {found} in {place}")
+        stored_shape, wanted_shape = (
+            np.shape(arrays[name]) if name in arrays else "missing" for arrays in (leaves, wanted)
+        )
+        if stored_shape != wanted_shape:
+            raise ValueError(f"like is another model: {name} is {wanted_shape} in it, and {stored_shape} in {path}")
     cast = [leaves[name].astype(getattr(leaf, "dtype", leaves[name].dtype)) for name, leaf in wanted.items()]
     return jax.tree.unflatten(jax.tree.structure(like), cast)

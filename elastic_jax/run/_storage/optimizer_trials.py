@@ -38,7 +38,7 @@ def responses_of(value: Any, *, params: Params) -> Any:
                 responses = jit_fast_compile(partial(_trial_updates, value))(_small_params(params))
                 program = of_function(partial(_update, value), pytrees.shapes(params))
             except Exception as error:  # some optimisers need inputs that only a run has
-                return {"trial": f"{type(error).__name__}"}
+                return {"trial": type(error).__name__}
             return {name: np.asarray(response).tolist() for name, response in responses.items()} | {"program": program}
         if callable(value) and getattr(value, "__module__", "").partition(".")[0] == "optax":
             return {
@@ -59,15 +59,15 @@ def _trial_updates(optimizer: optax.GradientTransformation, params: Params) -> d
     respond = partial(_one_update, optimizer, params)
     first, state = respond(_varied_gradients(params, 1.0), optimizer.init(params))
 
-    def at(count: Array, size: Array) -> Array:
-        counted = jax.tree.map(partial(_with_count, count), state)
+    def trial(count: Array, size: Array) -> Array:
+        trial_state = jax.tree.map(partial(_with_count, count), state)
         gradients = jax.tree.map(lambda leaf: leaf * size.astype(leaf.dtype), _varied_gradients(params, 2.0))
-        return _sum(respond(gradients, counted)[0])
+        return _sum(respond(gradients, trial_state)[0])
 
     counts = jnp.asarray([*COUNTS, *_MORE_COUNTS, *(1 for _ in _SIZES)], jnp.int32)
     sizes = jnp.asarray([*(1.0 for _ in (*COUNTS, *_MORE_COUNTS)), *_SIZES], jnp.float32)
     at_counts, at_more_counts, scaled = jnp.split(
-        jax.vmap(at)(counts, sizes), np.cumsum([len(COUNTS), len(_MORE_COUNTS)])
+        jax.vmap(trial)(counts, sizes), np.cumsum([len(COUNTS), len(_MORE_COUNTS)])
     )
     return {"trial": jnp.append(at_counts, _sum(first)), "trial_of_steps": at_more_counts, "trial_of_sizes": scaled}
 

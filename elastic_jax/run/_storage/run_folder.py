@@ -102,6 +102,7 @@ def held(folder: Path) -> Iterator[None]:
         raise InUse(
             f"{holder} is writing to {folder}; wait until it has finished, or use another folder{killed}"
         ) from None
+
     try:
         write_atomically(owner, json.dumps({"pid": os.getpid(), "host": platform.node()}) + "\n")
         yield
@@ -147,9 +148,10 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     records = config if isinstance(config, Records) else Plain(config)
     path = folder / CONFIG
     environment = {"commit": provenance.commit(), "machine": provenance.machine(), "versions": provenance.versions()}
-    if own := _users_files(records.config):
-        environment["files"] = own
+    if users_files := _users_files(records.config):
+        environment["files"] = users_files
     record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
+
     stored = read_config(path)
     sums = records.checksums if isinstance(records, Records) else {}
     old_sums = {} if stored is None else stored.get("checksums", {})
@@ -168,8 +170,8 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
 
 def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
     """Return {name: checksum} of the Python files that --algorithm and --problem have loaded."""
-    given = [str(config.get(flag)) for flag in ("algorithm", "problem")]
-    modules = [sys.modules.get(Path(name).stem if name.endswith(".py") else name) for name in given if "." in name]
+    names = [str(config.get(flag)) for flag in ("algorithm", "problem")]
+    modules = [sys.modules.get(Path(name).stem if name.endswith(".py") else name) for name in names if "." in name]
     paths = [Path(file) for module in modules if (file := getattr(module, "__file__", None))]
     return {path.name: files.checksum(path) for path in paths if path.is_file()}
 
@@ -178,38 +180,38 @@ def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Rec
     """Return the differences between a stored configuration and `run`, which is the record of `records`."""
     old = stored["run"]
     new = plain(run)
-    number = stored.get("format", 1)
+    stored_format = stored.get("format", 1)
     if isinstance(records, Records):
-        old, new = (
-            map(identifying, (old, new))
-            if "asked" in old
-            else old_records.of_earlier_versions(old, new, number, records)
-        )
-    old, new = (stripped(without(each, (*MAY_CHANGE, "backend")), {"mesh"}) for each in (old, new))
+        if "asked" in old:
+            old, new = map(identifying, (old, new))
+        else:
+            old, new = old_records.of_earlier_versions(old, new, stored_format, records)
+    old, new = (stripped(without(record, (*MAY_CHANGE, "backend")), {"mesh"}) for record in (old, new))
     if not list(differences(old, new)):
         return []
-    return _first_of_each(differences(old, new, defaults=plain(records.defaults(number))))
+    return _first_of_each(differences(old, new, defaults=plain(records.defaults(stored_format))))
 
 
 def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain) -> None:
-    listed = _differences(stored, record["run"], records)
-    if listed and "checksums" not in stored and isinstance(records, Records):
+    mismatches = _differences(stored, record["run"], records)
+    if mismatches and "checksums" not in stored and isinstance(records, Records):
         # earlier versions knew an algorithm only by its functions, which the user may have wrapped
         bare = records.algorithm._replace(variant=None, arguments=descriptions.Arguments())
         for algorithm in (bare._replace(asked=descriptions.Arguments()), bare):
             earlier = records._replace(algorithm=algorithm)
-            listed = min(listed, _differences(stored, earlier.whole(FORMAT), earlier), key=len)
-    if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, listed)):
-        if listed:
-            raise ConfigMismatch(
-                f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  "
-                + "\n  ".join(listed)
-            )
-    elif listed:
-        _warn(
-            f"{folder} was started on another machine or with other versions, and these arrays are not bit for bit the "
-            "same as then; make sure that only rounding differs:\n  " + "\n  ".join(listed)
+            mismatches = min(mismatches, _differences(stored, earlier.whole(FORMAT), earlier), key=len)
+    if not mismatches:
+        return
+
+    lines = "\n  ".join(mismatches)
+    if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, mismatches)):
+        raise ConfigMismatch(
+            f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  {lines}"
         )
+    _warn(
+        f"{folder} was started on another machine or with other versions, and these arrays are not bit for bit the "
+        f"same as then; make sure that only rounding differs:\n  {lines}"
+    )
 
 
 def _check_unchanged(folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
@@ -232,10 +234,10 @@ def _warn(message: str) -> None:
     warnings.warn(message, UserWarning, stacklevel=4)
 
 
-def _first_of_each(listed: Iterable[str]) -> list[str]:
+def _first_of_each(mismatches: Iterable[str]) -> list[str]:
     """Return the differences without repetitions: metrics record the arguments of the problem again."""
     firsts: dict[tuple[str, str], str] = {}
-    for line in listed:
+    for line in mismatches:
         path, _, change = line.partition(": ")
         firsts.setdefault((path.rpartition(".")[2], change), line)
     return list(firsts.values())
@@ -243,8 +245,7 @@ def _first_of_each(listed: Iterable[str]) -> list[str]:
 
 def _rounds_alike(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     """Return whether a program gives bit-identical results in both environments."""
-    versions = [environment.get("versions", {}) for environment in (old, new)]
-    same_versions = all(versions[0].get(name) == versions[1].get(name) for name in NUMERIC)
+    same_versions = all(old.get("versions", {}).get(name) == new.get("versions", {}).get(name) for name in NUMERIC)
     return same_versions and old.get("machine") == new.get("machine")
 
 
@@ -254,7 +255,7 @@ def fingerprint(tree: PyTree) -> list[str]:
     It does not depend on where the leaves are, nor on whether the padding of shards is stored. If leaves are split over
     processes, all of them must call this.
     """
-    leaves = jax.tree_util.tree_flatten_with_path(packing.mapped(packing.Packed.checksums, tree))[0]
+    leaves = jax.tree.leaves_with_path(packing.mapped(packing.Packed.checksums, tree))
     sums = [(path, leaf if isinstance(leaf, str) else checksums.of_copies(leaf)[0]) for path, leaf in leaves]
     return [f"{jax.tree_util.keystr(path)} {text}".strip() for path, text in sums]
 
@@ -284,15 +285,22 @@ def read_config(path: Path) -> dict[str, Any] | None:
         raise ValueError(f"{path} cannot be read ({error}); restore it, or use another folder") from error
 
 
+def read_run_record(folder: Path | None) -> dict[str, Any] | None:
+    """Return the entry "run" of a folder's configuration; None without a folder, or if it has no run yet."""
+    config = None if folder is None else read_config(folder / CONFIG)
+    return None if config is None else config["run"]
+
+
 def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
     """Warn if a run resumes with edited files; or with other package versions or devices, since rounding may differ."""
-    own = old["environment"].get("files", {})
-    for name, text in new["environment"].get("files", {}).items():
-        if own.get(name, text) != text:
+    old_checksums = old["environment"].get("files", {})
+    for name, checksum in new["environment"].get("files", {}).items():
+        if old_checksums.get(name, checksum) != checksum:
             _warn(
                 f"{name} has been edited since it was used for {folder}, whose results are kept; if it computes "
                 "something else, delete that folder or give another --run-dir"
             )
+
     before = old["environment"].get("versions", {})
     now = new["environment"]["versions"]
     changed = [f"{name} {before[name]} -> {now[name]}" for name in NUMERIC if before.get(name, now[name]) != now[name]]
@@ -300,8 +308,10 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
         first, second = (record["run"].get(name) or 1 for record in (old, new))
         if first != second:
             changed.append(f"{first} -> {second} {unit}")
-    if (backend := old["run"].get("backend")) not in (None, new["run"].get("backend")):
-        changed.append(f"{backend} -> {new['run'].get('backend')}")
+    old_backend = old["run"].get("backend")
+    new_backend = new["run"].get("backend")
+    if old_backend not in (None, new_backend):
+        changed.append(f"{old_backend} -> {new_backend}")
     if changed:
         _warn(
             f"{folder} continues with other versions or devices than before, so that rounding may differ: "

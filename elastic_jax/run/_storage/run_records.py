@@ -89,10 +89,10 @@ def identifying(run: Mapping[str, Any]) -> dict[str, Any]:
 
 def without(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
     """Return the record without these entries, and without the command-line flags that may change."""
-    kept = {name: value for name, value in config.items() if name not in names}
-    if isinstance(kept.get("config"), dict):
-        kept["config"] = {name: value for name, value in kept["config"].items() if name not in MAY_CHANGE}
-    return kept
+    remaining = {name: value for name, value in config.items() if name not in names}
+    if isinstance(remaining.get("config"), dict):
+        remaining["config"] = {name: value for name, value in remaining["config"].items() if name not in MAY_CHANGE}
+    return remaining
 
 
 def plain(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -145,14 +145,14 @@ class Records(NamedTuple):
     def defaults(self, number: int) -> dict[str, Any]:
         """Return the values that a record of this format implies for entries that it does not have."""
         default = _with_default_arguments(self.algorithm)
-        of_default: dict[str, Any] = {}
+        algorithm_defaults: dict[str, Any] = {}
         if default is not None and number == 1:
-            of_default = {"algorithm": of_format_1(default)}
+            algorithm_defaults = {"algorithm": of_format_1(default)}
         elif default is not None:
-            of_default = {"arguments": of_algorithm(default, self.params)}
+            algorithm_defaults = {"arguments": of_algorithm(default, self.params)}
         return {
             "config": self.config_defaults,
-            **of_default,
+            **algorithm_defaults,
             # format 1 does not record these; it was always written with these values
             "matmul_precision": None,
             "threefry_partitionable": True,
@@ -170,14 +170,19 @@ def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
 
 
 def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
-    """Do the same; for a user's variant, whose `build` can be edited, all that is bound counts as an argument."""
+    """Return `of_algorithm`. A user's `build` can be edited, so all that it binds counts as an argument."""
     bound = base.hyper_parameters(algorithm)
-    told = algorithm.arguments
-    later = {name: value for name, value in bound.items() if told and (name not in told or value is not told[name])}
-    known = {"num_workers": algorithm.num_workers, **bound, **algorithm.asked, **later}
-    if (names := names_in_build(algorithm)) and names <= known.keys():
-        known = {name: value for name, value in known.items() if name in names or name in later}
-    return _arguments(algorithm, known, partial(_by_call, responses=responses))
+    declared = algorithm.arguments
+    rebound = {
+        name: value
+        for name, value in bound.items()
+        if declared and (name not in declared or value is not declared[name])
+    }
+    arguments = {"num_workers": algorithm.num_workers, **bound, **algorithm.asked, **rebound}
+    names = names_in_build(algorithm)
+    if names and names <= arguments.keys():
+        arguments = {name: value for name, value in arguments.items() if name in names or name in rebound}
+    return _arguments(algorithm, arguments, partial(_by_call, responses=responses))
 
 
 def names_in_build(algorithm: Algorithm) -> set[str]:
@@ -189,8 +194,8 @@ def names_in_build(algorithm: Algorithm) -> set[str]:
 
 def _arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
     is_plain_sgd = isinstance(values.get("step_size"), float)
-    kept = {name: value for name, value in values.items() if not (is_plain_sgd and name == "optimizer")}
-    return {"variant": algorithm.name, **as_record(kept, describe)}
+    recorded = {name: value for name, value in values.items() if not (is_plain_sgd and name == "optimizer")}
+    return {"variant": algorithm.name, **as_record(recorded, describe)}
 
 
 def _by_call(value: Any, *, responses: Describe | None) -> Any:
@@ -203,12 +208,12 @@ def _by_call(value: Any, *, responses: Describe | None) -> Any:
 
 def _responses(params: Params) -> Describe:
     """Return `responses_of` for these parameters, computed once for each optimiser."""
-    known: dict[int, tuple[Any, Any]] = {}
+    cache: dict[int, tuple[Any, Any]] = {}
 
     def describe(value: Any) -> Any:
-        if id(value) not in known:
-            known[id(value)] = value, responses_of(value, params=params)  # with the value, so that its id is not reused
-        return known[id(value)][1]
+        if id(value) not in cache:
+            cache[id(value)] = value, responses_of(value, params=params)  # with the value, so that its id is not reused
+        return cache[id(value)][1]
 
     return describe
 
