@@ -22,7 +22,15 @@ import numpy as np
 import optax
 
 from elastic_jax._core import limits
-from elastic_jax._core.arrays import borrowed, dtype_of as _dtype, is_source, native, owned
+from elastic_jax._core.arrays import (
+    borrowed,
+    dtype_of as _dtype,
+    has_float_dtype,
+    is_key_array,
+    is_source,
+    native,
+    owned,
+)
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._io import files
 
@@ -48,8 +56,9 @@ def integer(name: str, value: Any, *, low: int, high: float | None = None) -> in
     number = int(value)
     if number < low:
         raise ValueError(f"{name} = {value!r} is out of range; it must be {valid}")
-    if number > (most := limits.most(name) if high is None else high):
-        raise ValueError(f"{name} = {value!r} is out of range; it must be an integer in [{low}, {most}]")
+    limit = limits.most(name) if high is None else high
+    if number > limit:
+        raise ValueError(f"{name} = {value!r} is out of range; it must be an integer in [{low}, {limit}]")
     return number
 
 
@@ -81,16 +90,18 @@ def real(
 
     A traced number has no value yet and is returned unchecked; a sweep builds algorithms with traced numbers.
     """
-    if isinstance(value, Tracer) and value.ndim == 0 and jnp.issubdtype(value.dtype, jnp.floating):
+    if isinstance(value, Tracer) and value.ndim == 0 and has_float_dtype(value):
         return cast(float, value)
-    ends = [
+
+    comparisons = [
         ("> {}", above, operator.gt),
         (">= {}", low, operator.ge),
         ("<= {}", high, operator.le),
         ("< {:.6g}", below, operator.lt),
     ]
-    given = [(text.format(limit), limit, is_within) for text, limit, is_within in ends if limit is not None]
-    valid = " and ".join(["a finite number", *(text for text, _, _ in given)])
+    bounds = [(text.format(limit), limit, is_within) for text, limit, is_within in comparisons if limit is not None]
+    valid = " and ".join(["a finite number", *(text for text, _, _ in bounds)])
+
     value = _as_python(value, 0)
     if isinstance(value, bool) or not isinstance(value, numbers.Real):
         raise wrong_type(name, value, valid)
@@ -98,7 +109,7 @@ def real(
         number = float(value)
     except OverflowError:  # an integer beyond the largest float
         number = math.inf
-    if not (math.isfinite(number) and all(is_within(number, limit) for _, limit, is_within in given)):
+    if not (math.isfinite(number) and all(is_within(number, limit) for _, limit, is_within in bounds)):
         raise ValueError(f"{name} = {value!r} is out of range; it must be {valid}")
     return number
 
@@ -215,7 +226,7 @@ def integers(name: str, value: Any, *, low: int, high: int | None = None) -> tup
         value = _as_python(value, 1)
     if not isinstance(value, (list, tuple)):
         raise wrong_type(name, value, f"a list or a tuple of integers >= {low}")
-    return tuple(integer(f"{name}[{place}]", item, low=low, high=high) for place, item in enumerate(value))
+    return tuple(integer(f"{name}[{index}]", item, low=low, high=high) for index, item in enumerate(value))
 
 
 def one_or_each(name: str, value: Any, *, num_workers: int | None, high: int | None = None) -> int | tuple[int, ...]:
@@ -248,10 +259,10 @@ def weights(name: str, value: Any, *, number: int) -> tuple[float, ...]:
     """Return `value` as `number` floats > 0, scaled to sum to 1; for None they are equal."""
     if value is None:
         return (1.0 / number,) * number
-    given = _as_python(value, 1)
-    if not isinstance(given, Sequence) or isinstance(given, str) or len(given) != number:
+    items = _as_python(value, 1)
+    if not isinstance(items, Sequence) or isinstance(items, str) or len(items) != number:
         raise ValueError(f"{name} = {value!r} is not {number} numbers; it must be one number > 0 for each worker")
-    checked = [real(f"{name}[{place}]", item, above=0.0) for place, item in enumerate(given)]
+    checked = [real(f"{name}[{index}]", item, above=0.0) for index, item in enumerate(items)]
     total = math.fsum(checked)
     return tuple(item / total for item in checked)
 
@@ -292,14 +303,13 @@ READ_FIRST = (
 
 def numeric(name: str, tree: Any) -> None:
     """Raise a `TypeError` unless each leaf is a number or an array of numbers, in any byte order."""
-    for path, leaf in jax.tree_util.tree_flatten_with_path(tree)[0]:
-        kind = _dtype(leaf)
-        is_number = jnp.issubdtype(kind, jnp.number) and kind not in (np.longdouble, np.clongdouble)
-        if not (is_number or kind == np.bool_ or jnp.issubdtype(kind, jax.dtypes.prng_key)):
+    for path, leaf in jax.tree.leaves_with_path(tree):
+        dtype = _dtype(leaf)
+        is_number = jnp.issubdtype(dtype, jnp.number) and dtype not in (np.longdouble, np.clongdouble)
+        if not (is_number or dtype == np.bool_ or jnp.issubdtype(dtype, jax.dtypes.prng_key)):
             where = name + jax.tree_util.keystr(path)
-            raise TypeError(
-                f"{where} is {describe(leaf)}; it must be an array of numbers or booleans{READ_FIRST * is_source(leaf)}"
-            )
+            hint = READ_FIRST if is_source(leaf) else ""
+            raise TypeError(f"{where} is {describe(leaf)}; it must be an array of numbers or booleans{hint}")
 
 
 def one_array(name: str, value: Any) -> jax.Array:
@@ -378,6 +388,8 @@ def balanced(matrix: np.ndarray, given: Any) -> np.ndarray:
     allowed = len(matrix) * float(jnp.finfo(dtype).eps) if jnp.issubdtype(dtype, jnp.floating) else 0.0
     if dtype.itemsize >= 8 or max(np.abs(matrix.sum(axis) - 1).max() for axis in (0, 1)) > allowed:
         return matrix
+
+    # Sinkhorn's iteration: normalise rows and columns in turn
     is_symmetric = np.abs(matrix - matrix.T).max() <= allowed
     for _ in range(50):
         matrix = matrix / matrix.sum(1, keepdims=True)
@@ -401,7 +413,7 @@ def num_positional(function: Callable[..., Any]) -> int:
     except (TypeError, ValueError):  # some built-in functions do not have a signature
         return 0
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    return sum(each.kind in kinds and each.default is inspect.Parameter.empty for each in parameters)
+    return sum(parameter.kind in kinds and parameter.default is parameter.empty for parameter in parameters)
 
 
 def pair(name: str, value: Any, kind: str) -> tuple[Any, Any]:
@@ -418,15 +430,16 @@ def like(name: str, tree: Any, template: Any, what: str, *, has_dtypes: bool = T
     """
     if _is_like(tree, template, has_dtypes=has_dtypes):  # fast path: host-fed runs check every batch
         return tree
-    form = describe if has_dtypes else jnp.shape
-    given, wanted = (
-        {jax.tree_util.keystr(path): form(leaf) for path, leaf in jax.tree_util.tree_flatten_with_path(either)[0]}
+
+    summarize = describe if has_dtypes else jnp.shape
+    actual_leaves, wanted_leaves = (
+        {jax.tree_util.keystr(path): summarize(leaf) for path, leaf in jax.tree.leaves_with_path(either)}
         for either in (tree, template)
     )
-    for where in [*wanted, *given]:
-        if given.get(where) != wanted.get(where):
-            actual = given.get(where, "missing") if where else describe(tree)
-            needed = wanted.get(where, "absent") if where else describe(template)
+    for where in [*wanted_leaves, *actual_leaves]:
+        if actual_leaves.get(where) != wanted_leaves.get(where):
+            actual = actual_leaves.get(where, "missing") if where else describe(tree)
+            needed = wanted_leaves.get(where, "absent") if where else describe(template)
             raise TypeError(f"{name}{where} is {actual}; it must be {needed}, as {what}{where}")
     raise TypeError(f"{name} is a {jax.tree.structure(tree)}; it must be a {jax.tree.structure(template)}, as {what}")
 
@@ -446,7 +459,7 @@ def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
     weakly typed leaves (as in `jnp.full(2, 5.0)`) would cause a second trace after the first step. Unless
     `is_copied`, arrays of JAX and NumPy stay where they are, for a caller that only reads them.
     """
-    leaves = jax.tree_util.tree_flatten_with_path(params)[0]
+    leaves = jax.tree.leaves_with_path(params)
     if not leaves:
         raise ValueError(f"{name} = {params!r} has no leaves; it must be a floating-point array or a tree of them")
     for path, leaf in leaves:
@@ -457,7 +470,8 @@ def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
                 ". Keep the state of random numbers out of the parameters, and pass takes_key=True for a loss with "
                 "dropout: see 'Dropout and batch normalisation' in docs/notebooks/models.md"
             )
-            raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array{hint * is_random}")
+            raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array{hint if is_random else ''}")
+
     params = jax.tree.map(native, params)
     convert = owned if is_copied else borrowed
     return jax.tree.map(lambda leaf: convert(leaf, jax.dtypes.canonicalize_dtype(_dtype(leaf))), params)
@@ -465,8 +479,7 @@ def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
 
 def keys(name: str, value: Any) -> None:
     """Raise a `TypeError` unless `value` is a typed key, or two stacked: one for the schedule, one for the samples."""
-    is_key = isinstance(value, jax.Array) and jnp.issubdtype(value.dtype, jax.dtypes.prng_key)
-    if not is_key or value.shape not in ((), (2,)):
+    if not is_key_array(value) or value.shape not in ((), (2,)):
         raise TypeError(f"{name} = {value!r} must be a typed key, jax.random.key(0), or two of them stacked, key[2]")
 
 

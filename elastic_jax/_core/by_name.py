@@ -119,9 +119,11 @@ def _of_kinds(name: str, text: str, kinds: Sequence[Any]) -> Any:
     is_list = isinstance(value, tuple | list) and any(typing.get_origin(kind) in typed.LISTS for kind in kinds)
     if value is None or is_list or type(value) in kinds or (type(value) is int and {float, bool} & set(kinds)):
         return value
-    for kind in sorted(kinds, key=lambda kind: kind is str) if type(value) in (str, int, float, tuple) else ():
-        with contextlib.suppress(ValueError):
-            return typed.read(text, kind)
+
+    if type(value) in (str, int, float, tuple):
+        for kind in sorted(kinds, key=lambda kind: kind is str):  # `str` last, since any text is one
+            with contextlib.suppress(ValueError):
+                return typed.read(text, kind)
     if text.lower() in ("true", "false"):
         return typed.read(text, bool)
     if isinstance(value, str) and set(kinds) - {type(None)} == {bool}:
@@ -139,18 +141,18 @@ def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, *
         fixed: further arguments; those in `bound` take precedence.
     """
     accepted = inspect.signature(function).parameters
-    takes = list(accepted)
     for name in bound:
-        arguments.one_of(f"argument of {what}", name, takes)
+        arguments.one_of(f"argument of {what}", name, accepted)
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values())
     for name in fixed:
         if name not in accepted and not takes_any:
             raise TypeError(f"`build` of {what} has no argument {name!r}; it must have one")
+
     bound = {name: value.at() if isinstance(value, OfUpdates) else value for name, value in bound.items()}
-    made = function(**{**fixed, **bound})
-    if made is None:
+    result = function(**{**fixed, **bound})
+    if result is None:
         raise TypeError(f"`build` of {what} returns None; it must return what it makes")
-    return made
+    return result
 
 
 def _value(name: str, text: str) -> Any:
@@ -166,10 +168,11 @@ def _value(name: str, text: str) -> Any:
         return text
     except (RecursionError, MemoryError):
         raise ValueError(f"{name} is nested too deeply to be read: {text[:40]!r}...") from None
+
     if isinstance(node, ast.Call) and (PARTS.get(name) == "optax" or name == "step_size"):
-        return (
-            OfUpdates(text) if _NUM_UPDATES.search(text) else _part(name if name in PARTS else "optimizer", node, text)
-        )
+        if _NUM_UPDATES.search(text):
+            return OfUpdates(text)
+        return _part(name if name in PARTS else "optimizer", node, text)
     if name in PARTS and (isinstance(node, ast.Call) or _constructor_in(PARTS[name], node)):
         return _part(name, node, text)
     try:
@@ -205,14 +208,18 @@ def _constructor_in(module: str, node: ast.expr) -> str | None:
 def _part(name: str, node: ast.expr, text: str) -> Any:
     module = importlib.import_module(PARTS[name])
     is_optax = PARTS[name] == "optax"
-    known = vars(module)
+    namespace = vars(module)
     if is_optax:
-        known = {**vars(module.contrib), **known, "delayed_nesterov": optimizers.delayed_nesterov}
-        known["federated"] = optimizers.federated
+        namespace = {
+            **vars(module.contrib),
+            **namespace,
+            "delayed_nesterov": optimizers.delayed_nesterov,
+            "federated": optimizers.federated,
+        }
     function = _constructor_in(PARTS[name], node.func if isinstance(node, ast.Call) else node)
     constructors = [
         attribute
-        for attribute, value in known.items()
+        for attribute, value in namespace.items()
         if (inspect.isfunction(value) or value is optax.MultiSteps)
         and (is_optax or inspect.signature(value).return_annotation in KINDS)
         and not attribute.startswith(("check", "_"))
@@ -221,9 +228,10 @@ def _part(name: str, node: ast.expr, text: str) -> Any:
         example = "adam" if is_optax else constructors[0]
         raise ValueError(f"{name} = {text!r} cannot be read; it must be a call such as {example}(...)")
     kind = "a function of optax, such as adam(0.001)" if is_optax else ""
-    constructor = known[arguments.one_of(name, function, constructors, kind=kind)]
+    constructor = namespace[arguments.one_of(name, function, constructors, kind=kind)]
     if not isinstance(node, ast.Call) and name in FOR_ANY_NUMBER:
         return constructor
+
     positional = [_argument(name, argument, text) for argument in getattr(node, "args", [])]
     keywords = {
         keyword.arg: _argument(name, keyword.value, text) for keyword in getattr(node, "keywords", []) if keyword.arg
@@ -234,18 +242,19 @@ def _part(name: str, node: ast.expr, text: str) -> Any:
         raise ValueError(f"{name} = {text!r} does not fit {_call(constructor)}: {error}") from error
     if not is_optax:
         return constructor(*positional, **keywords)
+
     try:
-        made = constructor(*positional, **keywords)
+        part = constructor(*positional, **keywords)
     except (TypeError, ValueError) as error:
         raise ValueError(f"{name} = {text!r} does not make an optimiser: {error}") from error
-    if isinstance(made, optax.MultiSteps):
-        made = arguments.optimizer(name, made)
-    if hasattr(made, "update"):  # optax checks some arguments only then
+    if isinstance(part, optax.MultiSteps):
+        part = arguments.optimizer(name, part)
+    if hasattr(part, "update"):  # optax checks some arguments only then
         try:
-            opt_states.check(made, jax.ShapeDtypeStruct((2, 2), "float32"))
+            opt_states.check(part, jax.ShapeDtypeStruct((2, 2), "float32"))
         except TypeError as error:
             raise ValueError(f"{name} = {text!r} does not make an optimiser that can be used: {error}") from error
-    return made
+    return part
 
 
 def _argument(name: str, node: ast.expr, text: str) -> Any:
@@ -254,15 +263,16 @@ def _argument(name: str, node: ast.expr, text: str) -> Any:
     try:
         return _literal(node, _ARITHMETIC)
     except ValueError as error:
-        given = ast.get_source_segment(text, node) or ast.unparse(node)
+        source = ast.get_source_segment(text, node) or ast.unparse(node)
         raise ValueError(
             f"{name} = {text!r} cannot be read; its arguments must be numbers, strings, lists or parts of its kind, "
-            f"and strings have quotation marks: {given!r}"
+            f"and strings have quotation marks: {source!r}"
         ) from error
 
 
 def _call(function: Callable[..., Any]) -> str:
     """Return a call with the names of its arguments; with types and defaults it could be longer than a line."""
     names = list(inspect.signature(function).parameters)
-    more = [f"and {len(names) - _MOST_SHOWN} more"] * (len(names) > _MOST_SHOWN)
-    return f"{function.__name__}({', '.join([*names[:_MOST_SHOWN], *more])})"
+    if len(names) > _MOST_SHOWN:
+        names[_MOST_SHOWN:] = [f"and {len(names) - _MOST_SHOWN} more"]
+    return f"{function.__name__}({', '.join(names)})"

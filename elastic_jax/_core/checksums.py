@@ -51,8 +51,8 @@ def of_rows(leaf: Any, axis: int) -> list[list[str]]:
 
 def _no_sums(leaf: Any, *more: int) -> np.ndarray:
     """Return zeros uint32[copies, *more]."""
-    number = 1 + max(shard.replica_id for shard in leaf.global_shards) if is_split(leaf) else 1
-    return np.zeros((number, *more), np.uint32)
+    num_copies = 1 + max(shard.replica_id for shard in leaf.global_shards) if is_split(leaf) else 1
+    return np.zeros((num_copies, *more), np.uint32)
 
 
 def _of_all(leaf: Any, sums: np.ndarray) -> np.ndarray:
@@ -65,10 +65,10 @@ def _pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.ndarray]
     if not isinstance(leaf, jax.Array):
         yield [0], (0,) * leaf.ndim, leaf
         return
-    places: dict[tuple[int, ...], list[Any]] = {}
+    shards_by_corner: dict[tuple[int, ...], list[Any]] = {}
     for shard in leaf.addressable_shards:
-        places.setdefault(tuple(part.start or 0 for part in shard.index), []).append(shard)
-    for corner, shards in places.items():
+        shards_by_corner.setdefault(tuple(part.start or 0 for part in shard.index), []).append(shard)
+    for corner, shards in shards_by_corner.items():
         # An array of an accelerator keeps its copy on the host once it was read, so read another view of its memory.
         data = shards[0].data
         view = jax.make_array_from_single_device_arrays(data.shape, data.sharding, [data])
@@ -80,9 +80,13 @@ def _term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.
     content = np.ascontiguousarray(piece).reshape(-1).view(np.uint8)
     if piece.size in (0, math.prod(shape)):
         return np.uint32(zlib.crc32(content.data))
+
+    # the checksum of each run of bytes that is contiguous in the whole array
     last_cut = max(axis for axis, size in enumerate(shape) if piece.shape[axis] < size)
     runs = content.reshape(math.prod(piece.shape[:last_cut]), -1)
     terms = np.fromiter((zlib.crc32(run.data) for run in runs), np.uint32, len(runs))
+
+    # shift each by the number of bytes that follow it
     indices = [*np.indices(piece.shape[:last_cut], sparse=True), *[0] * (len(shape) - last_cut)]
     begins = np.ravel_multi_index([index + first for index, first in zip(indices, corner, strict=True)], shape)
     num_after = (math.prod(shape) - np.ravel(begins)) * piece.itemsize - runs.shape[1]
@@ -94,8 +98,7 @@ def _term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.
 def _shifted(sums: np.ndarray, power: int) -> np.ndarray:
     """Return shift(sums, 2^power) of uint32[...]."""
     first, second, third, fourth = _table(power)
-    shifted: np.ndarray = first[sums & 255] ^ second[sums >> 8 & 255] ^ third[sums >> 16 & 255] ^ fourth[sums >> 24]
-    return shifted
+    return first[sums & 255] ^ second[sums >> 8 & 255] ^ third[sums >> 16 & 255] ^ fourth[sums >> 24]
 
 
 @functools.cache

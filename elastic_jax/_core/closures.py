@@ -38,11 +38,16 @@ def schedules(optimizer: Any) -> Iterator[Callable[..., Any]]:
 def _parts(value: Any) -> Iterator[dict[str, Any]]:
     for function, captured in _functions(value, set()):
         constructor = function.__globals__.get(function.__qualname__.partition(".")[0])
-        if (given := _numbers(captured)) and inspect.isfunction(constructor):
+        settings = _numbers(captured)
+        if settings and inspect.isfunction(constructor):
             defaults = {name: argument.default for name, argument in inspect.signature(constructor).parameters.items()}
-            plain = _numbers(defaults)
-            own = {name: item for name, item in given.items() if name not in plain or plain[name] != item}
-            yield {"part": constructor.__name__, **own}
+            default_settings = _numbers(defaults)
+            non_default = {
+                name: item
+                for name, item in settings.items()
+                if name not in default_settings or default_settings[name] != item
+            }
+            yield {"part": constructor.__name__, **non_default}
 
 
 def _functions(value: Any, seen: set[Any]) -> Iterator[tuple[FunctionType, dict[str, Any]]]:

@@ -62,6 +62,7 @@ def keep_by_default() -> None:
     is_off = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "").lower() in ("0", "false", "f", "no", "n", "off")
     if is_off or "JAX_COMPILATION_CACHE_DIR" in os.environ or "jax" in sys.modules:
         return
+
     # the XDG specification declares relative paths invalid: they would find programs in whatever folder one works in
     caches = [Path(os.environ.get("XDG_CACHE_HOME", "")), Path(os.path.expanduser("~/.cache"))]
     cache = next(filter(Path.is_absolute, caches), None)
@@ -79,6 +80,7 @@ def keep_by_default() -> None:
         return
     except OSError:  # a home that is missing or read-only
         return
+
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
     # also keep small programs, since a run has dozens
     os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
@@ -95,62 +97,63 @@ def ready(parent: Path) -> Path:
         OSError: it cannot be created, or is read-only.
     """
     folder = _private(parent.absolute() / _processor())
-    checked = folder.with_name(f"{folder.name}.checked")
-    last = checked.stat().st_mtime_ns if checked.exists() else 0
-    if folder.stat().st_mtime_ns >= last:  # there are new entries
-        now = folder.with_name(f"{folder.name}.{os.getpid()}")
-        now.touch()  # before checking, to get the time from the clock of the file system
-        _remove_broken_and_old(folder, last)
-        now.replace(checked)
+    stamp = folder.with_name(f"{folder.name}.checked")
+    last_check = stamp.stat().st_mtime_ns if stamp.exists() else 0
+    if folder.stat().st_mtime_ns >= last_check:  # there are new entries
+        new_stamp = folder.with_name(f"{folder.name}.{os.getpid()}")
+        new_stamp.touch()  # before checking, to get the time from the clock of the file system
+        _remove_broken_and_old(folder, last_check)
+        new_stamp.replace(stamp)
     return folder
 
 
 def _private(path: Path) -> Path:
     """Create a folder to which only the user has access, or close an existing one; return its real path."""
     folder = Path(os.path.realpath(path))
-    for place in (*reversed(path.parents), path):
-        if os.path.lexists(place):
-            _check_safe(place, is_cache=False)
+    for level in (*reversed(path.parents), path):
+        if os.path.lexists(level):
+            _check_safe(level, is_cache=False)
     # from the top, so that nothing is created in another user's folder
-    for place in (*reversed(folder.parents), folder):
-        if not place.is_dir():
-            place.mkdir(mode=0o700, exist_ok=True)
-        _check_safe(place, is_cache=place in (folder, folder.parent))
-    for place in (folder.parent, folder):
-        if not (place.stat().st_mode & stat.S_IWUSR and os.access(place, os.W_OK)):  # root has access despite the mode
-            raise PermissionError(f"{place} is read-only")
-    for place in (folder.parent, folder) if folder == path else (folder,):  # a link may lead into any folder
-        if place.stat().st_mode & 0o077:  # earlier versions let all users read
-            place.chmod(0o700)
+    for level in (*reversed(folder.parents), folder):
+        if not level.is_dir():
+            level.mkdir(mode=0o700, exist_ok=True)
+        _check_safe(level, is_cache=level in (folder, folder.parent))
+    for level in (folder.parent, folder):
+        if not (level.stat().st_mode & stat.S_IWUSR and os.access(level, os.W_OK)):  # root has access despite the mode
+            raise PermissionError(f"{level} is read-only")
+    for level in (folder.parent, folder) if folder == path else (folder,):  # a link may lead into any folder
+        if level.stat().st_mode & 0o077:  # earlier versions let all users read
+            level.chmod(0o700)
     return folder
 
 
-def _check_safe(place: Path, *, is_cache: bool) -> None:
+def _check_safe(path: Path, *, is_cache: bool) -> None:
     """Raise an `UnsafeFolderError` if another user can write to a folder of the cache, or replace one further down."""
     if sys.platform == "win32":  # its permissions are not in the mode, and a user's profile is private
         return
-    status = place.lstat()
+    status = path.lstat()
     if status.st_uid != os.geteuid() and (is_cache or status.st_uid != 0):
-        raise UnsafeFolderError(f"{place} belongs to another user")
+        raise UnsafeFolderError(f"{path} belongs to another user")
     if stat.S_ISLNK(status.st_mode) or not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         return
     if is_cache:  # closing it is not enough, since it may have their programs already
-        raise UnsafeFolderError(f"others can write to {place}; delete it")
+        raise UnsafeFolderError(f"others can write to {path}; delete it")
     is_sticky = status.st_mode & stat.S_ISVTX  # as in /tmp, where only its owner can rename an entry
     if not is_sticky and (status.st_mode & stat.S_IWOTH or not _is_own_group(status.st_gid)):
-        raise UnsafeFolderError(f"others can write to {place}; forbid that with chmod go-w")
+        raise UnsafeFolderError(f"others can write to {path}; forbid that with chmod go-w")
 
 
-def _is_own_group(number: int) -> bool:
+def _is_own_group(group_id: int) -> bool:
     """Return whether this is the user's private group; systems that have these let the group write by default."""
     import grp  # only on Unix
     import pwd
 
     try:
-        user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(number)
+        user = pwd.getpwuid(os.geteuid())
+        group = grp.getgrgid(group_id)
     except KeyError:
         return False
-    return number == user.pw_gid and {group.gr_name, *group.gr_mem} == {user.pw_name}
+    return group_id == user.pw_gid and {group.gr_name, *group.gr_mem} == {user.pw_name}
 
 
 def _remove_broken_and_old(folder: Path, last: int) -> None:
@@ -169,6 +172,7 @@ def _remove_broken_and_old(folder: Path, last: int) -> None:
                 entries.append((max(status.st_atime_ns, status.st_mtime_ns), max(status.st_size, MIN_BYTES), path))
         except FileNotFoundError:  # another process has deleted it
             continue
+
     num_bytes = 0
     for _, size, path in sorted(entries, reverse=True):
         num_bytes += size

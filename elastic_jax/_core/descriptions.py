@@ -47,11 +47,12 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
 
     @functools.wraps(constructor)
     def call(*args: Any, **keywords: Any) -> Any:
-        made = constructor(*args, **keywords)
-        is_given = any(made is argument for argument in (*args, *keywords.values()))
-        if is_given or (getattr(made, "made_by", None) or ("",))[0] == recorded:  # a recursive call is recorded already
-            return made
-        return remember(made, recorded, _given(signature, args, keywords))
+        instance = constructor(*args, **keywords)
+        is_argument = any(instance is argument for argument in (*args, *keywords.values()))
+        made_by = getattr(instance, "made_by", None)
+        if is_argument or (made_by and made_by[0] == recorded):  # a recursive call is recorded already
+            return instance
+        return remember(instance, recorded, _given(signature, args, keywords))
 
     return call
 
@@ -63,10 +64,10 @@ def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
 
     @functools.wraps(build)
     def call(*args: Any, **keywords: Any) -> Any:
-        made: Any = build(*args, **keywords)
-        given = _given(signature, args, keywords)
-        kept = {argument: value for argument, value in given.items() if argument not in _DATA}
-        return made._replace(oracle=remember(made.oracle, name, kept))
+        instance: Any = build(*args, **keywords)
+        arguments = _given(signature, args, keywords)
+        recorded = {argument: value for argument, value in arguments.items() if argument not in _DATA}
+        return instance._replace(oracle=remember(instance.oracle, name, recorded))
 
     return call
 
@@ -76,14 +77,14 @@ _DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "const
 
 
 def _given(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
-    given = signature.bind(*args, **keywords)
-    given.apply_defaults()
-    return dict(given.arguments)
+    bound = signature.bind(*args, **keywords)
+    bound.apply_defaults()
+    return dict(bound.arguments)
 
 
-def is_plain_call(made: Any) -> bool:
+def is_plain_call(instance: Any) -> bool:
     """Return whether a part remembers its call, and that has only numbers and names, so that its record says all."""
-    call = getattr(made, "made_by", None)
+    call = getattr(instance, "made_by", None)
     return call is not None and all(isinstance(leaf, str | int | float) for leaf in jax.tree.leaves(call[1]))
 
 
@@ -111,14 +112,15 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
     described = None if describe is None else describe(value)
     if described is not None:
         return described
+
     record = functools.partial(as_record, describe=describe)
     call = getattr(value, "made_by", None)
     if isinstance(value, tuple) and call is not None:
-        name, given = call
-        return {"part": name, **{argument: record(item) for argument, item in given.items()}}
+        name, arguments = call
+        return {"part": name, **{argument: record(item) for argument, item in arguments.items()}}
     if hasattr(value, "func") and hasattr(value, "keywords"):
-        given = {str(number): item for number, item in enumerate(value.args)} | value.keywords
-        return record(value.func) | {name: record(item) for name, item in given.items()}
+        arguments = {str(number): item for number, item in enumerate(value.args)} | value.keywords
+        return record(value.func) | {name: record(item) for name, item in arguments.items()}
     if hasattr(value, "_asdict"):
         left_out = UNRECORDED.get(type(value).__name__, ())
         return {name: record(item) for name, item in _fields(value).items() if name not in left_out}
@@ -159,9 +161,8 @@ def checksum(leaf: Any) -> str:
 
 
 def _array(array: Any) -> Any:
-    if array.size > LARGEST or not isinstance(
-        array, np.ndarray | np.generic | jax.Array
-    ):  # the latter has only a shape
+    has_values = isinstance(array, np.ndarray | np.generic | jax.Array)
+    if array.size > LARGEST or not has_values:
         return f"{array.dtype}{list(array.shape)}"
     is_short = array.size <= 64 and getattr(array, "is_fully_addressable", True)
     return array.tolist() if is_short and array.dtype.kind in "biuf" else checksum(array)
@@ -184,25 +185,27 @@ class _Partial(functools.partial[Any]):
         return remember, (functools.partial(self.func, *self.args, **self.keywords), *self.made_by)
 
 
-def remember(made: Any, name: str, given: dict[str, Any]) -> Any:
-    """Return a copy of a named tuple or a `partial`, with the call `name(**given)` as `made_by`."""
-    if isinstance(made, functools.partial):
-        made = _Partial(made.func, *made.args, **made.keywords)
+def remember(instance: Any, name: str, arguments: dict[str, Any]) -> Any:
+    """Return a copy of a named tuple or a `partial`, with the call `name(**arguments)` as `made_by`."""
+    if isinstance(instance, functools.partial):
+        instance = _Partial(instance.func, *instance.args, **instance.keywords)
     else:
-        kind: Any = type(made)
-        made = (kind if hasattr(made, "made_by") else _remembering(kind))(*made)
-    made.made_by = (name, given)
-    return made
+        kind: Any = type(instance)
+        instance = (kind if hasattr(instance, "made_by") else _remembering(kind))(*instance)
+    instance.made_by = (name, arguments)
+    return instance
 
 
-def _reduce(made: Any) -> tuple[Any, ...]:
+def _reduce(instance: Any) -> tuple[Any, ...]:
     """Support `pickle` and `copy`, which find a class by its name."""
-    plain = type(made).__mro__[1]
-    return (plain, tuple(made)) if made.made_by is None else (_remember_anew, (plain, tuple(made), *made.made_by))
+    plain = type(instance).__mro__[1]
+    if instance.made_by is None:
+        return plain, tuple(instance)
+    return _remember_anew, (plain, tuple(instance), *instance.made_by)
 
 
-def _remember_anew(kind: type, fields: tuple[Any, ...], name: str, given: dict[str, Any]) -> Any:
-    return remember(kind(*fields), name, given)
+def _remember_anew(kind: type, fields: tuple[Any, ...], name: str, arguments: dict[str, Any]) -> Any:
+    return remember(kind(*fields), name, arguments)
 
 
 def as_data(part: Any) -> Any:

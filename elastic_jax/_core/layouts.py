@@ -69,10 +69,10 @@ def on_each(function: Callable[..., PyTree], mesh: Any, in_specs: Any, out_specs
 
 def places(shape: tuple[int, ...]) -> jax.Array:
     """Return 0, 1, 2, ... in the order of the entries, uint32[...]; unlike a reshaped range, XLA can split it."""
-    counted = jnp.zeros(shape, jnp.uint32)
+    indices = jnp.zeros(shape, jnp.uint32)
     for axis, length in enumerate(shape):
-        counted = counted * np.uint32(length) + jax.lax.broadcasted_iota(jnp.uint32, shape, axis)
-    return counted
+        indices = indices * np.uint32(length) + jax.lax.broadcasted_iota(jnp.uint32, shape, axis)
+    return indices
 
 
 def default_mesh_of(tree: PyTree) -> Mesh | None:
@@ -88,8 +88,8 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
     none. Without a box it is the longest axis of a large leaf, the first of equal ones. Only axes whose size is a
     multiple of the number of devices count.
     """
-    of_leaf = partial(_spec, size=devices_per_worker(mesh), leading=leading)
-    return jax.tree.map(lambda part: jax.tree.map(partial(of_leaf, names=_names(part)), part), tree, is_leaf=_is_box)
+    leaf_spec = partial(_spec, size=devices_per_worker(mesh), leading=leading)
+    return jax.tree.map(lambda part: jax.tree.map(partial(leaf_spec, names=_names(part)), part), tree, is_leaf=_is_box)
 
 
 def without_constraints(tree: PyTree) -> PyTree:
@@ -104,10 +104,10 @@ def without_constraints(tree: PyTree) -> PyTree:
     def is_box(part: Any) -> bool:
         return isinstance(part, linen.Partitioned)
 
-    def quiet(part: Any) -> Any:
+    def drop_constraint(part: Any) -> Any:
         return _quiet(part.__class__)(**vars(part)) if is_box(part) else part
 
-    return jax.tree.map(quiet, tree, is_leaf=is_box)
+    return jax.tree.map(drop_constraint, tree, is_leaf=is_box)
 
 
 @cache
@@ -128,8 +128,10 @@ def _spec(leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple
 
 
 def _split(leading: tuple[str | None, ...], shape: tuple[int, ...], axes: list[int]) -> PartitionSpec:
-    own = (*[None] * max(axes, key=shape.__getitem__), MODEL_AXIS) if axes else ()
-    return PartitionSpec(*leading, *own)
+    if not axes:
+        return PartitionSpec(*leading)
+    longest = max(axes, key=shape.__getitem__)
+    return PartitionSpec(*leading, *[None] * longest, MODEL_AXIS)
 
 
 def _is_index(dtype: Any) -> bool:
@@ -143,7 +145,9 @@ def _is_box(part: Any) -> bool:
 
 def _names(part: Any) -> tuple[Any, ...] | None:
     """Return the mesh axes that a box of flax declares, after its logical rules; None for anything else."""
-    linen, nnx = sys.modules.get("flax.linen"), sys.modules.get("flax.nnx")  # a box needs one of them
+    # without an import: if there is a box, its module is loaded
+    linen = sys.modules.get("flax.linen")
+    nnx = sys.modules.get("flax.nnx")
     if linen is not None and isinstance(part, linen.Partitioned):
         names = part.names
         rules = getattr(part, "rules", None)
@@ -156,5 +160,5 @@ def _names(part: Any) -> tuple[Any, ...] | None:
         return None
     if names is None:
         return None
-    meaning = dict(reversed([*(rules or ()), *sys.modules["flax.core.spmd"].get_logical_axis_rules()]))
-    return tuple(meaning.get(name, name) for name in names)
+    mesh_axes = dict(reversed([*(rules or ()), *sys.modules["flax.core.spmd"].get_logical_axis_rules()]))
+    return tuple(mesh_axes.get(name, name) for name in names)

@@ -74,14 +74,14 @@ def of_addresses() -> Memory:
 
 def of_host() -> Memory:
     """Return the memory that this process can have at most, even if no other one needs any."""
-    found = [of_addresses()]
+    limits = [of_addresses()]
     if sys.platform != "win32":
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         # on macOS this file is missing, and the system adds swap space as needed
         swap = 1024 * _number_in("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
-        found.append(Memory(installed + swap, "memory and swap space of this machine"))
-        found.append(Memory(_number_in("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
-    return min(found)
+        limits.append(Memory(installed + swap, "memory and swap space of this machine"))
+        limits.append(Memory(_number_in("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
+    return min(limits)
 
 
 def of_device() -> Memory:
@@ -104,8 +104,10 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Call
         of: `of_device` for arrays of JAX; by default they are NumPy's, `of_host`.
     """
     if num_bytes >= ALWAYS_FITS and num_bytes > (memory := (of or of_host)()).num_bytes:
-        given = ", ".join(f"{name} = {value}" for name, value in sizes.items())
-        raise ValueError(f"{given}: not enough memory for {what}, at least {as_text(num_bytes)}; the limit is {memory}")
+        listed_sizes = ", ".join(f"{name} = {value}" for name, value in sizes.items())
+        raise ValueError(
+            f"{listed_sizes}: not enough memory for {what}, at least {as_text(num_bytes)}; the limit is {memory}"
+        )
 
 
 def check_matrices(number: int, num_rows: int, sizes: Mapping[str, Any]) -> None:
@@ -125,7 +127,7 @@ def as_text(num_bytes: float) -> str:
 
 def _number_in(file: str, pattern: str, default: float = math.inf) -> float:
     try:
-        found = re.search(pattern, Path(file).read_text(encoding="ascii"))
+        match = re.search(pattern, Path(file).read_text(encoding="ascii"))
     except OSError:
         return default
-    return int(found[1]) if found else default
+    return int(match[1]) if match else default

@@ -80,17 +80,17 @@ def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
         raise TypeError(reason)
 
 
-def _kinds(params: PyTree) -> tuple[Any, tuple[tuple[Any, Any], ...]]:
+def _kinds(params: PyTree) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:
     """Return the structure of `params`, and the shapes and dtypes of its leaves, as the key of a cache."""
     leaves, treedef = jax.tree.flatten(params)
-    return treedef, tuple((jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
+    return treedef, tuple(jax.ShapeDtypeStruct(jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
 
 
 @lru_cache(maxsize=64)
 def _reason_against(
-    optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[Any, Any], ...]
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
 ) -> str | None:
-    params = jax.tree.unflatten(treedef, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+    params = jax.tree.unflatten(treedef, leaf_types)
     loss = jax.ShapeDtypeStruct((), jnp.float32)
     names = "unknown"
     try:
@@ -122,12 +122,15 @@ def fixed(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
 
 
 @lru_cache(maxsize=64)
-def _fixed(optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[Any, Any], ...]) -> Fixed:
-    params = jax.tree.unflatten(treedef, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+def _fixed(
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
+) -> Fixed:
+    params = jax.tree.unflatten(treedef, leaf_types)
     init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
     loss = jax.ShapeDtypeStruct((), jnp.float32)
     update = jax.make_jaxpr(partial(update_optimizer, optimizer))(params, state, params, loss)
-    unknown = [None] * len(kinds)
+
+    unknown = [None] * len(leaf_types)
     are_named = _are_named_hyperparams(state)
     # users may overwrite named hyper-parameters between steps, so a rate of 0 there does not freeze anything
     first = _engine.constant_propagation.of_results(init, unknown)
@@ -135,13 +138,14 @@ def _fixed(optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[t
     while True:  # every pass but the last one forgets a value
         results = _engine.constant_propagation.of_results(update, [*unknown, *values, *unknown, None])
         earlier = values
-        values = list(map(_engine.constant_propagation.common, values, results[len(kinds) :]))
+        values = list(map(_engine.constant_propagation.common, values, results[len(leaf_types) :]))
         if values == earlier:
             break
-    of_state = zip(are_named, values, jax.tree.leaves(state), strict=True)
+
+    state_leaves = zip(are_named, values, jax.tree.leaves(state), strict=True)
     return Fixed(
-        updates=tuple(value == 0 for value in results[: len(kinds)]),
-        state=tuple(is_named or (value is not None and not leaf.shape) for is_named, value, leaf in of_state),
+        updates=tuple(value == 0 for value in results[: len(leaf_types)]),
+        state=tuple(is_named or (value is not None and not leaf.shape) for is_named, value, leaf in state_leaves),
     )
 
 
@@ -186,11 +190,12 @@ def update_optimizer(
     difference x_t - v_t that `compensations` need.
     """
     grad = products.like(grad, params)
-    more = {} if loss is None else {"value": loss, "grad": grad}
-    more |= {"missing": missing} if isinstance(optimizer, NeedsMissing) else {}
+    extra_args = {} if loss is None else {"value": loss, "grad": grad}
+    if isinstance(optimizer, NeedsMissing):
+        extra_args |= {"missing": missing}
     # optimisers mix integers and floats, even if the user's settings forbid it
     with jax.numpy_dtype_promotion("standard"):
-        return optax.with_extra_args_support(optimizer).update(grad, opt_state, params, **more)
+        return optax.with_extra_args_support(optimizer).update(grad, opt_state, params, **extra_args)
 
 
 def _type_names(state: PyTree) -> Iterator[str]:
@@ -217,17 +222,19 @@ def with_own_keys(states: PyTree, key: Array) -> PyTree:
     """
     if not any(map(_is_key, jax.tree.leaves(states))):
         return states
-    own = jax.random.fold_in(key, LABEL)
+    optimizer_key = jax.random.fold_in(key, LABEL)
 
-    def renewed(leaf: Any) -> Any:
+    def reseed(leaf: Any) -> Any:
         if not _is_key(leaf):
             return leaf
         if leaf.ndim == 0:
-            return jax.random.fold_in(leaf, jax.random.bits(own))
-        numbers = jax.vmap(lambda worker: jax.random.bits(jax.random.fold_in(own, worker)))(jnp.arange(leaf.shape[0]))
+            return jax.random.fold_in(leaf, jax.random.bits(optimizer_key))
+        numbers = jax.vmap(lambda worker: jax.random.bits(jax.random.fold_in(optimizer_key, worker)))(
+            jnp.arange(leaf.shape[0])
+        )
         return jax.vmap(jax.random.fold_in)(leaf, numbers)
 
-    return jax.tree.map(renewed, states)
+    return jax.tree.map(reseed, states)
 
 
 def _is_key(leaf: Any) -> bool:
@@ -251,19 +258,22 @@ def at_step(
 def _at_step(
     states: PyTree, num_steps: Array, optimizer: optax.GradientTransformation | None, params: PyTree
 ) -> PyTree:
-    at = partial(_at_step, num_steps=num_steps, optimizer=optimizer, params=params)
+    set_counts = partial(_at_step, num_steps=num_steps, optimizer=optimizer, params=params)
     if isinstance(states, optax.MultiStepsState):
         if optimizer is None:
             return states
         num_updates = num_steps // num_accumulated(optimizer, params)
         return states._replace(inner_opt_state=_at_step(states.inner_opt_state, num_updates, optimizer, params))
+
     parts, treedef = jax.tree.flatten(states, is_leaf=lambda part: part is not states)
     if len(parts) == 1 and parts[0] is states:
         return jnp.full_like(states, num_steps) if _is_count(states) else states
     # a state with nothing but a count is a clock like `ScaleByScheduleState`
     is_clock = type(states).__name__ in CLOCKS or hasattr(states, "hyperparams") or len(jax.tree.leaves(states)) == 1
     keeps_counts = hasattr(states, "_fields") and not is_clock
-    return jax.tree.unflatten(treedef, [part if keeps_counts and _is_count(part) else at(part) for part in parts])
+    return jax.tree.unflatten(
+        treedef, [part if keeps_counts and _is_count(part) else set_counts(part) for part in parts]
+    )
 
 
 def _is_count(leaf: Any) -> bool:
@@ -281,17 +291,17 @@ def num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> 
 
 @lru_cache(maxsize=64)
 def _num_accumulated_by(
-    optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[int, Any], ...]
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[tuple[int, Any], ...]
 ) -> int:
     def is_waiting(carry: tuple[PyTree, Array]) -> Array:
         state, number = carry
         (_, num_updates), *_ = optax.tree_utils.tree_get_all_with_path(state, "gradient_step")
         return (num_updates == 0) & (number < LONGEST)
 
-    def wait(carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
+    def accumulate(carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
         state, number = carry
         return update_optimizer(optimizer, params, state, params, jnp.zeros(()))[1], number + 1
 
     with jax.ensure_compile_time_eval():
-        params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * ndim, dtype) for ndim, dtype in kinds])
-        return int(lax.while_loop(is_waiting, wait, (optimizer.init(params), jnp.int32(0)))[1])
+        params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * ndim, dtype) for ndim, dtype in leaf_types])
+        return int(lax.while_loop(is_waiting, accumulate, (optimizer.init(params), jnp.int32(0)))[1])

@@ -47,14 +47,14 @@ def pays(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1
 
 
 def combine(
-    function: Callable[..., Array], rows: PyTree, *given: Array, num_axes: int = 1, is_pooled: bool = False
+    function: Callable[..., Array], rows: PyTree, *operands: Array, num_axes: int = 1, is_pooled: bool = False
 ) -> PyTree:
-    """Return `function(leaf, *given)` for each leaf, computed on pooled rows; call it only if that `pays`.
+    """Return `function(leaf, *operands)` for each leaf, computed on pooled rows; call it only if that `pays`.
 
     Args:
         function: [r, ...] -> [k, ...]; it treats all entries alike and separately, whatever their shape.
         rows: [r, ...], split by worker along the last of their first `num_axes` axes.
-        *given: small arrays, which all devices get.
+        *operands: small arrays, which all devices get.
         num_axes: number of axes that `function` replaces by one.
         is_pooled: True if the rows have the layout of `specs`, which their results then keep.
 
@@ -65,24 +65,26 @@ def combine(
     assert mesh is not None
     size = layouts.num_groups(mesh)
 
-    def on_device(block: Array, *given: Array) -> Array:
+    def combine_block(block: Array, *operands: Array) -> Array:
         shape = block.shape[num_axes:]
-        result = function(_exchanged(block, num_axes, size), *given)
+        result = function(_exchanged(block, num_axes, size), *operands)
         if len(result) % size:
             result = lax.all_gather(result, AXIS, axis=1, tiled=True)
         else:
             result = lax.all_to_all(result, AXIS, 0, 1, tiled=True)
         return result[:, : math.prod(shape)].reshape(-1, *shape)
 
-    def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
+    def combine_leaf(leaf: Array, spec: PartitionSpec) -> Array:
         if math.prod(leaf.shape[num_axes:]) < size or not arrays.has_float_dtype(leaf):
-            return function(leaf, *given)
+            return function(leaf, *operands)
         if is_pooled and _axis(leaf, spec, mesh, num_axes) is not None:
-            return function(leaf, *given)
-        after = PartitionSpec(None if len(jax.eval_shape(function, leaf, *given)) % size else AXIS, *spec[num_axes:])
-        return layouts.on_each(on_device, mesh, (spec, *[PartitionSpec()] * len(given)), after)(leaf, *given)
+            return function(leaf, *operands)
+        num_results = len(jax.eval_shape(function, leaf, *operands))
+        in_specs = (spec, *[PartitionSpec()] * len(operands))
+        out_spec = PartitionSpec(None if num_results % size else AXIS, *spec[num_axes:])
+        return layouts.on_each(combine_block, mesh, in_specs, out_spec)(leaf, *operands)
 
-    return _with_specs(of_leaf, rows, mesh, num_axes)
+    return _with_specs(combine_leaf, rows, mesh, num_axes)
 
 
 def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTree:
@@ -94,21 +96,21 @@ def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTr
     if mesh is None or not pays(rows, 0, instead_of=math.inf):
         return rows
 
-    def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
+    def convert_leaf(leaf: Array, spec: PartitionSpec) -> Array:
         if (axis := _axis(leaf, spec, mesh, 1)) is not None:
-            order = 1 if to_pooled else -1
-            split, joined = (axis, 0)[::order]
-            before, after = (spec, _pooled(spec, axis))[::order]
+            pooled = _pooled(spec, axis)
+            split, joined = (axis, 0) if to_pooled else (0, axis)
+            in_spec, out_spec = (spec, pooled) if to_pooled else (pooled, spec)
             exchange = partial(lax.all_to_all, axis_name=AXIS, split_axis=split, concat_axis=joined, tiled=True)
         elif may_flatten:
-            before = spec
-            after = PartitionSpec(None, (*filter(None, spec[1:]), AXIS))
+            in_spec = spec
+            out_spec = PartitionSpec(None, (*filter(None, spec[1:]), AXIS))
             exchange = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
         else:
             return leaf
-        return layouts.on_each(exchange, mesh, before, after)(leaf)
+        return layouts.on_each(exchange, mesh, in_spec, out_spec)(leaf)
 
-    return _with_specs(of_leaf, rows, mesh, 1)
+    return _with_specs(convert_leaf, rows, mesh, 1)
 
 
 def one_of_equal(rows: PyTree) -> PyTree:
@@ -118,10 +120,12 @@ def one_of_equal(rows: PyTree) -> PyTree:
     def first(leaf: Array) -> Array:
         return leaf[0]
 
-    def of_leaf(leaf: Array, spec: PartitionSpec) -> Array:
+    def first_local_row(leaf: Array, spec: PartitionSpec) -> Array:
         return layouts.on_each(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
 
-    return _with_specs(of_leaf, rows, mesh, 1) if pays(rows, 0, instead_of=math.inf) else jax.tree.map(first, rows)
+    if pays(rows, 0, instead_of=math.inf):
+        return _with_specs(first_local_row, rows, mesh, 1)
+    return jax.tree.map(first, rows)
 
 
 def common_row(rows: PyTree) -> PyTree:
@@ -130,12 +134,13 @@ def common_row(rows: PyTree) -> PyTree:
     mesh = layouts.mesh_of(rows)
     if mesh is None or len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh):
         return first(rows)
-    before = layouts.specs(rows, mesh, (AXIS,))
-    return layouts.on_each(first, mesh, (before,), jax.tree.map(lambda spec: PartitionSpec(*spec[1:]), before))(rows)
+    in_specs = layouts.specs(rows, mesh, (AXIS,))
+    out_specs = jax.tree.map(lambda spec: PartitionSpec(*spec[1:]), in_specs)
+    return layouts.on_each(first, mesh, (in_specs,), out_specs)(rows)
 
 
-def _with_specs(of_leaf: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:
-    return jax.tree.map(of_leaf, rows, layouts.specs(rows, mesh, (*[None] * (num_axes - 1), AXIS)))
+def _with_specs(function: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:
+    return jax.tree.map(function, rows, layouts.specs(rows, mesh, (*[None] * (num_axes - 1), AXIS)))
 
 
 def _is_large(tree: PyTree, num_axes: int) -> bool:

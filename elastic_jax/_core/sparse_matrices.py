@@ -44,8 +44,8 @@ class Entries(NamedTuple):
 
 def entries(matrix: np.ndarray) -> Entries:
     """Return the non-zeros of a matrix, including entries that are not finite."""
-    places = np.flatnonzero(matrix != 0)  # on booleans it is three times as fast
-    return Entries(*np.divmod(places, matrix.shape[1]), matrix.reshape(-1)[places])
+    indices = np.flatnonzero(matrix != 0)  # on booleans it is three times as fast
+    return Entries(*np.divmod(indices, matrix.shape[1]), matrix.reshape(-1)[indices])
 
 
 def is_sparse(num_nonzeros: int, num_entries: int) -> bool:
@@ -87,14 +87,14 @@ def listed_by(listing: Callable[..., Entries | None]) -> Callable[[Function], Fu
     return decorate
 
 
-def listed(function: Callable[..., Any], *given: Any) -> Entries | None:
-    """Return the entries of `function(*given)` without making that matrix; None if it cannot list them."""
+def listed(function: Callable[..., Any], *args: Any) -> Entries | None:
+    """Return the entries of `function(*args)` without making that matrix; None if it cannot list them."""
     bound = function if isinstance(function, partial) else partial(function)
     listing = getattr(bound.func, "listing", None)
     # `functools.wraps` copies the attribute to a function that may return something else
     if listing is None or hasattr(bound.func, "__wrapped__"):
         return None
-    return listing(*bound.args, *given, **bound.keywords)
+    return listing(*bound.args, *args, **bound.keywords)
 
 
 def empty(num_workers: int, dtype: Any) -> np.ndarray:
@@ -133,9 +133,9 @@ def is_bipartite(nonzero: Entries, num_workers: int) -> bool:
 
     If so, the graph on two copies of the workers, with edges only between the copies, has twice as many components.
     """
-    here = np.concatenate([nonzero.rows, nonzero.columns])
-    there = np.concatenate([nonzero.columns, nonzero.rows]) + num_workers
-    doubled = Entries(here, there, np.ones(len(here), bool))
+    sources = np.concatenate([nonzero.rows, nonzero.columns])
+    targets = np.concatenate([nonzero.columns, nonzero.rows]) + num_workers
+    doubled = Entries(sources, targets, np.ones(len(sources), bool))
     return num_parts(doubled, 2 * num_workers) == 2 * num_parts(nonzero, num_workers)
 
 
@@ -165,15 +165,16 @@ def laplacian_extremes(adjacency: np.ndarray) -> tuple[float, float]:
     if len(adjacency) <= 4 * WHOLE:  # computed densely, since weights depend on them to the last digit
         eigenvalues = np.linalg.eigvalsh(np.diag(degrees) - adjacency.astype(float))
         return float(eigenvalues[1]), float(eigenvalues[-1])
+
     edges = entries(adjacency)
-    here = np.arange(len(adjacency))
-    most = 2.0 * degrees.max()
-    rows = np.concatenate([edges.rows, here])
-    columns = np.concatenate([edges.columns, here])
-    values = np.concatenate([np.full(len(edges.rows), -1 / most), degrees / most])
-    scaled = _sparse(Entries(rows, columns, values), len(here))  # L / (2 max d), with eigenvalues in [0, 1]
-    rest = _sparse(Entries(rows, columns, np.where(rows == columns, 1.0, 0.0) - values), len(here))
-    return most * (1 - _largest(rest, _RESTARTS)), most * _largest(scaled, _RESTARTS)
+    diagonal = np.arange(len(adjacency))
+    scale = 2.0 * degrees.max()
+    rows = np.concatenate([edges.rows, diagonal])
+    columns = np.concatenate([edges.columns, diagonal])
+    values = np.concatenate([np.full(len(edges.rows), -1 / scale), degrees / scale])
+    scaled = _sparse(Entries(rows, columns, values), len(diagonal))  # L / (2 max d), with eigenvalues in [0, 1]
+    complement = _sparse(Entries(rows, columns, np.where(rows == columns, 1.0, 0.0) - values), len(diagonal))
+    return scale * (1 - _largest(complement, _RESTARTS)), scale * _largest(scaled, _RESTARTS)
 
 
 def _sparse(nonzero: Entries, num_workers: int) -> Any:
@@ -191,9 +192,9 @@ def _largest(matrix: Any, restarts: int) -> float:
     def apply(vector: np.ndarray) -> np.ndarray:
         return _centred(matrix @ _centred(vector))
 
-    left = np.linalg.norm(apply(start)) / np.linalg.norm(_centred(start))
-    if left < 1e-12:  # W = J up to rounding
-        return float(left)
+    residual = np.linalg.norm(apply(start)) / np.linalg.norm(_centred(start))
+    if residual < 1e-12:  # W = J up to rounding
+        return float(residual)
     try:
         return abs(_extreme(apply, start, maxiter=restarts))
     except linalg.ArpackNoConvergence:
@@ -205,16 +206,16 @@ def _largest(matrix: Any, restarts: int) -> float:
         return max(highest, 0.0 if lowest.min() > -highest else -_nearest(matrix, -1 - _BEYOND, start))
 
 
-def _nearest(matrix: Any, place: float, start: np.ndarray) -> float:
-    """Return the eigenvalue of W nearest to `place`, which is outside their range, ignoring that of the mean."""
+def _nearest(matrix: Any, shift: float, start: np.ndarray) -> float:
+    """Return the eigenvalue of W nearest to `shift`, which is outside their range, ignoring that of the mean."""
     from scipy import sparse
     from scipy.sparse import linalg
 
-    shifted = sparse.csc_array(matrix) - place * sparse.eye_array(matrix.shape[0], format="csc")
+    shifted = sparse.csc_array(matrix) - shift * sparse.eye_array(matrix.shape[0], format="csc")
     solve = linalg.splu(
         shifted, permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options={"SymmetricMode": True}
     ).solve
-    return place + 1 / _extreme(lambda vector: _centred(solve(_centred(vector))), start)
+    return shift + 1 / _extreme(lambda vector: _centred(solve(_centred(vector))), start)
 
 
 def _extreme(apply: Callable[[np.ndarray], np.ndarray], start: np.ndarray, maxiter: int | None = None) -> float:

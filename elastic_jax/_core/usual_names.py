@@ -34,15 +34,15 @@ class Preset(NamedTuple):
 @cache
 def presets() -> dict[str, Preset]:
     """Return {name: preset}, file by file."""
-    found = {}
+    by_name = {}
     for node in (node for file in FILES for node in _body(file)):
         if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
             text = ast.get_docstring(node) or ""
             variant = ast.unparse(node.decorator_list[0].args[0])
             name = text.partition(":")[0]
             equals = _section(text, "Equals")
-            found[node.name] = Preset(node.name, name, variant, paper(text), equals, mark(text))
-    return found
+            by_name[node.name] = Preset(node.name, name, variant, paper(text), equals, mark(text))
+    return by_name
 
 
 def _body(file: str) -> list[ast.stmt]:
@@ -50,8 +50,8 @@ def _body(file: str) -> list[ast.stmt]:
 
 
 def _section(docstring: str, heading: str) -> str:
-    found = re.search(rf"^{heading}: (.*?)\.?(?=\n\n|\n\w+:|\s*\Z)", docstring, re.MULTILINE | re.DOTALL)
-    return " ".join(found[1].split()) if found else ""
+    match = re.search(rf"^{heading}: (.*?)\.?(?=\n\n|\n\w+:|\s*\Z)", docstring, re.MULTILINE | re.DOTALL)
+    return " ".join(match[1].split()) if match else ""
 
 
 def paper(docstring: str) -> str:
@@ -60,26 +60,26 @@ def paper(docstring: str) -> str:
     author = re.search(r"((?:[A-Z]\w+ )?[A-ZÀ-Þ][\w'-]+)(?: et al\.)?,", first)
     year = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first)
     number = re.search(r"arXiv \d{4}\.\d{4,5}", first)
-    who = " ".join(filter(None, (author and author[1], year and year[0])))
-    return ", ".join(filter(None, (who, number and number[0])))
+    author_and_year = " ".join(filter(None, (author and author[1], year and year[0])))
+    return ", ".join(filter(None, (author_and_year, number and number[0])))
 
 
 def mark(docstring: str) -> str:
     """Return how that paper is known: "read", "second hand" or "recalled"; "" if the docstring does not say."""
-    found = MARK.search(_first_citation(docstring))
-    return found[1] if found else ""
+    match = MARK.search(_first_citation(docstring))
+    return match[1] if match else ""
 
 
 def _first_citation(docstring: str) -> str:
-    cited = _section(docstring, "Source").split(";")
-    return next((each for each in cited if "arXiv" in each), cited[0])
+    citations = _section(docstring, "Source").split(";")
+    return next((citation for citation in citations if "arXiv" in citation), citations[0])
 
 
 def resolved(text: str, variants: Iterable[str]) -> str | None:
     """Return the preset or variant that `text` names, in any letter case and with or without "-", "_" and "_sgd"."""
     names = list(variants)
     known = {_letters(name.removesuffix("_sgd")): name for name in names}
-    known |= {_letters(name): each.name for each in presets().values() for name in (each.name, each.usual_name)}
+    known |= {_letters(name): preset.name for preset in presets().values() for name in (preset.name, preset.usual_name)}
     return (known | {_letters(name): name for name in names}).get(_letters(text))
 
 
