@@ -167,10 +167,10 @@ def former_names(module: str) -> Callable[[str], object]:
 
     def get(name: str) -> object:
         homes = [] if name.startswith("_") else ELSEWHERE.get(module.removeprefix(f"{PACKAGE}."), "").split()
-        places = [sys.modules[module], *(importlib.import_module(f"{PACKAGE}.{home}") for home in homes)]
-        for place, today in itertools.product(places, (f"_{name}", name, RENAMED.get(name, name))):
-            if not name.startswith("__") and today in vars(place):
-                return vars(place)[today]
+        owners = [sys.modules[module], *(importlib.import_module(f"{PACKAGE}.{home}") for home in homes)]
+        for owner, candidate in itertools.product(owners, (f"_{name}", name, RENAMED.get(name, name))):
+            if not name.startswith("__") and candidate in vars(owner):
+                return vars(owner)[candidate]
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return get

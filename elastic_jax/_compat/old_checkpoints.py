@@ -16,16 +16,16 @@ from elastic_jax.base import PyTree
 
 def of_format_1(saved: Mapping[str, Any], template: PyTree, present: Iterable[str]) -> dict[str, str]:
     """Return {name in a checkpoint: one of the `present` paths}; leaves with the same name are matched in order."""
-    paths = [path for path, _ in jax.tree_util.tree_flatten_with_path(template)[0]]
     wanted: dict[str, list[str]] = {}
-    for path, name in zip(paths, present, strict=True):
+    for (path, _), name in zip(jax.tree.leaves_with_path(template), present, strict=True):
         old = jax.tree_util.keystr(path, simple=True, separator=".").replace("/", "|")
         wanted.setdefault(old, []).append(name)
+
     names = {}
     for name in sorted(saved, key=lambda name: int(name.partition(".")[0])):
-        same = wanted.get(re.sub(r"^\d+\.", "", name))
-        if same:
-            names[name] = same.pop(0)
+        candidates = wanted.get(re.sub(r"^\d+\.", "", name))
+        if candidates:
+            names[name] = candidates.pop(0)
     return names
 
 

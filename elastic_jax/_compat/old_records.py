@@ -23,24 +23,27 @@ def of_earlier_versions(
     Format 1 knows the variant and its parts only by their functions, see `RENAMED`, and metrics by name and interval.
     Format 2 has the calls of parts and metrics, and in between what was bound in closures.
     """
-    runs = [without(run, (*SHOWN, "asked")) for run in (old, new)]
+    old_run, new_run = (without(run, (*SHOWN, "asked")) for run in (old, new))
     if number == 1:
-        for run, whole in zip(runs, (old, new), strict=True):
+        for run, whole in ((old_run, old), (new_run, new)):
             intervals = {name: {"every": metric["every"]} for name, metric in whole["metrics"].items()}
             run |= {"algorithm": whole["algorithm"], "measures": intervals}
-        return runs[0], runs[1]
+        return old_run, new_run
+
     oracle = as_record(base.oracle_of(records.algorithm), partial(_without_our_names, params=records.params))
     shared = _shared(old["arguments"], new["arguments"] | plain({"oracle": oracle}))
     names = names_in_build(records.algorithm)
-    for run, whole, arguments in zip(runs, (old, new), shared, strict=True):
+    for run, whole, arguments in zip((old_run, new_run), (old, new), shared, strict=True):
         public = {name: value for name, value in whole["arguments"].items() if name in names or not names}
         run["arguments"] = public | arguments
         run["measures"] = {name: without(call, ("problem",)) for name, call in whole["measures"].items()}
-    for name in runs[0]["measures"].keys() & runs[1]["measures"].keys():
-        then, now = (run["measures"][name] for run in runs)
-        if then.get("part") == "metrics.metric" != now.get("part"):  # it had no constructor of its own yet
-            runs[0]["measures"][name] = now | {"every": then["every"]}
-    return runs[0], runs[1]
+
+    for name in old_run["measures"].keys() & new_run["measures"].keys():
+        old_call = old_run["measures"][name]
+        new_call = new_run["measures"][name]
+        if old_call.get("part") == "metrics.metric" != new_call.get("part"):  # it had no constructor of its own yet
+            old_run["measures"][name] = new_call | {"every": old_call["every"]}
+    return old_run, new_run
 
 
 def _without_our_names(value: Any, *, params: Params) -> Any:
@@ -54,9 +57,9 @@ def _shared(old: Any, new: Any) -> tuple[Any, Any]:
     if not (isinstance(old, dict) and isinstance(new, dict)):
         return old, new
     is_call = "part" in old or "part" in new or "function" in new
-    pairs = {name: _shared(old[name], new[name]) for name in old if name in new}
-    first, second = (
-        (whole if is_call else {}) | {name: pair[side] for name, pair in pairs.items()}
-        for side, whole in enumerate((old, new))
-    )
-    return first, second
+    old_entries = dict(old) if is_call else {}
+    new_entries = dict(new) if is_call else {}
+    for name in old:
+        if name in new:
+            old_entries[name], new_entries[name] = _shared(old[name], new[name])
+    return old_entries, new_entries

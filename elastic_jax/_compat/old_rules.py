@@ -26,13 +26,13 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     if folder is None:  # such a run may have a step without a module
         return {}
     corrected = getattr(base.module_of(algorithm), "CORRECTED", {})
-    stored = run_folder.read_config(folder / run_folder.CONFIG) if corrected else None
-    if stored is None or stored["run"].get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
+    record = run_folder.read_run_record(folder) if corrected else None
+    if record is None or record.get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
         return {}
-    record = stored["run"]
-    kept = stored["run"].get(run_records.OLD_RULES, {})
+
+    recorded_rules = record.get(run_records.OLD_RULES, {})
     arguments = {*record.get("arguments", {}), *record.get("asked", {}).get("arguments", {})}
-    return {name: value for name, value in corrected.items() if name not in arguments or name in kept}
+    return {name: value for name, value in corrected.items() if name not in arguments or name in recorded_rules}
 
 
 def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
@@ -40,28 +40,28 @@ def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     if not rules or not isinstance(algorithm.step, partial):  # the stored run is then refused
         return algorithm
     functions = (algorithm.init, algorithm.step, algorithm.consistency_bound)
-    made = dict[int, Any]()
-    init, step, bound = (_bound(each, rules, made) for each in functions)
-    ruled = algorithm._replace(init=init, step=step, consistency_bound=bound)
-    return ruled._replace(
-        arguments=descriptions.Arguments(base.hyper_parameters(ruled)),
+    memo = dict[int, Any]()
+    init, step, bound = (_bound(function, rules, memo) for function in functions)
+    legacy = algorithm._replace(init=init, step=step, consistency_bound=bound)
+    return legacy._replace(
+        arguments=descriptions.Arguments(base.hyper_parameters(legacy)),
         asked=descriptions.Arguments({name: rules.get(name, old) for name, old in algorithm.asked.items()}),
     )
 
 
-def _bound(function: Any, rules: Mapping[str, Any], made: dict[int, Any]) -> Any:
+def _bound(function: Any, rules: Mapping[str, Any], memo: dict[int, Any]) -> Any:
     """Return a `partial` with these arguments, also in the functions bound to it; any other value as it is.
 
-    `made` has the results by the id of `function`. What the functions share stays one object, since
+    `memo` has the results by the id of `function`. What the functions share stays one object, since
     `base.hyper_parameters` takes another object for a change by the user.
     """
     if not isinstance(function, partial):
         return function
     old = {name: value for name, value in function.keywords.items() if name != "oracle"}  # which is the user's
-    new = {name: rules[name] if name in rules else _bound(value, rules, made) for name, value in old.items()}
+    new = {name: rules[name] if name in rules else _bound(value, rules, memo) for name, value in old.items()}
     is_same = all(new[name] is old[name] for name in old)
-    ruled = function if is_same else partial(function.func, *function.args, **{**function.keywords, **new})
-    return made.setdefault(id(function), ruled)
+    rebound = function if is_same else partial(function.func, *function.args, **{**function.keywords, **new})
+    return memo.setdefault(id(function), rebound)
 
 
 def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any) -> None:
@@ -83,7 +83,8 @@ def _are_same(one: Algorithm, other: Algorithm, params: Params, data: Any) -> bo
 
     try:
         programs = {
-            changes.of_function(partial(first_step, each), jax.random.key(0), params, data) for each in (one, other)
+            changes.of_function(partial(first_step, algorithm), jax.random.key(0), params, data)
+            for algorithm in (one, other)
         }
     except (TypeError, ValueError):  # such as the data of a loader, which cannot be traced
         return False
