@@ -41,7 +41,9 @@ def follow(program: Jaxpr, differs: Sequence[bool]) -> Flow:
 
 def ways(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr]]:
     """Return the shapes of the operands of a condition or loop, and its parts."""
-    return [each.aval for each in choice.invars], [ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params)]
+    return [operand.aval for operand in choice.invars], [
+        ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params)
+    ]
 
 
 def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
@@ -65,13 +67,13 @@ def _of_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
     if name == "cond" and not differs[0]:
         flows = [follow(branch.jaxpr, differs[1:]) for branch in params["branches"]]
         results = zip(*(flow.differs for flow in flows), strict=True)
-        return Flow(list(map(any, results)), [each for flow in flows for each in flow.choices])
+        return Flow(list(map(any, results)), [choice for flow in flows for choice in flow.choices])
     if name == "scan":
         return follow_loop(params["jaxpr"].jaxpr, differs, parts_of_scan(equation)[1])
     if name == "while":
-        first = params["cond_nconsts"]
-        flow = follow_loop(params["body_jaxpr"].jaxpr, differs[first:], slice(params["body_nconsts"], None))
-        if not follow(params["cond_jaxpr"].jaxpr, differs[:first] + flow.differs).differs[0]:
+        num_cond_consts = params["cond_nconsts"]
+        flow = follow_loop(params["body_jaxpr"].jaxpr, differs[num_cond_consts:], slice(params["body_nconsts"], None))
+        if not follow(params["cond_jaxpr"].jaxpr, differs[:num_cond_consts] + flow.differs).differs[0]:
             return flow
     if name in ("cond", "while"):
         return Flow([True] * num_results, [equation])
@@ -89,12 +91,12 @@ def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..
     Arguments and results are [S, ...]. `is_shared` has an entry for each leaf of the arguments.
     """
 
-    def call(*given: Any) -> Any:
-        leaves, treedef = jax.tree.flatten(given)
-        own = [leaf[0] if is_one else leaf for leaf, is_one in zip(leaves, is_shared, strict=True)]
-        axes = [None if is_one else 0 for is_one in is_shared]
+    def call(*args: Any) -> Any:
+        leaves, treedef = jax.tree.flatten(args)
+        operands = [leaf[0] if shared else leaf for leaf, shared in zip(leaves, is_shared, strict=True)]
+        axes = [None if shared else 0 for shared in is_shared]
         batched = jax.vmap(lambda flat: function(*jax.tree.unflatten(treedef, flat)), (axes,), axis_size=len(leaves[0]))
-        return batched(own)
+        return batched(operands)
 
     return call
 
@@ -118,7 +120,7 @@ def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Arr
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         name = equation.primitive.name
-        has_keys = any(each is keys for each in operands)
+        has_keys = any(operand is keys for operand in operands)
         if has_keys and name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
             return bind(equation, [schedule])
         if has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX

@@ -70,26 +70,26 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
     is_within = workers[:, None] == workers
 
     @functools.cache
-    def of(name: str) -> np.ndarray:
+    def bytes_received(name: str) -> np.ndarray:
         """Return float[2, 2, num_devices]: (least, most) of (between, within) for each device."""
         total = np.zeros((2, 2, num_devices))
-        for one in bodies[name]:
-            _, shape, operation, rest = one
+        for instruction in bodies[name]:
+            _, shape, operation, rest = instruction
             if (kind := operation.removesuffix("-start")) in _FROM_EACH:
                 peers = _peers(rest, num_devices)
-                each = _result_bytes(shape, operation) * _FROM_EACH[kind](1 + peers.sum(axis=1))
-                total += each * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
+                bytes_per_peer = _result_bytes(shape, operation) * _FROM_EACH[kind](1 + peers.sum(axis=1))
+                total += bytes_per_peer * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
             elif operation == "conditional":
-                branches = np.stack([of(branch) for branch in one.called(hlo_text.BRANCHES)])
+                branches = np.stack([bytes_received(branch) for branch in instruction.called(hlo_text.BRANCHES)])
                 total += np.stack([branches[:, 0].min(axis=0), branches[:, 1].max(axis=0)])
             elif operation == "while":
-                passes = np.array(hlo_text.passes(one, bodies))
-                total += passes[:, None, None] * sum(map(of, one.called("condition|body")))
+                passes = np.array(hlo_text.passes(instruction, bodies))
+                total += passes[:, None, None] * sum(map(bytes_received, instruction.called("condition|body")))
             elif kind in ("call", "fusion", "async"):
-                total += sum(map(of, one.called("to_apply|calls")))
+                total += sum(map(bytes_received, instruction.called("to_apply|calls")))
         return total
 
-    between, within = np.rint(of(entry).max(axis=2).T).astype(np.int64).tolist()
+    between, within = np.rint(bytes_received(entry).max(axis=2).T).astype(np.int64).tolist()
     return Traffic(Received(*between), Received(*within))
 
 
@@ -121,11 +121,11 @@ def _groups(text: str, num_devices: int) -> list[list[int]]:
     if listed := re.match(r"\{(\{[\d,{} ]*\})\}", text):
         return [numbers(group) for group in re.findall(r"\{.*?\}", listed[1])]
     if iota := re.match(rf"\[([\d,]+)\]<={_IOTA}", text):
-        return list(_iota(iota[2], iota[3]).reshape(numbers(iota[1])).tolist())
+        return _iota(iota[2], iota[3]).reshape(numbers(iota[1])).tolist()
     if mesh := re.match(rf"mesh\[(.*?)\](?:,? device_ids=\((?:{_IOTA}|([\d, ]+))\))? \{{(.*?)\}}", text):
-        places = _along_axes(mesh[1], mesh[5])
-        ids = _iota(mesh[2], mesh[3]) if mesh[2] else np.array(numbers(mesh[4] or "") or range(places.size))
-        return list(ids[places].tolist())
+        positions = _along_axes(mesh[1], mesh[5])
+        ids = _iota(mesh[2], mesh[3]) if mesh[2] else np.array(numbers(mesh[4] or "") or range(positions.size))
+        return ids[positions].tolist()
     raise NotImplementedError(f"the compiled program has groups of devices in an unknown notation: {text[:80]}")
 
 
@@ -135,11 +135,11 @@ def _along_axes(mesh: str, axes: str) -> np.ndarray:
     `'a':(p)s` is the middle axis if 'a' is reshaped to [p, s, -1].
     """
     sizes = {name: int(size) for name, size in re.findall(r"([^,=\s]+)=(\d+)", mesh)}
-    places = first = np.arange(math.prod(sizes.values()))
+    positions = first = np.arange(math.prod(sizes.values()))
     for name, before, size in re.findall(r"([^,:\s]+)(?::\((\d+)\)(\d+))?", axes):
         length = int(size or sizes[name])
         stride = math.prod(list(sizes.values())[list(sizes).index(name) :]) // (int(before or 1) * length)
-        first = first - places // stride % length * stride
+        first = first - positions // stride % length * stride
     return np.argsort(first, kind="stable").reshape(len(set(first)), -1)
 
 

@@ -71,7 +71,8 @@ def _of_equation(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
     if name in _CALLS:
         return _of_program(inner[0], operands)
     if name == "cond":
-        return [common(*each) for each in zip(*(_of_program(branch, operands[1:]) for branch in inner), strict=True)]
+        branch_results = [_of_program(branch, operands[1:]) for branch in inner]
+        return list(map(common, *branch_results))
     return [_of_operation(name, equation.params, operands)] * len(equation.outvars)
 
 

@@ -140,9 +140,8 @@ def _rewrite_equation(equation: JaxprEqn) -> JaxprEqn:
         # Gradients inside a shard_map have one that shards nothing.
         sharding = equation.params.get("out_sharding")
         is_sharded = sharding is not None and any(axes is not None for axes in sharding.spec)
-        is_done = _is_canonical(kernel.shape, **equation.params) and not _choose_form(
-            *(atom.aval for atom in (*equation.invars, *equation.outvars)), **equation.params
-        )
+        avals = [atom.aval for atom in (*equation.invars, *equation.outvars)]
+        is_done = _is_canonical(kernel.shape, **equation.params) and not _choose_form(*avals, **equation.params)
         if is_sharded or is_done:
             return equation
         return _as_call(equation, partial(_convolve, **equation.params))
@@ -315,8 +314,8 @@ def _multiply_patches(
         stride = window_strides[axis - 1]
         dilation = rhs_dilation[axis - 1]
         length = shape[axis]
-        starts = [dilation * place for place in range(kernel.shape[axis - 1])]
-        slices = [lax.slice_in_dim(patches, at, at + (length - 1) * stride + 1, stride, axis) for at in starts]
+        starts = [dilation * offset for offset in range(kernel.shape[axis - 1])]
+        slices = [lax.slice_in_dim(patches, start, start + (length - 1) * stride + 1, stride, axis) for start in starts]
         patches = lax.concatenate(slices, last)
     return lax.dot_general(
         patches,

@@ -32,12 +32,12 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
         program: traced.
         arguments: the sources of each of its arguments.
     """
-    found: list[Operation] = []
+    visited: list[Operation] = []
 
     def rule(equation: JaxprEqn, operands: list[int]) -> list[int]:
         sources = reduce(operator.or_, operands, 0)
         parts = _parts(equation)
-        found.append(Operation(equation, sources, bool(parts), operands))
+        visited.append(Operation(equation, sources, bool(parts), operands))
         results = [sources] * len(equation.outvars)
         for part in parts:
             returned = walk(part, operands[len(operands) - len(part.invars) :], rule, constant=lambda _: 0)
@@ -46,7 +46,7 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
         return results
 
     walk(program, arguments, rule, constant=lambda _: 0)
-    return found
+    return visited
 
 
 def _parts(equation: JaxprEqn) -> list[Jaxpr]:

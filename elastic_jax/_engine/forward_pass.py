@@ -59,7 +59,7 @@ class Pass(NamedTuple):
 
     def operations(self) -> list[dataflow.Operation]:
         """Return all operations, with the arguments that they depend on."""
-        return dataflow.operations(self.program, [1 << place for place in range(len(self.program.invars))])
+        return dataflow.operations(self.program, [1 << index for index in range(len(self.program.invars))])
 
 
 def trace(
@@ -86,7 +86,9 @@ def trace(
 def check_ranks() -> None:
     """Raise a `NotImplementedError` unless `ranks` looks into a call; else layers would change their order silently."""
     matrix = jax.ShapeDtypeStruct((2, 2), "float32")
-    traced = trace(jax.jit(lambda own, x: (x @ own[1] @ own[0]).sum()), [matrix] * 2, matrix, is_needed=True)
+    traced = trace(
+        jax.jit(lambda weights, x: (x @ weights[1] @ weights[0]).sum()), [matrix] * 2, matrix, is_needed=True
+    )
     if traced is None or not operator.gt(*ranks(traced)):
         raise NotImplementedError(
             f"with JAX {jax.__version__}, elastic_jax cannot find the order of a model's layers; give leaf_order="
@@ -99,36 +101,37 @@ def ranks(traced: Pass) -> tuple[int, ...]:
     A cast or a penalty of the parameters alone is not a use. Leaves that never meet the batch are the last.
     """
     operations = traced.operations()
-    waiting = (1 << traced.num_leaves) - 1
-    found = [len(operations)] * traced.num_leaves
+    unused = (1 << traced.num_leaves) - 1
+    first_uses = [len(operations)] * traced.num_leaves
     for number, (_, sources, is_call, _) in enumerate(operations):
-        if not is_call and sources & traced.data and (new := sources & waiting):
-            found = [number if new >> leaf & 1 else rank for leaf, rank in enumerate(found)]
-            waiting &= ~new
-    return tuple(found)
+        newly_used = sources & unused
+        if not is_call and sources & traced.data and newly_used:
+            first_uses = [number if newly_used >> leaf & 1 else rank for leaf, rank in enumerate(first_uses)]
+            unused &= ~newly_used
+    return tuple(first_uses)
 
 
 def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
     """Return whether there is a quotient of this shape, of something learnt over a number of the batch alone."""
     return any(
-        each.equation.primitive.name == "div"
-        and _shape(each.equation) == shape
-        and each.operands[0] & ((1 << traced.num_leaves) - 1)
-        and each.operands[1]
-        and not each.operands[1] & ~traced.data
-        for each in traced.operations()
+        operation.equation.primitive.name == "div"
+        and _shape(operation.equation) == shape
+        and operation.operands[0] & ((1 << traced.num_leaves) - 1)
+        and operation.operands[1]
+        and not operation.operands[1] & ~traced.data
+        for operation in traced.operations()
     )
 
 
 def resolution(traced: Pass) -> float:
     """Return the relative rounding error of the coarsest scalar that the loss computes, such as a sum over examples."""
-    types = [
+    dtypes = [
         getattr(result.aval, "dtype", bool)
         for equation, sources, *_ in traced.operations()
         for result in equation.outvars
         if sources & traced.data and getattr(result.aval, "shape", None) == ()
     ]
-    return max((float(jnp.finfo(each).eps) for each in types if jnp.issubdtype(each, jnp.floating)), default=0.0)
+    return max((float(jnp.finfo(dtype).eps) for dtype in dtypes if jnp.issubdtype(dtype, jnp.floating)), default=0.0)
 
 
 def normalises_by_batch(traced: Pass) -> bool:
@@ -152,7 +155,11 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
     statistics = {
         leaf: path for leaf, (path, kinds) in enumerate(variables) if "BatchStat" in kinds or _RUNNING.search(path)
     }
-    read = {leaf for leaf in statistics if any(each.sources >> leaf & 1 for each in operations if not each.is_call)}
+    read = {
+        leaf
+        for leaf in statistics
+        if any(operation.sources >> leaf & 1 for operation in operations if not operation.is_call)
+    }
     if unread := [path for leaf, path in statistics.items() if leaf not in read]:
         raise ValueError(
             f"{unread[0]} is a running statistic, which would keep its initial value: only gradients change "
@@ -166,18 +173,24 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
             UserWarning,
             stacklevel=stacklevel + 1,
         )
+
     if constants := [path for path, kinds in variables if kinds and not kinds & {"Param", "BatchStat"}]:
         warnings.warn(
             f"{constants[0]} is not an nnx.Param, but is trained like one. To keep it fixed, use graph, params, rest = "
             "nnx.split(model, nnx.Param, ...), and nnx.merge(graph, params, rest) in the loss",
             stacklevel=stacklevel + 1,
         )
-    sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)} - {(), (1,)}
+
+    batch_sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)} - {(), (1,)}
     # draws that depend on neither the batch nor the key, which come after the parameters
-    fixed = [each.equation for each in operations if not each.sources >> traced.num_leaves and _draws(each.equation)]
-    if any(map(_is_dropout, fixed)):
+    fixed_draws = [
+        operation.equation
+        for operation in operations
+        if not operation.sources >> traced.num_leaves and _draws(operation.equation)
+    ]
+    if any(map(_is_dropout, fixed_draws)):
         raise ValueError(f"the loss has dropout with a fixed key, so every step would have the same mask. {DROPOUT}")
-    if any(_shape(equation)[:1] in sizes for equation in fixed):
+    if any(_shape(equation)[:1] in batch_sizes for equation in fixed_draws):
         warnings.warn(
             f"the loss draws random numbers for its examples from a fixed key, the same in every step. {DROPOUT}",
             UserWarning,
@@ -208,8 +221,8 @@ def _variables(params: Params) -> list[tuple[str, set[str]]]:
     """Return for each leaf its path, and the classes of the `nnx.Variable` that holds it, if any."""
 
     def kinds(node: Any) -> set[str]:  # by name, because importing nnx takes long
-        names = {kind.__name__ for kind in type(node).__mro__ if kind.__module__.startswith("flax.")}
-        return names if "Variable" in names else set()
+        class_names = {kind.__name__ for kind in type(node).__mro__ if kind.__module__.startswith("flax.")}
+        return class_names if "Variable" in class_names else set()
 
     return [
         (f"params{jax.tree_util.keystr(path)}", kinds(node))

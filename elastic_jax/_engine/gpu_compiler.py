@@ -62,16 +62,17 @@ def compile_for(
     An oracle holds its mesh, so the program is exported, which frees it from these devices.
     """
     leaves, treedef = jax.tree.flatten((*donated, *others))
-    flat = jax.jit(lambda *given: jax.tree.leaves(function(*jax.tree.unflatten(treedef, given))))
+    flat = jax.jit(lambda *args: jax.tree.leaves(function(*jax.tree.unflatten(treedef, args))))
     exported = jax.export.export(flat, platforms=["cuda"])(*leaves)
+
     axes = {"one": 1} if mesh is None else mesh.shape
     gpus = Mesh(np.reshape(devices(chip, math.prod(axes.values())), tuple(axes.values())), tuple(axes))
 
-    def on_gpus(leaf: Any) -> jax.ShapeDtypeStruct:
+    def shape_on_gpus(leaf: Any) -> jax.ShapeDtypeStruct:
         spec = getattr(getattr(leaf, "sharding", None), "spec", PartitionSpec())
         return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=NamedSharding(gpus, spec))
 
     call = jax.jit(exported.call, donate_argnums=tuple(range(len(jax.tree.leaves(donated)))))
-    return call.lower(*map(on_gpus, leaves)).compile(
+    return call.lower(*map(shape_on_gpus, leaves)).compile(
         {**xla.with_users_flags(xla.known_options(xla.WITHOUT_A_GPU)), **options}
     )

@@ -63,7 +63,7 @@ class Work(NamedTuple):
 
 def total(kernels: Sequence[Kernel]) -> Cost:
     """Return the cost of all these kernels."""
-    return Cost(sum(each.cost.num_bytes for each in kernels), sum(each.cost.num_operations for each in kernels))
+    return Cost(sum(kernel.cost.num_bytes for kernel in kernels), sum(kernel.cost.num_operations for kernel in kernels))
 
 
 def of_loop(text: str) -> Work:
@@ -78,89 +78,104 @@ def of_loop(text: str) -> Work:
     entry, bodies = hlo_text.computations(text)
 
     @functools.cache
-    def named(name: str) -> dict[str, Instruction]:
-        return {each.name: each for each in bodies[name]}
+    def instructions_by_name(name: str) -> dict[str, Instruction]:
+        return {instruction.name: instruction for instruction in bodies[name]}
 
-    def inlined(name: str) -> Iterator[tuple[Instruction, str]]:
-        for each in bodies[name]:
-            if each.operation == "call":
-                yield from inlined(each.called("to_apply")[0])
-            elif each.operation not in _FREE:
-                yield each, name
+    def inline_calls(name: str) -> Iterator[tuple[Instruction, str]]:
+        for instruction in bodies[name]:
+            if instruction.operation == "call":
+                yield from inline_calls(instruction.called("to_apply")[0])
+            elif instruction.operation not in _FREE:
+                yield instruction, name
 
-    def inside(names: Sequence[str], is_worst: bool) -> list[Kernel]:
-        return [kernel for name in names for found in inlined(name) for kernel in kernels(*found, is_worst)]
+    def computation_kernels(names: Sequence[str], is_worst: bool) -> list[Kernel]:
+        return [
+            kernel
+            for name in names
+            for located in inline_calls(name)
+            for kernel in instruction_kernels(*located, is_worst)
+        ]
 
-    def kernels(one: Instruction, where: str, is_worst: bool) -> list[Kernel]:
-        if one.operation == "conditional":
-            branches = [inside([name], is_worst) for name in one.called(hlo_text.BRANCHES)]
+    def instruction_kernels(instruction: Instruction, computation: str, is_worst: bool) -> list[Kernel]:
+        if instruction.operation == "conditional":
+            branches = [computation_kernels([name], is_worst) for name in instruction.called(hlo_text.BRANCHES)]
             return (max if is_worst else min)(branches, key=lambda branch: sum(total(branch)))
-        if one.operation == "while":
-            times = hlo_text.passes(one, bodies)[is_worst]
-            found = inside(one.called("condition|body"), is_worst) if times else []
-            return [Kernel(what, Cost(times * cost.num_bytes, times * cost.num_operations)) for what, cost in found]
-        if one.operation == "fusion":
-            return [Kernel(_described(one), _cost(bodies[one.called("calls")[0]]))]
-        operands = [named(where)[name]._replace(operation="parameter") for name in dict.fromkeys(one.operands())]
-        return [Kernel(_described(one), _cost([*operands, one]))]
+        if instruction.operation == "while":
+            times = hlo_text.passes(instruction, bodies)[is_worst]
+            loop_kernels = computation_kernels(instruction.called("condition|body"), is_worst) if times else []
+            return [
+                Kernel(what, Cost(times * cost.num_bytes, times * cost.num_operations)) for what, cost in loop_kernels
+            ]
+        if instruction.operation == "fusion":
+            return [Kernel(_described(instruction), _cost(bodies[instruction.called("calls")[0]]))]
+        operands = [
+            instructions_by_name(computation)[name]._replace(operation="parameter")
+            for name in dict.fromkeys(instruction.operands())
+        ]
+        return [Kernel(_described(instruction), _cost([*operands, instruction]))]
 
     always = []
     worst = []
     once = []
-    for one, where in inlined(entry):
-        if one.operation == "while" and hlo_text.trip_count(one) is None:
-            always += kernels(one, where, False)
-            worst += kernels(one, where, True)
+    for instruction, computation in inline_calls(entry):
+        if instruction.operation == "while" and hlo_text.trip_count(instruction) is None:
+            always += instruction_kernels(instruction, computation, False)
+            worst += instruction_kernels(instruction, computation, True)
         else:
-            once += kernels(one, where, True)
+            once += instruction_kernels(instruction, computation, True)
     return Work(tuple(always), tuple(worst), tuple(once))
 
 
 def _cost(body: Sequence[Instruction]) -> Cost:
     """Return the cost of a kernel: go back from its result, the last instruction, to the entries that it needs."""
-    named = {each.name: each for each in body}
+    by_name = {instruction.name: instruction for instruction in body}
 
-    def source(name: str) -> Instruction:
-        return source(named[name].operands()[0]) if named[name].operation == "bitcast" else named[name]
+    def skip_bitcasts(name: str) -> Instruction:
+        return skip_bitcasts(by_name[name].operands()[0]) if by_name[name].operation == "bitcast" else by_name[name]
 
+    # what the kernel writes
     needed: Counter[str] = Counter()
     num_bytes = num_operations = 0.0
     for name in body[-1].operands() if body[-1].operation == "tuple" else [body[-1].name]:
-        result = source(name)
+        result = skip_bitcasts(name)
         operands = result.operands()
-        if result.operation in _UPDATES and source(operands[0]).operation == "parameter":
-            needed.update({each: _size(named[each]) for each in operands[1:]})
-            update = named[operands[_UPDATES[result.operation]]]
+        if result.operation in _UPDATES and skip_bitcasts(operands[0]).operation == "parameter":
+            needed.update({operand: _size(by_name[operand]) for operand in operands[1:]})
+            update = by_name[operands[_UPDATES[result.operation]]]
             num_bytes += hlo_text.num_bytes(update.shape)
-            num_operations += _size(update) * (result.operation == "scatter")
+            if result.operation == "scatter":
+                num_operations += _size(update)
         else:
             needed[result.name] = _size(result)
             num_bytes += hlo_text.num_bytes(result.shape)
-    for one in reversed(body):
-        if not (count := min(needed[one.name], _size(one))):
+
+    # what it reads and computes for that
+    for instruction in reversed(body):
+        count = min(needed[instruction.name], _size(instruction))
+        if not count:
             continue
-        share = count / _size(one)
-        if one.operation in ("parameter", "constant"):
-            num_bytes += share * hlo_text.num_bytes(one.shape)
+        share = count / _size(instruction)
+        if instruction.operation in ("parameter", "constant"):
+            num_bytes += share * hlo_text.num_bytes(instruction.shape)
             continue
-        operands = one.operands()
-        sizes = [_size(named[name]) for name in operands]
+        operands = instruction.operands()
+        sizes = [_size(by_name[name]) for name in operands]
         for name, size in zip(operands, sizes, strict=True):
-            needed[name] += count if one.operation in _PICKS else max(count, math.ceil(share * size))
-        if one.operation == "dot":
-            [(left, _)] = hlo_text.arrays(named[operands[0]].shape)
-            axes = hlo_text.numbers("".join(re.findall(r"lhs_contracting_dims=\{(.*?)\}", one.rest)))
+            needed[name] += count if instruction.operation in _PICKS else max(count, math.ceil(share * size))
+        if instruction.operation == "dot":
+            [(left, _)] = hlo_text.arrays(by_name[operands[0]].shape)
+            axes = hlo_text.numbers("".join(re.findall(r"lhs_contracting_dims=\{(.*?)\}", instruction.rest)))
             num_operations += 2 * count * math.prod(left[axis] for axis in axes)
-        elif one.operation == "sort":
-            [axis] = hlo_text.numbers(re.findall(r"dimensions=\{(.*?)\}", one.rest)[0])
-            num_operations += count * math.log2(max(hlo_text.arrays(one.shape)[0][0][axis], 2))
-        elif one.operation not in _MOVES:
+        elif instruction.operation == "sort":
+            [axis] = hlo_text.numbers(re.findall(r"dimensions=\{(.*?)\}", instruction.rest)[0])
+            num_operations += count * math.log2(max(hlo_text.arrays(instruction.shape)[0][0][axis], 2))
+        elif instruction.operation not in _MOVES:
             num_operations += max([count, *(share * size for size in sizes)])
     return Cost(num_bytes, num_operations)
 
 
-def _size(one: Instruction) -> int:
-    return _num_entries(one.shape)
+def _size(instruction: Instruction) -> int:
+    return _num_entries(instruction.shape)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -168,7 +183,7 @@ def _num_entries(shape: str) -> int:
     return sum(math.prod(sizes) for sizes, _ in hlo_text.arrays(shape))
 
 
-def _described(one: Instruction) -> str:
-    origin = re.search(r'op_name="(?:[^"]*/)?([^"]+)"', one.rest)
-    shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", one.shape)
-    return f"{one.name} {shape}" + (f" of {origin[1]}" if origin else "")
+def _described(instruction: Instruction) -> str:
+    origin = re.search(r'op_name="(?:[^"]*/)?([^"]+)"', instruction.rest)
+    shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", instruction.shape)
+    return f"{instruction.name} {shape}" + (f" of {origin[1]}" if origin else "")

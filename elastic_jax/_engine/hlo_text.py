@@ -39,11 +39,11 @@ def computations(text: str) -> tuple[str, dict[str, list[Instruction]]]:
     Raises:
         NotImplementedError: the text has a form that is not known.
     """
-    found = _COMPUTATION.findall(text)
-    entries = [name for is_entry, name, _ in found if is_entry]
+    matches = _COMPUTATION.findall(text)
+    entries = [name for is_entry, name, _ in matches if is_entry]
     if len(entries) != 1:
         raise NotImplementedError(f"the text of the compiled program has {len(entries)} entry computations, not one")
-    return entries[0], {name: list(map(Instruction._make, _INSTRUCTION.findall(body))) for _, name, body in found}
+    return entries[0], {name: list(map(Instruction._make, _INSTRUCTION.findall(body))) for _, name, body in matches}
 
 
 def trip_count(loop: Instruction) -> int | None:
@@ -61,14 +61,14 @@ def passes(loop: Instruction, bodies: Mapping[str, Sequence[Instruction]]) -> tu
     if (known := trip_count(loop)) is not None:
         return known, known
     [condition] = loop.called("condition")
-    is_flag = {each.operation for each in bodies[condition]} <= {"parameter", "get-tuple-element", "copy"}
+    is_flag = {instruction.operation for instruction in bodies[condition]} <= {"parameter", "get-tuple-element", "copy"}
     return int(not is_flag), 1
 
 
 def arrays(shape: str) -> list[tuple[list[int], float]]:
     """Return the sizes of the axes, and the bytes of an entry, for each array in a shape."""
-    found = re.findall(r"\b[a-z]+(\d*)\w*\[(.*?)\]", shape)  # the first number in a type's name is its bits
-    return [(numbers(sizes), int(bits or 8) / 8) for bits, sizes in found]
+    matches = re.findall(r"\b[a-z]+(\d*)\w*\[(.*?)\]", shape)  # the first number in a type's name is its bits
+    return [(numbers(sizes), int(bits or 8) / 8) for bits, sizes in matches]
 
 
 def num_bytes(shape: str) -> float:

@@ -46,11 +46,12 @@ def _function(name: str) -> Callable[..., Any]:
 
 def _class(name: str) -> type:
     try:
-        found: type = find(name)
+        return find(name)
     except NotImplementedError:
         tracers: list[Any] = []
         closed = jax.make_jaxpr(lambda x: tracers.append(x) or jax.lax.add(x, np.int32(1)))(np.int32(0))  # type: ignore[func-returns-value]
-        variable, literal = (equation := closed.jaxpr.eqns[0]).invars
+        equation = closed.jaxpr.eqns[0]
+        variable, literal = equation.invars
         examples = {
             "ClosedJaxpr": closed,
             "Jaxpr": closed.jaxpr,
@@ -58,8 +59,7 @@ def _class(name: str) -> type:
             "Literal": literal,
             "Var": variable,
         }
-        found = type(tracers[0]).__mro__[1] if name == "Tracer" else type(examples[name])
-    return found
+        return type(tracers[0]).__mro__[1] if name == "Tracer" else type(examples[name])
 
 
 if TYPE_CHECKING:
@@ -142,12 +142,12 @@ def intercept_calls(answer: Callable[..., Sequence[Any] | None]) -> Iterator[Non
     """
     from jax._src import pjit  # imported here, so that a release without it breaks only this function
 
-    place = "_pjit_call_impl_python"
-    run = getattr(pjit, place, None)
+    attribute = "_pjit_call_impl_python"
+    run = getattr(pjit, attribute, None)
     if run is None:
         raise NotImplementedError(f"JAX {jax.__version__} does not allow programs to be intercepted before they run")
 
-    def instead(*args: Any, jaxpr: ClosedJaxpr, name: str, **options: Any) -> Any:
+    def intercept(*args: Any, jaxpr: ClosedJaxpr, name: str, **options: Any) -> Any:
         def run_now() -> Any:
             return run(*args, jaxpr=jaxpr, name=name, **options)
 
@@ -158,7 +158,7 @@ def intercept_calls(answer: Callable[..., Sequence[Any] | None]) -> Iterator[Non
 
     jax.clear_caches()
     try:
-        with mock.patch.object(pjit, place, instead):
+        with mock.patch.object(pjit, attribute, intercept):
             yield
     finally:
         jax.clear_caches()

@@ -60,13 +60,15 @@ def count(program: Jaxpr, name: str) -> int:
 
 def largest_bytes(program: Jaxpr) -> int:
     """Return the size of the largest array that a program computes."""
-    kinds: list[Any] = [each.aval for equation in equations(program) for each in equation.outvars]
-    return max((int(kind.size * kind.dtype.itemsize) for kind in kinds if hasattr(kind, "shape")), default=0)
+    avals: list[Any] = [result.aval for equation in equations(program) for result in equation.outvars]
+    return max((int(aval.size * aval.dtype.itemsize) for aval in avals if hasattr(aval, "shape")), default=0)
 
 
 def depends(program: Any, is_marked: Sequence[bool]) -> bool:
     """Return whether a result may depend on one of the marked arguments."""
-    return any(walk(program, is_marked, lambda each, own: [any(own)] * len(each.outvars), constant=lambda _: False))
+    return any(
+        walk(program, is_marked, lambda equation, marks: [any(marks)] * len(equation.outvars), constant=lambda _: False)
+    )
 
 
 def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
@@ -79,7 +81,9 @@ def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
 
 def selects_among_kinds(program: Jaxpr) -> bool:
     """Return whether `lax.select` gets keys of two generators, which JAX notices only when it lowers the program."""
-    choices: list[Any] = [each.invars[1:] for each in equations(program) if each.primitive.name == "select_n"]
+    choices: list[Any] = [
+        equation.invars[1:] for equation in equations(program) if equation.primitive.name == "select_n"
+    ]
     return any(len({case.aval.dtype for case in cases}) > 1 for cases in choices)
 
 
@@ -96,14 +100,17 @@ def parts_of_scan(equation: JaxprEqn) -> tuple[slice, slice, slice]:
     else:
         num_constants = equation.params["num_consts"]
         num_carried = equation.params["num_carry"]
-    return slice(num_constants), slice(num_constants, end := num_constants + num_carried), slice(end, None)
+    end = num_constants + num_carried
+    return slice(num_constants), slice(num_constants, end), slice(end, None)
 
 
 def random_function(equation: JaxprEqn) -> str | None:
     """Return the name of the jitted function in `jax.random` that an equation calls; None for any other equation."""
     inner = called_program(equation)
-    is_own = inner is not None and re.search(r"jax[/\\]_src[/\\]random", inner.jaxpr.debug_info.func_src_info or "")
-    return equation.params.get("name") if is_own else None
+    is_from_jax = inner is not None and re.search(
+        r"jax[/\\]_src[/\\]random", inner.jaxpr.debug_info.func_src_info or ""
+    )
+    return equation.params.get("name") if is_from_jax else None
 
 
 def callers(equation: JaxprEqn, package: str) -> set[str]:
@@ -124,10 +131,10 @@ def pruned(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
     JAX does not remove them from the body of a `while_loop`, and XLA does not remove all from a conditional in it.
     """
 
-    def call(given: Any) -> Any:
-        closed, shapes = jax.make_jaxpr(function, return_shape=True)(given)
+    def call(carry: Any) -> Any:
+        closed, shapes = jax.make_jaxpr(function, return_shape=True)(carry)
         needed = without_dead_code(closed)
-        results = eval_jaxpr(needed.jaxpr, needed.consts, *jax.tree.leaves(given))
+        results = eval_jaxpr(needed.jaxpr, needed.consts, *jax.tree.leaves(carry))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return call
@@ -140,7 +147,7 @@ def needed_part(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list
         The program, and which entries of the carry and of the other arguments it still has.
     """
     size = len(closed.out_avals)
-    is_needed = [place < num_wanted for place in range(size)]
+    is_needed = [index < num_wanted for index in range(size)]
     num_others = len(closed.in_avals) - size
     while True:
         program, is_read = dce_jaxpr(closed.jaxpr, is_needed, instantiate=is_needed + [False] * num_others)
@@ -168,16 +175,16 @@ def lines(program: Any) -> Iterator[str]:
     def name(value: Any) -> str:
         return _value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
 
-    yield f"{[name(value) for value in jaxpr.invars]} {[name(value) for value in jaxpr.constvars]}"
+    yield f"{list(map(name, jaxpr.invars))} {list(map(name, jaxpr.constvars))}"
     yield from map(_value, constants)
     for equation in jaxpr.eqns:
-        yield f"{equation.primitive} {[name(value) for value in equation.invars]}"
+        yield f"{equation.primitive} {list(map(name, equation.invars))}"
         for key, value in sorted(equation.params.items()):
             if not IGNORED.search(key):
                 yield key
                 yield from _parameter(value)
         yield str([f"{name(value)} {value.aval}" for value in equation.outvars])
-    yield str([name(value) for value in jaxpr.outvars])
+    yield str(list(map(name, jaxpr.outvars)))
 
 
 def _parameter(value: Any) -> Iterator[str]:

@@ -35,34 +35,34 @@ DEAR = frozenset(("random_bits", "top_k", "sort", "scatter", "scatter-add", "dot
 
 
 def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[Any]:
-    """Return `function(place, *leaves)` for each place of equally long lists of leaves.
+    """Return `function(index, *leaves)` for each index of equally long lists of leaves.
 
     Args:
-        function: returns arrays. `place` is an integer or int32[], with which it may index an array.
+        function: returns arrays. `index` is an integer or int32[], with which it may index an array.
         *lists: its other arguments.
     """
-    given = list(zip(*lists, strict=True))
+    operands = list(zip(*lists, strict=True))
     groups: dict[Any, list[int]] = {}
-    for place, leaves in enumerate(given):
-        groups.setdefault(tuple(map(jax.typeof, leaves)), []).append(place)
-    if len(groups) == len(given) or not _applies():
-        return [function(place, *leaves) for place, leaves in enumerate(given)]
+    for index, leaves in enumerate(operands):
+        groups.setdefault(tuple(map(jax.typeof, leaves)), []).append(index)
+    if len(groups) == len(operands) or not _applies():
+        return [function(index, *leaves) for index, leaves in enumerate(operands)]
 
     function = traced_by_shape(function)
     results = {}
-    is_whole = layouts.devices_per_worker(layouts.mesh_of(given)) == 1
-    for kinds, places in groups.items():
-        are_many_small = len(places) >= FEWEST_STACKED and all(kind.size <= LARGEST_STACKED for kind in kinds)
-        if is_whole and are_many_small and _is_dear(function, np.int32(0), *given[places[0]]):
-            stacks = [jnp.stack([leaves[place] for place in places]) for leaves in lists]
+    is_whole = layouts.devices_per_worker(layouts.mesh_of(operands)) == 1
+    for avals, indices in groups.items():
+        are_many_small = len(indices) >= FEWEST_STACKED and all(aval.size <= LARGEST_STACKED for aval in avals)
+        if is_whole and are_many_small and _is_dear(function, np.int32(0), *operands[indices[0]]):
+            stacks = [jnp.stack([leaves[index] for index in indices]) for leaves in lists]
             # a loop, since some generators draw other numbers under `vmap`
-            rows = lax.map(lambda row: function(*row), (np.array(places, np.int32), *stacks))
-            for place, number in zip(places, _in_memory(range(len(places))), strict=True):
-                results[place] = jax.tree.map(partial(_row, number), rows)
+            rows = lax.map(lambda row: function(*row), (np.array(indices, np.int32), *stacks))
+            for index, opaque_index in zip(indices, _in_memory(range(len(indices))), strict=True):
+                results[index] = jax.tree.map(partial(_row, opaque_index), rows)
         else:
-            for place, number in zip(places, _in_memory(places), strict=True):
-                results[place] = function(number, *given[place])
-    return [results[place] for place in range(len(given))]
+            for index, opaque_index in zip(indices, _in_memory(indices), strict=True):
+                results[index] = function(opaque_index, *operands[index])
+    return [results[index] for index in range(len(operands))]
 
 
 def map_tree(function: Callable[[Array], Array], tree: Any) -> Any:
@@ -87,16 +87,16 @@ def _folded(key: Array, number: int) -> Array:
     return lax.map(partial(jax.random.fold_in, key), np.arange(number, dtype=np.uint32))
 
 
-def _row(place: Any, rows: Array) -> Array:
-    """Return `rows[place]`. Under `vmap`, a dynamic slice would need a kernel for its vector of indices."""
-    if isinstance(place, int):
-        return rows[place]
+def _row(index: Any, rows: Array) -> Array:
+    """Return `rows[index]`. Under `vmap`, a dynamic slice would need a kernel for its vector of indices."""
+    if isinstance(index, int):
+        return rows[index]
     numbers = lax.GatherDimensionNumbers(tuple(range(rows.ndim - 1)), (0,), (0,))
-    return lax.gather(rows, place[None], numbers, (1, *rows.shape[1:]), mode="promise_in_bounds")
+    return lax.gather(rows, index[None], numbers, (1, *rows.shape[1:]), mode="promise_in_bounds")
 
 
 def _is_dear(function: Callable[..., Any], *arguments: Any) -> bool:
-    return any(each.primitive.name in DEAR for each in equations(jax.make_jaxpr(function)(*arguments).jaxpr))
+    return any(equation.primitive.name in DEAR for equation in equations(jax.make_jaxpr(function)(*arguments).jaxpr))
 
 
 def _in_memory(numbers: Sequence[int]) -> Any:

@@ -50,13 +50,13 @@ def is_linear(optimizer: optax.GradientTransformation, params: Any) -> bool:
     loss = jax.ShapeDtypeStruct((), jnp.float32)
     program = jax.make_jaxpr(partial(opt_states.update_optimizer, optimizer))(params, state, params, loss).jaxpr
     num_leaves = len(jax.tree.leaves(params))
-    of_state = [CONSTANT] * len(jax.tree.leaves(state))
+    state_kinds = [CONSTANT] * len(jax.tree.leaves(state))
     while True:  # follow the gradients through the state, until nothing changes
-        results = _kinds(program, [*[LINEAR] * num_leaves, *of_state, *[CONSTANT] * num_leaves, LINEAR])
-        later = list(map(max, of_state, results[num_leaves:]))
-        if later == of_state:
+        results = _kinds(program, [*[LINEAR] * num_leaves, *state_kinds, *[CONSTANT] * num_leaves, LINEAR])
+        next_kinds = list(map(max, state_kinds, results[num_leaves:]))
+        if next_kinds == state_kinds:
             return OTHER not in results[:num_leaves]
-        of_state = later
+        state_kinds = next_kinds
 
 
 def _kinds(program: Jaxpr, inputs: Sequence[int]) -> list[int]:
@@ -70,14 +70,16 @@ def _of_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:
     if worst == CONSTANT or name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
         return [CONSTANT] * len(equation.outvars)
     if name == "cond" and operands[0] == CONSTANT:
-        return [max(kinds) for kinds in zip(*(_kinds(branch, operands[1:]) for branch in inner), strict=True)]
+        branch_results = [_kinds(branch, operands[1:]) for branch in inner]
+        return list(map(max, zip(*branch_results, strict=True)))
     if name in ("jit", "pjit", "closed_call", "custom_jvp_call", "custom_vjp_call"):
         return _kinds(inner[0], operands)
-    stays = (
+
+    preserves_linearity = (
         name in _IN_ALL
         or (name == "integer_pow" and equation.params["y"] == 1)
         or (name in _IN_ONE and CONSTANT in operands)
         or (name in _CONSTANT_OPERANDS and not any(operands[_CONSTANT_OPERANDS[name]]))
     )
-    results: list[Any] = [each.aval for each in equation.outvars]
-    return [worst if stays and jnp.issubdtype(each.dtype, jnp.inexact) else OTHER for each in results]
+    results: list[Any] = [result.aval for result in equation.outvars]
+    return [worst if preserves_linearity and jnp.issubdtype(aval.dtype, jnp.inexact) else OTHER for aval in results]

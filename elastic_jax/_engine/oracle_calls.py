@@ -30,19 +30,19 @@ def _counted_gradients(rows: Array) -> Array:
     return rows | True  # it depends on the gradients, so that `vmap` enlarges it with them
 
 
-def count(step: Callable[..., Any], *given: Any, at_least: bool = False) -> Any:
-    """Return the number of gradients in `step(*given)`; None if it does not call an oracle of `base.bind`.
+def count(step: Callable[..., Any], *args: Any, at_least: bool = False) -> Any:
+    """Return the number of gradients in `step(*args)`; None if it does not call an oracle of `base.bind`.
 
     With `at_least`, shapes are enough, and the result is the integer that the cheapest branches give.
     """
     with counting(True), jax.disable_jit(False):
-        program = jaxprs.without_dead_code(jax.make_jaxpr(step)(*given))
-    around = {each.primitive.name for each in jaxprs.equations(program.jaxpr) if _has_marker(each)}
-    if not around:
+        program = jaxprs.without_dead_code(jax.make_jaxpr(step)(*args))
+    enclosing = {equation.primitive.name for equation in jaxprs.equations(program.jaxpr) if _has_marker(equation)}
+    if not enclosing:
         return None
-    if at_least or not around & {"cond", "while"}:
+    if at_least or not enclosing & {"cond", "while"}:
         return _fewest(program.jaxpr)
-    return _evaluated(program, *jax.tree.leaves(given))[1]  # XLA keeps only what the conditions need
+    return _evaluated(program, *jax.tree.leaves(args))[1]  # XLA keeps only what the conditions need
 
 
 def _is_marker(equation: JaxprEqn) -> bool:
@@ -50,7 +50,7 @@ def _is_marker(equation: JaxprEqn) -> bool:
 
 
 def _has_marker(equation: JaxprEqn) -> bool:
-    nested = (each for program in jaxprs.jaxprs_in_params(equation.params) for each in program.eqns)
+    nested = (inner for program in jaxprs.jaxprs_in_params(equation.params) for inner in program.eqns)
     return _is_marker(equation) or any(map(_has_marker, nested))
 
 
@@ -76,31 +76,31 @@ def _evaluated(program: Any, *inputs: Any) -> tuple[list[Any], Array]:
 
 def _of_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], Any]:
     kind = equation.primitive.name
-    given = equation.params
+    params = equation.params
     if _is_marker(equation) or not _has_marker(equation):
         return jaxprs.bind(equation, operands), operands[0].size if _is_marker(equation) else 0
     if kind == "cond":
-        return lax.switch(operands[0], [partial(_evaluated, each) for each in given["branches"]], *operands[1:])
+        return lax.switch(operands[0], [partial(_evaluated, branch) for branch in params["branches"]], *operands[1:])
     if kind == "scan":
         constants, start, rows = (operands[part] for part in jaxprs.parts_of_scan(equation))
 
-        def of_row(carry: list[Any], row: list[Any]) -> tuple[list[Any], Any]:
-            results, number = _evaluated(given["jaxpr"], *constants, *carry, *row)
+        def scan_body(carry: list[Any], row: list[Any]) -> tuple[list[Any], Any]:
+            results, number = _evaluated(params["jaxpr"], *constants, *carry, *row)
             return results[: len(carry)], (results[len(carry) :], number)
 
-        end, (stacked, numbers) = lax.scan(of_row, start, rows, given["length"], given["reverse"])
+        end, (stacked, numbers) = lax.scan(scan_body, start, rows, params["length"], params["reverse"])
         return [*end, *stacked], jnp.sum(numbers, dtype=jnp.int32)
     if kind == "while":
-        first = given["cond_nconsts"]
-        second = given["cond_nconsts"] + given["body_nconsts"]
+        body_start = params["cond_nconsts"]
+        carry_start = body_start + params["body_nconsts"]
 
-        def test(carry: list[Any], total: Any) -> tuple[Any, ...]:
-            (goes_on,), number = _evaluated(given["cond_jaxpr"], *operands[:first], *carry)
-            return goes_on, carry, total + number
+        def while_cond(carry: list[Any], total: Any) -> tuple[Any, ...]:
+            (should_continue,), number = _evaluated(params["cond_jaxpr"], *operands[:body_start], *carry)
+            return should_continue, carry, total + number
 
-        def one_pass(loop: tuple[Any, ...]) -> tuple[Any, ...]:
-            carry, number = _evaluated(given["body_jaxpr"], *operands[first:second], *loop[1])
-            return test(carry, loop[2] + number)
+        def while_body(loop: tuple[Any, ...]) -> tuple[Any, ...]:
+            carry, number = _evaluated(params["body_jaxpr"], *operands[body_start:carry_start], *loop[1])
+            return while_cond(carry, loop[2] + number)
 
-        return lax.while_loop(lambda loop: jnp.any(loop[0]), one_pass, test(operands[second:], 0))[1:]
-    return _evaluated(jaxprs.called_program(equation) or given["jaxpr"], *operands)
+        return lax.while_loop(lambda loop: jnp.any(loop[0]), while_body, while_cond(operands[carry_start:], 0))[1:]
+    return _evaluated(jaxprs.called_program(equation) or params["jaxpr"], *operands)

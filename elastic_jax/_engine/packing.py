@@ -83,12 +83,12 @@ class Packed(Shards):
 
     def __new__(cls, shape: tuple[int, int, int], leaves: Any) -> Packed:
         sizes, firsts, owners, pool = leaves
-        made = tuple.__new__(cls, (None, sizes))
-        made.shape = shape
-        made.firsts = firsts
-        made.owners = owners
-        made._pool = pool
-        return made
+        packed = tuple.__new__(cls, (None, sizes))
+        packed.shape = shape
+        packed.firsts = firsts
+        packed.owners = owners
+        packed._pool = pool
+        return packed
 
     def stored(self) -> dict[str, PyTree]:
         """Return the children of the pytree."""
@@ -121,33 +121,33 @@ class Packed(Shards):
     def select(self, firsts: Array, sizes: Array) -> Shards:
         """Return the padded shards of the workers with these entries, int32[k] each."""
         pool = self.pool
-        places = firsts[:, None] + np.arange(self.shape[2], dtype=np.int32)[None] % sizes[:, None]
-        as_array: Any = jnp.asarray if isinstance(places, Array) else lambda leaf: leaf
-        return Shards(jax.tree.map(lambda leaf: as_array(leaf)[places], pool), sizes)
+        indices = firsts[:, None] + np.arange(self.shape[2], dtype=np.int32)[None] % sizes[:, None]
+        as_array: Any = jnp.asarray if isinstance(indices, Array) else lambda leaf: leaf
+        return Shards(jax.tree.map(lambda leaf: as_array(leaf)[indices], pool), sizes)
 
     def checksums(self) -> Shards:
         """Return `descriptions.checksum` of each padded leaf; only one shard at a time is padded."""
         n, _, longest = self.shape
         spans = list(zip(np.asarray(self.firsts).tolist(), np.asarray(self.sizes).tolist(), strict=True))
 
-        def of_leaf(leaf: Array) -> str:
+        def padded_checksum(leaf: Array) -> str:
             rows = np.asarray(leaf)
             crc = 0
             for first, size in spans:
                 crc = zlib.crc32(rows[first + np.arange(longest) % size].tobytes(), crc)
             return f"{rows.dtype}{[n, longest, *rows.shape[1:]]} crc32 {crc:08x}"
 
-        return Shards(jax.tree.map(of_leaf, self.pool), descriptions.checksum(self.sizes))  # type: ignore[arg-type]
+        return Shards(jax.tree.map(padded_checksum, self.pool), descriptions.checksum(self.sizes))  # type: ignore[arg-type]
 
     def _as_recorded(self) -> dict[str, Any]:
         """Return the fields for `descriptions`, which reads only the dtype and the shape of a large array."""
 
-        def of_leaf(leaf: Array, whole: jax.ShapeDtypeStruct) -> Any:
+        def pad_or_stand_in(leaf: Array, whole: jax.ShapeDtypeStruct) -> Any:
             if whole.size > descriptions.LARGEST:
                 return np.broadcast_to(np.zeros((), leaf.dtype), whole.shape)
             return padded(Packed(self.shape, (self.sizes, self.firsts, self.owners, leaf))).examples
 
-        return {"examples": jax.tree.map(of_leaf, self.pool, shapes(self).examples), "sizes": self.sizes}
+        return {"examples": jax.tree.map(pad_or_stand_in, self.pool, shapes(self).examples), "sizes": self.sizes}
 
     def __iter__(self) -> Iterator[Any]:
         return iter((self.examples, self.sizes))
@@ -176,23 +176,23 @@ jax.tree_util.register_pytree_with_keys(Packed, _flatten, Packed)
 def padded(data: PyTree) -> PyTree:
     """Return any data with leaves [n, ...]: `Packed` shards in them are padded, on the host unless they are traced."""
 
-    def of_shards(shards: Packed) -> Shards:
+    def pad(shards: Packed) -> Shards:
         if isinstance(shards.sizes, jax.ShapeDtypeStruct):
             return shapes(shards)
         return Shards(*(shards if _is_traced(shards) else jax.tree.map(np.asarray, shards)))
 
-    return mapped(of_shards, data)
+    return mapped(pad, data)
 
 
 def shapes(data: PyTree) -> PyTree:
     """Return any data, with the shapes of their padded leaves in place of `Packed` shards."""
 
-    def of_shards(shards: Packed) -> Shards:
+    def padded_shapes(shards: Packed) -> Shards:
         n, _, longest = shards.shape
         rows = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((n, longest, *leaf.shape[1:]), leaf.dtype), shards.pool)
         return Shards(rows, jax.ShapeDtypeStruct((n,), shards.sizes.dtype))  # type: ignore[arg-type]
 
-    return mapped(of_shards, data)
+    return mapped(padded_shapes, data)
 
 
 def mapped(function: Callable[[Packed], Shards], data: PyTree) -> PyTree:
@@ -208,9 +208,9 @@ def _is_traced(tree: PyTree) -> bool:
 
 def are_padded_in(program: Jaxpr, data: PyTree) -> bool:
     """Return whether a traced program pads the shards of all workers, which it would do in every step."""
-    places = {(shards.shape[0], shards.shape[2], 1) for shards in _found(data)}
+    index_shapes = {(shards.shape[0], shards.shape[2], 1) for shards in _found(data)}
     gathers = (equation for equation in equations(program) if equation.primitive.name == "gather")
-    return any(getattr(equation.invars[1].aval, "shape", None) in places for equation in gathers)
+    return any(getattr(equation.invars[1].aval, "shape", None) in index_shapes for equation in gathers)
 
 
 def is_in(data: PyTree) -> bool:

@@ -34,28 +34,30 @@ def follow(closed: ClosedJaxpr, operands: Sequence[Any]) -> list[Any]:
     Raises:
         UnknownRowsError: see there.
     """
-    return jaxprs.walk(closed, operands, lambda each, own: _results(each, own) or [None] * len(each.outvars))
+    return jaxprs.walk(
+        closed, operands, lambda equation, inputs: _results(equation, inputs) or [None] * len(equation.outvars)
+    )
 
 
 def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
     """Return the results of an equation; None if all are unknown."""
     name = equation.primitive.name
     params = equation.params
-    if not any(each is None or isinstance(each, Table) for each in operands):
+    if not any(operand is None or isinstance(operand, Table) for operand in operands):
         return jaxprs.bind(equation, operands)
     if (inner := jaxprs.called_program(equation)) is not None:
         return follow(inner, operands)
-    if not _has_table(operands):
+    if not has_table(operands):
         return None
     if name == "cond":
-        if any(_has_table(follow(branch, operands[1:])) for branch in params["branches"]):
+        if any(has_table(follow(branch, operands[1:])) for branch in params["branches"]):
             raise UnknownRowsError(name)
     elif name == "scan":
         constants = operands[jaxprs.parts_of_scan(equation)[0]]
         changing = operands[len(constants) :]
-        if _has_table(changing) or _has_table(follow(params["jaxpr"], constants + [None] * len(changing))):
+        if has_table(changing) or has_table(follow(params["jaxpr"], constants + [None] * len(changing))):
             raise UnknownRowsError(name)
-    elif (rows := _first_index(equation, operands)) is None or _has_table(operands[1:]):
+    elif (rows := _first_index(equation, operands)) is None or has_table(operands[1:]):
         raise UnknownRowsError(name)
     else:
         length = equation.invars[0].aval.shape[0]  # type: ignore[attr-defined]  # an array
@@ -75,5 +77,6 @@ def _first_index(equation: JaxprEqn, operands: list[Any]) -> Any:
     return operands[1][..., axes.index(0)] if 0 in axes else None
 
 
-def _has_table(values: Sequence[Any]) -> bool:
+def has_table(values: Sequence[Any]) -> bool:
+    """Return whether any of the values is a `Table`."""
     return any(isinstance(value, Table) for value in values)

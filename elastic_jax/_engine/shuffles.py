@@ -28,15 +28,15 @@ def first(key: Array, size: int, number: int) -> Array:
     """Return `jax.random.permutation(key, size)[:number]` as int32[number], for every key and generator."""
     if size <= SORTED or not switch.is_on():
         return jax.random.permutation(key, jnp.arange(size, dtype=jnp.int32))[:number]
-    of_rounds = []
+    round_keys = []
     for _ in range(math.ceil(3 * math.log(size) / math.log(2**32 - 1))):
-        key, of_round = jax.random.split(key)
-        of_rounds.append(of_round)
+        key, round_key = jax.random.split(key)
+        round_keys.append(round_key)
 
     def undo(places: Array, key: Array) -> tuple[Array, None]:
         return argsort_at(jax.random.bits(key, (size,), jnp.uint32), places), None
 
-    return lax.scan(undo, jnp.arange(number, dtype=jnp.int32), jnp.stack(of_rounds), reverse=True)[0]
+    return lax.scan(undo, jnp.arange(number, dtype=jnp.int32), jnp.stack(round_keys), reverse=True)[0]
 
 
 def argsort_at(numbers: Array, places: Array) -> Array:
@@ -52,16 +52,16 @@ def argsort_at(numbers: Array, places: Array) -> Array:
     codes = (numbers << np.uint32(width)) | jnp.arange(len(numbers), dtype=jnp.uint32)
     sizes = jnp.zeros(2**width, jnp.int32).at[buckets].add(1, mode="promise_in_bounds")
     ends = jnp.cumsum(sizes, dtype=jnp.int32)
-    own = jnp.searchsorted(ends, places, side="right")
-    num_before = places - (ends[own] - sizes[own])
+    target_buckets = jnp.searchsorted(ends, places, side="right")
+    num_before = places - (ends[target_buckets] - sizes[target_buckets])
     largest = np.uint32(2**32 - 1)
 
     def find_next(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        num_passes, last, found = carry
+        num_passes, last, target_codes = carry
         remaining = jnp.where((num_passes == 0) | (codes > last[buckets]), codes, largest)
         last = jnp.full_like(last, largest).at[buckets].min(remaining, mode="promise_in_bounds")
-        return num_passes + 1, last, jnp.where(num_before == num_passes, last[own], found)
+        return num_passes + 1, last, jnp.where(num_before == num_passes, last[target_buckets], target_codes)
 
     start = jnp.int32(0), jnp.zeros(2**width, jnp.uint32), jnp.zeros(len(places), jnp.uint32)
-    found = lax.while_loop(lambda carry: carry[0] <= jnp.max(num_before), find_next, start)[2]
-    return (found & np.uint32(2**width - 1)).astype(jnp.int32)
+    target_codes = lax.while_loop(lambda carry: carry[0] <= jnp.max(num_before), find_next, start)[2]
+    return (target_codes & np.uint32(2**width - 1)).astype(jnp.int32)

@@ -51,13 +51,13 @@ def jit_fast_compile(
     """
 
     @functools.cache
-    def compiled() -> Any:
+    def jit_once() -> Any:
         # determined in the first call, since asking XLA starts the backend, which fixes the number of devices
         return jax.jit(function, compiler_options=with_users_flags(known_options(options)), **jit_options)
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        return compiled()(*args, **kwargs)
+        return jit_once()(*args, **kwargs)
 
     return call
 
@@ -123,10 +123,12 @@ def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:
         text = Path(text).read_text(encoding="utf-8")
     flags = [flag.lstrip("-").partition("=")[::2] for flag in shlex.split(text)]
     names = {name for name, _ in flags}
-    kept = {name: value for name, value in options.items() if name not in names and name != DISABLED}
+    merged = {name: value for name, value in options.items() if name not in names and name != DISABLED}
     if DISABLED in options and "xla_enable_hlo_passes_only" not in names:  # XLA refuses to have both
-        kept[DISABLED] = ",".join([*(value for name, value in flags if name == DISABLED and value), options[DISABLED]])
-    return kept
+        merged[DISABLED] = ",".join(
+            [*(value for name, value in flags if name == DISABLED and value), options[DISABLED]]
+        )
+    return merged
 
 
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
