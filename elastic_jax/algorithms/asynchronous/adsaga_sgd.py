@@ -244,13 +244,15 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     num_functions = arguments.positive_integer("num_functions", num_functions)
     size, optimizer = base.make_optimizer(step_size, optimizer)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        clock=clocks.check(clock, num_workers=num_workers),
-        link=links.check(link),
+        clock=clock,
+        link=link,
         num_functions=num_functions,
         step_size=size,
     )

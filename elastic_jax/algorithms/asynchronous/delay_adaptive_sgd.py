@@ -211,12 +211,13 @@ def build(
     threshold = num_workers if threshold is None else arguments.positive_integer("threshold", threshold)
     rule = arguments.one_of("rule", rule, RULES)
     link = links.check(link)
+    schedule = schedule.with_link(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        schedule=schedule.with_link(link),
+        schedule=schedule,
         link=link,
         threshold=threshold,
         rule=rule,

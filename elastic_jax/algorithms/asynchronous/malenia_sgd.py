@@ -202,13 +202,15 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     batch_size = num_workers if batch_size is None else arguments.positive_integer("batch_size", batch_size)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        clock=clocks.check(clock, num_workers=num_workers),
-        link=links.check(link),
+        clock=clock,
+        link=link,
         batch_size=batch_size,
         step_size=size,
     )

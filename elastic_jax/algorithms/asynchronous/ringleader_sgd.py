@@ -238,12 +238,14 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        clock=clocks.check(clock, num_workers=num_workers),
-        link=links.check(link),
+        clock=clock,
+        link=link,
         step_size=size,
     )

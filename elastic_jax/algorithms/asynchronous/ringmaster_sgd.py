@@ -196,13 +196,15 @@ def build(
     threshold = num_workers if threshold is None else arguments.positive_integer("threshold", threshold)
     largest = threshold - 1 if arguments.flag("is_strict", is_strict) else threshold
     arguments.flag("stops", stops)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        clock=clocks.check(clock, num_workers=num_workers),
-        link=links.check(link),
+        clock=clock,
+        link=link,
         largest_delay=largest,
         stops=stops,
         step_size=size,

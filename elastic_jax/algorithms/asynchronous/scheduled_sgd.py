@@ -185,12 +185,13 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     schedule = schedules.check(schedule, num_workers=num_workers)
     link = links.check(link)
+    schedule = schedule.with_link(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        schedule=schedule.with_link(link),
+        schedule=schedule,
         link=link,
         step_size=size,
     )

@@ -210,14 +210,17 @@ def build(
     """
     num_workers = arguments.integer("num_workers", num_workers, low=2)
     size, optimizer = base.make_optimizer(step_size, optimizer)
+    topology = topologies.check(topology, num_workers=num_workers)
+    clock = clocks.check(clock, num_workers=num_workers)
+    link = links.check(link)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        topology=topologies.check(topology, num_workers=num_workers),
-        clock=clocks.check(clock, num_workers=num_workers),
-        link=links.check(link),
+        topology=topology,
+        clock=clock,
+        link=link,
         step_size=size,
     )
 

@@ -199,13 +199,15 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
+    elasticity = mixings.stable_elasticity(elasticity, num_workers=num_workers)
+    period = arguments.positive_integer("period", period)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        elasticity=mixings.stable_elasticity(elasticity, num_workers=num_workers),
-        period=arguments.positive_integer("period", period),
+        elasticity=elasticity,
+        period=period,
         first_exchange=timetables.check(first_exchange),
         combine_first=arguments.flag("combine_first", combine_first),
         step_size=size,

@@ -213,6 +213,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     if penalty is None and not callable(size):
         penalty = 1.0 / (base.DEFAULT_STEP_SIZE if size is None else size)
+    rho = arguments.non_negative_real("rho", rho)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -220,7 +221,7 @@ def build(
         optimizer=optimizer,
         step_size=size,
         penalty=penalty,
-        rho=arguments.non_negative_real("rho", rho),
+        rho=rho,
         weight_decay=arguments.non_negative_real("weight_decay", weight_decay),
         decay=arguments.decay_factor("decay", decay),
         epsilon=arguments.non_negative_real("epsilon", epsilon),
